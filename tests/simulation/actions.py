@@ -1,0 +1,328 @@
+"""Everything that a history can do. To add a feature, add an action here or an option to `start`.
+
+An action lists the choices for each of its arguments, the simplest first. It must be harmless in any state, because
+shrinking removes the steps before it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import attrs
+import trio
+
+from actors import LinkGaveUp, Subscription, connected
+from actors.admin import DeadLetters, depth
+from links.errors import LinkError
+from settlement import OutgoingMessage
+from tests.simulation.server import Client
+from tests.simulation.world import DEAD, QUEUES, Consumer, Fault, Message, Worker, World, now
+
+WORKERS = (0, 1, 2)
+PROCESSES = (0, 0, 1, 2)
+DURATIONS = (5, 0.5, 100, 900)
+
+
+@attrs.frozen
+class Action:
+    run: Callable[[World, Any], Awaitable[None]]
+    weight: float
+    choices: dict[str, Sequence[Any]]
+
+
+ACTIONS: dict[str, Action] = {}
+
+
+def action(weight: float, **choices: Sequence[Any]) -> Callable[[Any], Any]:
+    """Register an action. After it, the history waits for `ticks` checkpoints and `then` seconds."""
+    pauses = {"then": (0, 0, 0, 0.001, 0.5, 2, 20, 20, 100, 700, 4000), "ticks": (0, 0, 1, 2, 3, 5, 8)}
+
+    def register(function: Any) -> Any:
+        ACTIONS[function.__name__] = Action(function, weight, choices | pauses)
+        return function
+
+    return register
+
+
+# --- messages
+
+
+@action(
+    8,
+    queue=("a", *QUEUES),
+    count=(1, 1, 1, 3, 9),
+    seconds=(0, 0, 0, 0, 1, 30, 1000, 7200),
+    result=(*["ack"] * 7, "raise", "retry", "delay", "drop", "dead letter", "dead letter", "crash", "crash"),
+    times=(1, 2, 99),
+    process=(None, None, None, 0, 1),
+)
+async def publish(world: World, step: Any) -> None:
+    """Publish from another program, or through the broker object of a process, which may be closed."""
+
+    async def send(broker: Client, messages: list[Message]) -> None:
+        for message in messages:
+            with trio.move_on_after(60), suppress(LinkError):
+                await broker.publisher(step.queue).send(message.sent)
+                message.confirmed = not broker.crashed
+
+    messages = []
+    for _ in range(step.count):
+        name = f"m{len(world.messages)}"
+        sent = OutgoingMessage(name.encode(), {"name": name.encode()}, f"key-{name}")
+        messages.append(Message(step.queue, sent, step.seconds, step.result, step.times, step.process is None))
+        world.messages[sent.body] = messages[-1]
+    if step.process is None:
+        world.server.fill(step.queue, [message.sent for message in messages])
+    else:
+        process = await world.process(step.process)
+        process.nursery.start_soon(send, process.broker, messages)
+
+
+# --- workers
+
+
+@action(
+    4,
+    worker=WORKERS,
+    process=PROCESSES,
+    queues=("a", "ab", "ab", "ab", "b"),
+    concurrency=(1, 2, 4, 4),
+    size=(1, 1, 1, 3, 5),
+    wait=(0.01, 1, 45),
+    rate=(None, None, None, 0.2, 5),
+    limit=(None, None, None, 1, 3),
+    lease=(None, None, 60, 600),
+    alone=(False, False, True),
+    copies=(False, False, True),
+    grace=(15, 0, 60),
+    patient=(False, True),
+    stuck_after=(300, 40),
+)
+async def start(world: World, step: Any) -> None:
+    await world.start(step)
+
+
+def _worker(world: World, step: Any) -> Worker | None:
+    """Return the chosen worker, or else another one, so that few steps are wasted."""
+    live = [worker for worker in world.slots.values() if worker.live]
+    return next((each for each in live if each.options.worker == step.worker), live[0] if live else None)
+
+
+def _consumers(world: World, step: Any) -> list[Consumer]:
+    worker = _worker(world, step)
+    return [each for each in worker.consumers if each.queue in step.queues] if worker else []
+
+
+def begin_drain(worker: Worker) -> None:
+    worker.drained = min(worker.drained, now())
+    worker.runtime.drain()
+
+
+@action(1, worker=WORKERS)
+async def drain(world: World, step: Any) -> None:
+    if worker := _worker(world, step):
+        begin_drain(worker)
+
+
+@action(3, worker=WORKERS)
+async def restart(world: World, step: Any) -> None:
+    """Drain a worker, and replace it when it has stopped."""
+
+    async def replace(worker: Worker) -> None:
+        await worker.runtime.finished()
+        await world.start(worker.options)
+
+    if worker := _worker(world, step):
+        begin_drain(worker)
+        world.nursery.start_soon(replace, worker)
+
+
+@action(1, process=PROCESSES)
+async def kill(world: World, step: Any) -> None:
+    world.crash(await world.process(step.process))
+
+
+def set_paused(consumer: Consumer, paused: bool) -> None:
+    if paused != consumer.paused:
+        consumer.paused, consumer.changed = paused, now()
+    runtime = consumer.worker.runtime
+    (runtime.pause if paused else runtime.resume)(consumer.name)
+
+
+@action(2, worker=WORKERS, queues=("a", "b", "ab"))
+async def pause(world: World, step: Any) -> None:
+    for consumer in _consumers(world, step):
+        set_paused(consumer, True)
+
+
+@action(2, worker=WORKERS, queues=("ab", "a", "b"))
+async def resume(world: World, step: Any) -> None:
+    for consumer in _consumers(world, step):
+        set_paused(consumer, False)
+
+
+def visible_state(consumer: Consumer) -> tuple[Any, ...]:
+    statistics = consumer.worker.runtime.statistics()[consumer.name]
+    return statistics.attached, statistics.paused, getattr(statistics, "state", None)
+
+
+@action(0.5, worker=WORKERS, queues=("ab",))
+async def watch(world: World, step: Any) -> None:
+    """Follow the statistics with `wait_until`."""
+
+    async def follow(consumer: Consumer) -> None:
+        with suppress(RuntimeError):  # the runtime has stopped
+            while True:
+                consumer.watched = visible_state(consumer)
+                await consumer.worker.runtime.wait_until(lambda: visible_state(consumer) != consumer.watched)
+
+    for consumer in _consumers(world, step):
+        if consumer.watched is None:
+            consumer.worker.process.nursery.start_soon(follow, consumer)
+
+
+@action(0.5, process=PROCESSES)
+async def hold(world: World, step: Any) -> None:
+    """Keep the broker open around everything else, as a program that also publishes does."""
+    process = await world.process(step.process)
+
+    async def run() -> None:
+        if not process.broker.is_open:
+            try:
+                async with connected(process.broker):
+                    await trio.sleep_forever()
+            except* (LinkError, LinkGaveUp):
+                if not process.broker.crashed:
+                    world.crash(process)
+
+    process.nursery.start_soon(run)
+
+
+# --- faults
+
+
+def _inject(world: World, fault: Fault, seconds: float, begin: Callable[[], Any], end: Callable[[], Any]) -> None:
+    async def finish() -> None:
+        await world.sleep(seconds)
+        end()
+        fault.ended = now()
+
+    world.faults.append(fault)
+    begin()
+    world.nursery.start_soon(finish)
+
+
+@action(1.5, queue=QUEUES, how=("sever", "sever", "expire", "sever_delivery"))
+async def break_link(world: World, step: Any) -> None:
+    world.faults.append(Fault(step.queue, None, costly=True, ended=now()))
+    if step.how != "sever_delivery":
+        getattr(world.server, step.how)(step.queue)
+    elif held := world.server.held(step.queue):
+        world.server.sever_delivery(step.queue, held[0])
+
+
+@action(1.5, queue=QUEUES, seconds=DURATIONS, sever=(True, True, False))
+async def refuse_link(world: World, step: Any) -> None:
+    server, fault = world.server, Fault(step.queue, None, costly=False)
+    _inject(world, fault, step.seconds, partial(server.refuse, step.queue), partial(server.admit, step.queue))
+    if step.sever:
+        world.faults.append(Fault(step.queue, None, costly=True, ended=now()))
+        server.sever(step.queue)
+
+
+@action(1.5, process=PROCESSES, seconds=(0, *DURATIONS), refused=(False, True))
+async def break_connection(world: World, step: Any) -> None:
+    """Sever a connection. For `seconds`, the server then refuses the process or cannot be reached."""
+    process = await world.process(step.process)
+    broker, fault = process.broker, Fault(None, process, costly=False)
+    if step.refused:
+        _inject(world, fault, step.seconds, broker.refuse_connection, broker.admit_connection)
+    else:
+        begin, end = partial(broker.break_connects, 10**6), partial(setattr, broker, "_broken_connects", 0)
+        _inject(world, fault, step.seconds, begin, end)
+    world.faults.append(Fault(None, process, costly=True, ended=now()))
+    broker.sever_connection()
+
+
+@action(
+    1.5,
+    queue=QUEUES,
+    seconds=DURATIONS,
+    what=(
+        ("broken_calls", 1),
+        ("broken_calls", 7),
+        ("refused_settlements", 1000),
+        ("slow_settlements", 3),
+        ("lost_confirmations", 2),
+        ("slow_publishes", 3),
+        ("closed", True),
+    ),
+)
+async def disturb(world: World, step: Any) -> None:
+    """Make a queue's operations fail or take time, while its links stay attached."""
+    (name, value), faults = step.what, world.server.store(step.queue).faults
+    fault = Fault(step.queue, None, costly=True)
+    _inject(world, fault, step.seconds, partial(setattr, faults, name, value), partial(setattr, faults, name, 0))
+    world.server.store(step.queue).wake()
+
+
+@action(0.5, queue=QUEUES, seconds=DURATIONS)
+async def refuse_dead_letters(world: World, step: Any) -> None:
+    server, dead, fault = world.server, DEAD[step.queue], Fault(step.queue, None, costly=False)
+    _inject(world, fault, step.seconds, partial(server.close, dead), partial(server.reopen, dead))
+
+
+# --- operator calls
+
+
+def _dead_letters(world: World, broker: Client, queue: str) -> DeadLetters:
+    async def unused(_delivery: object) -> None: ...
+
+    return DeadLetters(Subscription(broker.queue(queue), unused, policy=world.policy(queue)))
+
+
+@action(1.5, process=PROCESSES, queue=QUEUES)
+async def ask_depth(world: World, step: Any) -> None:
+    await world.call(step.process, "depth", step.queue, lambda broker: depth(broker.queue(step.queue)))
+
+
+@action(1, process=PROCESSES, queue=QUEUES)
+async def list_dead(world: World, step: Any) -> None:
+    async def scan(broker: Client) -> Any:
+        found: set[str] = set()
+        return await _dead_letters(world, broker, step.queue).scan(lambda dead: found.add(dead.id)), found
+
+    await world.call(step.process, "list", DEAD[step.queue], scan)
+
+
+@action(2, process=PROCESSES, queue=("a", *QUEUES), rate=(None, 0.2, 5))
+async def replay(world: World, step: Any) -> None:
+    async def run(broker: Client) -> Any:
+        return await _dead_letters(world, broker, step.queue).replay(rate=step.rate)
+
+    await world.call(step.process, "replay", DEAD[step.queue], run)
+
+
+# --- the end of every history
+
+
+async def wind_up(world: World, last_worker: Any) -> None:
+    """End the faults and pauses, let the workers recover, and then replace them with one that empties the queues."""
+    world.ending.set()
+    for consumer in world.live:
+        set_paused(consumer, False)
+    await trio.sleep(200)
+    for _ in range(1000):
+        for worker in world.slots.values():
+            begin_drain(worker)
+        await trio.sleep(100)
+        unfinished = any(call.ended == math.inf for call in world.calls) or any(map(world.ids, QUEUES))
+        if not (unfinished or world.live):
+            return
+        await world.start(last_worker)
+        await trio.sleep(200)
+    raise AssertionError("the queues were never emptied")

@@ -1,0 +1,409 @@
+"""The five promises, checked against the records of the handlers and of the server. To add a feature, add checks here.
+
+A check is a function that asserts. It runs at one kind of moment:
+
+* `idle()`: no task can run, and the clock is about to advance. So this follows every step, and every timer.
+* `start(consumer, batch)`: a handler is called.
+* `store(queue, message, outgoing)`: the server stores a message.
+* `call(call)`: an operator's call has ended.
+* `exit(worker)`: a runtime has ended, other than by a crash.
+* `end()`: the history is over, and the queues are empty.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from actors import LinkGaveUp
+from links.errors import LinkError, LinkRefused
+from links.memory import Returned, Settled
+from settlement import OutgoingMessage
+from settlement.groups import leaves
+from tests.simulation.actions import visible_state
+from tests.simulation.world import CLOSE_TIMEOUT, DEAD, HAS_STATES, Call, Consumer, Message, Visit, Worker, World, now
+
+SOON = 20.0
+"""Seconds within which a message starts: 10 to wind down for an isolation, and 8 for the isolation to end."""
+TURN = 60.0
+"""Seconds for which an isolation waits for those of other subscriptions."""
+RECOVERY = 100.0
+"""Seconds after a fault within which everything works again. The longest backoff is 60."""
+ROUNDING = 0.011
+
+CHECKS: defaultdict[str, list[Callable[..., None]]] = defaultdict(list)
+
+
+def check(moment: str) -> Callable[[Any], Any]:
+    def register(function: Any) -> Any:
+        CHECKS[moment].append(function)
+        return function
+
+    return register
+
+
+def lasting(world: World, name: str, holds: Callable[[Consumer], Any]) -> Iterator[tuple[Consumer, float]]:
+    """Yield each live subscription for which `holds` is true, and since when. Call this at every idle moment."""
+    before = world.since[name]
+    world.since[name] = {each: before.get(each, now()) for each in world.live if holds(each)}
+    yield from world.since[name].items()
+
+
+def problems(consumer: Consumer) -> list[Any]:
+    names = consumer.name, consumer.worker.process.broker.name
+    return [each for each in consumer.worker.runtime.health().problems if each.name in names]
+
+
+def troubled(world: World, consumer: Consumer) -> bool:
+    return world.troubled(consumer.queue, consumer.worker.process, now() - RECOVERY)
+
+
+def was_hit(world: World, visit: Visit) -> bool:
+    """Whether a crash or a fault that can use up attempts happened while this delivery was held."""
+    if visit.consumer is None:
+        return any(each.began <= visit.ended and each.ended >= visit.received for each in world.faults)
+    worker = visit.consumer.worker
+    gave_up = worker.error is not None and visit.ended >= worker.ended - 2 * CLOSE_TIMEOUT
+    return gave_up or world.troubled(visit.queue, worker.process, visit.received, visit.ended, costly=True)
+
+
+# --- Nothing lost
+
+
+def is_finished(visit: Visit) -> bool:
+    return visit.result in ("ack", "drop") and isinstance(visit.end, Settled)
+
+
+def may_have_the_copy(visit: Visit) -> bool:
+    """Whether a retry copy waits in this delivery's worker, or was lost there in a way that the manual describes."""
+    if visit.result not in ("delay", "raise") or not isinstance(visit.end, Settled):
+        return False
+    worker = visit.consumer.worker
+    ledger = worker.runtime.ledger(visit.consumer.name)
+    in_transit = ledger.in_flight and visit.ended == now()
+    return worker.options.copies and bool(ledger.waiting or ledger.lost or in_transit or worker.process.broker.crashed)
+
+
+@check("idle")
+def nothing_is_lost(world: World) -> None:
+    for message in world.messages.values():
+        if message.confirmed and not message.stored:
+            visits = message.visits
+            assert any(map(is_finished, visits)) or any(map(may_have_the_copy, visits)), f"{message} is gone"
+
+
+@check("exit")
+def only_a_fault_loses_a_copy(world: World, worker: Worker) -> None:
+    for consumer in worker.consumers:
+        lost = worker.runtime.ledger(consumer.name).lost
+        assert not lost or troubled(world, consumer), f"{consumer} lost {lost} retry copies"
+
+
+@check("store")
+def messages_stay_intact(_world: World, queue: str, message: Message, outgoing: OutgoingMessage) -> None:
+    assert queue in (message.queue, DEAD[message.queue]), f"{message} strayed into {queue}"
+    assert outgoing.key == message.sent.key, f"{message} lost its key"
+    assert outgoing.headers.items() >= message.sent.headers.items(), f"{message} lost a header"
+
+
+# --- Progress, or a reason
+
+
+def is_working(consumer: Consumer) -> bool:
+    return not consumer.paused and consumer.worker.drained == math.inf
+
+
+def could_start(world: World, consumer: Consumer) -> bool:
+    """Whether a handler is free, and a message is ready in the queue or waits in this subscription."""
+    if not is_working(consumer) or len(consumer.calls) >= consumer.worker.options.concurrency:
+        return False
+    waiting = any(each.started is None and each.attempt <= world.max_attempts + 1 for each in consumer.held)
+    return waiting or bool(world.server.store(consumer.queue).ready())
+
+
+def is_full(consumer: Consumer) -> bool:
+    options = consumer.worker.options
+    return len(consumer.held) >= (options.limit or 2 * options.concurrency * options.size)
+
+
+def holds_suspect(world: World, consumer: Consumer) -> bool:
+    return any(map(world.is_suspect, consumer.held))
+
+
+def shares_turns(world: World, consumer: Consumer, since: float) -> bool:
+    """Whether another subscription has had a suspect lately. All processes here share one turn to isolate."""
+    return any(
+        visit.attempt > world.max_attempts and visit.ended >= since - SOON
+        for other in world.consumers.values()
+        if other is not consumer
+        for visit in other.visits.values()
+    )
+
+
+def overdue(world: World, consumer: Consumer, since: float, extra: float = 0) -> bool:
+    """Whether no handler has started for longer than the batch's wait and the rate limit explain."""
+    options, since = consumer.worker.options, max(since, consumer.last_start)
+    allowed = SOON + extra + (options.wait if options.size > 1 else 0) + options.size / (options.rate or math.inf)
+    return world.next_time - since > allowed and (
+        world.next_time - since > allowed + TURN or not shares_turns(world, consumer, since)
+    )
+
+
+@check("idle")
+def progress_or_a_reason(world: World) -> None:
+    def silent(each: Consumer) -> bool:
+        starting = each.worker.runtime.health().state == "starting"
+        return could_start(world, each) and not problems(each) and not starting
+
+    for consumer, since in lasting(world, "silent", silent):
+        no_room = is_full(consumer) or any(world.is_suspect(each) for call in consumer.calls for each in call)
+        finished = max(since, consumer.last_finish) if no_room else since
+        assert not overdue(world, consumer, finished, consumer.worker.options.stuck_after if no_room else 0), (
+            f"{consumer} has had a free handler and a ready message since {since:g} s, and health gives no reason"
+        )
+
+
+@check("idle")
+def one_message_stops_at_most_one_worker(world: World) -> None:
+    def unexplained(each: Consumer) -> bool:
+        blocked = each.worker.runtime.health().state == "starting" and any(
+            troubled(world, sibling) for sibling in each.worker.consumers
+        )
+        return could_start(world, each) and not (
+            is_full(each) or holds_suspect(world, each) or troubled(world, each) or blocked
+        )
+
+    for consumer, since in lasting(world, "unexplained", unexplained):
+        assert not overdue(world, consumer, since), (
+            f"{consumer} has started nothing since {since:g} s, although it has room, no suspect and no fault"
+        )
+
+
+@check("idle")
+def a_batch_that_cannot_grow_does_not_wait(world: World) -> None:
+    def waits(each: Consumer) -> bool:
+        if each.worker.options.size == 1 or each.calls or not is_working(each) or troubled(world, each):
+            return False
+        unstarted = all(visit.started is None for visit in each.held)
+        return unstarted and (is_full(each) or holds_suspect(world, each))
+
+    for consumer, began in lasting(world, "cannot grow", waits):
+        options, since = consumer.worker.options, max(began, consumer.last_start)
+        allowed = SOON + options.size / (options.rate or math.inf)
+        if world.next_time - since > allowed:
+            assert holds_suspect(world, consumer) and shares_turns(world, consumer, since), (  # noqa: PT018
+                f"{consumer} has waited since {since:g} s to fill a batch, but has no room for more"
+            )
+
+
+@check("idle")
+def stuck_handlers_are_reported(world: World) -> None:
+    def stuck(each: Consumer) -> bool:
+        return is_working(each) and len(each.calls) >= each.worker.options.concurrency
+
+    for consumer, since in lasting(world, "stuck", stuck):
+        ended = max((visit.ended for visit in consumer.visits.values() if visit.end), default=since)
+        if now() - max(since, consumer.last_finish, ended) > consumer.worker.options.stuck_after + SOON:
+            assert "progress" in [each.operation for each in problems(consumer)], f"{consumer} is stuck in silence"
+
+
+@check("idle")
+def every_wait_ends(world: World) -> None:
+    for worker in world.slots.values():
+        limit = worker.drained + worker.options.grace + 2 * CLOSE_TIMEOUT
+        assert not worker.live or world.next_time <= limit + ROUNDING, f"the drain of {worker.name} takes too long"
+    for call in world.calls:
+        if call.ended == math.inf and now() - call.began > (allowed := RECOVERY + 10 * len(world.messages)):
+            assert world.troubled(call.queue, call.process, now() - allowed), f"{call.name} does not return"
+
+
+@check("exit")
+def a_runtime_stops_only_for_a_reason(world: World, worker: Worker) -> None:
+    assert worker.error or worker.drained < math.inf, f"{worker.name} stopped by itself"
+    for error in leaves(worker.error) if worker.error else ():
+        named = [each for each in worker.consumers if each.name in str(error)]
+        if isinstance(error, LinkGaveUp):
+            assert not (worker.options.patient and HAS_STATES), f"{worker.name} has no limits, but raised {error!r}"
+            if worker.process.broker.name not in str(error).partition(":")[0]:
+                awake = [each for each in named if not each.paused or each.changed >= now() - 2 * CLOSE_TIMEOUT]
+                assert awake, f"a paused subscription gave up: {error!r}"
+        else:
+            refused_at_start = isinstance(error, LinkRefused) and not any(each.visits for each in worker.consumers)
+            assert refused_at_start, f"{worker.name} raised {error!r}"
+        assert any(troubled(world, each) for each in worker.consumers), f"without a fault, it raised {error!r}"
+
+
+@check("call")
+def an_operators_call_fails_only_for_a_fault(world: World, call: Call) -> None:
+    if isinstance(call.result, Exception):
+        expected = all(isinstance(each, LinkError | LinkGaveUp) for each in leaves(call.result))
+        excused = expected and world.troubled(call.queue, call.process, call.began - RECOVERY)
+        assert excused, f"{call.name} raised {call.result!r}"
+
+
+@check("start")
+def pauses_and_limits_are_obeyed(_world: World, consumer: Consumer, batch: list[Visit]) -> None:
+    options = consumer.worker.options
+    assert not consumer.paused, f"{batch[0]} started during a pause"
+    assert len(consumer.calls) < options.concurrency, f"{batch[0]} exceeds the concurrency"
+    assert len(batch) <= options.size, f"{consumer} got a batch of {len(batch)}"
+    if options.rate is not None:
+        earliest = consumer.last_start + len(consumer.last_batch) / options.rate
+        assert now() >= earliest - ROUNDING, f"{batch[0]} started {earliest - now():g} s too early for the rate"
+
+
+@check("start")
+def idle_handlers_do_not_shrink_batches(world: World, consumer: Consumer, batch: list[Visit]) -> None:
+    if len(batch) < consumer.worker.options.size and not (holds_suspect(world, consumer) or troubled(world, consumer)):
+        waiting = [each for each in consumer.held if each.started is None and each.received < now()]
+        left = [each for each in waiting if each not in batch and each.attempt <= world.max_attempts]
+        dead = [each for each in consumer.visits.values() if each.attempt > world.max_attempts + 1]
+        assert not left or any(each.ended >= batch[0].received for each in dead), (
+            f"a batch of {len(batch)} left out {left[0]}"
+        )
+
+
+# --- Attempts are for failures
+
+
+@check("end")
+def only_failures_use_up_attempts(world: World) -> None:
+    """Apart from failures and faults, only a drain that cancels a handler before its last attempt counts one."""
+    for visit in (visit for message in world.messages.values() for visit in message.visits):
+        if isinstance(visit.end, Returned) and visit.end.counted and not was_hit(world, visit):
+            drained = visit.consumer is not None and visit.ended >= visit.consumer.worker.drained
+            cancelled = drained and visit.started is not None and visit.attempt < world.max_attempts
+            failed = visit.result not in (None, "ack", "drop")
+            assert cancelled or failed, f"{visit} was counted at {visit.ended:g} s: {visit.end.why}"
+
+
+@check("end")
+def no_healthy_message_is_dead_lettered(world: World) -> None:
+    """A message that no handler gave up on must have lost its extra attempt to a crash or a fault."""
+    for message in world.messages.values():
+        if any(world.stored[each][0] in DEAD.values() for each in message.stored):
+            assert any(
+                visit.result == "dead letter"
+                or (visit.result in ("raise", "retry", "delay") and visit.attempt >= world.max_attempts)
+                or (world.is_suspect(visit) and was_hit(world, visit))
+                for visit in message.visits
+            ), f"{message} was dead-lettered, but never failed on its last attempt"
+
+
+@check("start")
+def a_suspect_is_handled_alone(world: World, consumer: Consumer, batch: list[Visit]) -> None:
+    assert all(each.attempt <= world.max_attempts + 1 for each in batch), f"{batch[0]} is past its extra attempt"
+    running = [*batch, *(visit for call in consumer.calls for visit in call)]
+    if suspect := next(filter(world.is_suspect, running), None):
+        company = [each for each in (*running, *consumer.held) if each is not suspect and not was_hit(world, each)]
+        assert not company, f"{suspect} is not alone: a crash would also count against {company[0]}"
+
+
+# --- Effects once
+
+
+@check("start")
+def only_a_fault_repeats_work(world: World, _consumer: Consumer, batch: list[Visit]) -> None:
+    """This transport has no transactions, so the promise here is that nothing else causes a duplicate."""
+    for visit in batch:
+        assert visit.started is None or was_hit(world, visit), f"{visit} was handled twice"
+        others = [each for each in visit.message.visits if each is not visit]
+        done = [each for each in others if each.result in ("ack", "drop") or each.end is None]
+        if done and not any(was_hit(world, each) or was_interrupted(each) for each in others):
+            raise AssertionError(f"{visit} repeats {done[0]}")
+
+
+def was_interrupted(visit: Visit) -> bool:
+    """Whether a replay has published the message, and has yet to remove the dead letter."""
+    return visit.consumer is None and visit.end is None
+
+
+# --- Reports are true
+
+
+def compare_ledger(world: World, consumer: Consumer) -> None:
+    ledger, served = consumer.worker.runtime.ledger(consumer.name), consumer.served
+    assert ledger.balanced, f"{consumer}: {ledger.deliveries}; {ledger.copies}"
+    assert ledger.received == served["delivered"], f"{consumer}: {ledger.deliveries}, but the server has {served}"
+    copied = ledger.delayed if consumer.worker.options.copies else 0
+    doubt = ledger.unknown + ledger.in_flight
+    for action, count in {
+        "Accept": ledger.acked + ledger.dead_lettered,
+        "Reject": ledger.dropped + copied,
+        "PutBack": ledger.retried + ledger.delayed - copied,
+    }.items():
+        assert count <= served[action] <= count + doubt, f"{consumer}: {ledger.deliveries}, but the server has {served}"
+    if ledger.in_flight != len(consumer.held):
+        abandoned = sum(was_hit(world, each) for each in consumer.held)
+        assert troubled(world, consumer) or 0 < len(consumer.held) - ledger.in_flight <= abandoned, (
+            f"{consumer} reports {ledger.in_flight} in flight, but holds {len(consumer.held)}"
+        )
+
+
+@check("idle")
+def ledgers_agree_with_the_server(world: World) -> None:
+    for consumer in world.live:
+        compare_ledger(world, consumer)
+
+
+@check("exit")
+def final_ledgers_agree_with_the_server(world: World, worker: Worker) -> None:
+    assert worker.runtime.health().state == "stopped"
+    for consumer in worker.consumers:
+        assert not consumer.held, f"{worker.name} has stopped, but holds {consumer.held[0]}"
+        compare_ledger(world, consumer)
+        if HAS_STATES:
+            assert visible_state(consumer)[2] == consumer.announced == "stopped", f"{consumer} is not shown as stopped"
+
+
+@check("idle")
+def states_agree_with_the_server(world: World) -> None:
+    for consumer in world.live:
+        attached, paused, state = seen = visible_state(consumer)
+        linked = world.link(consumer) is not None
+        assert paused == consumer.paused, f"{consumer} reports paused={paused}"
+        assert consumer.watched in (None, seen), f"wait_until saw {consumer.watched}, but {consumer} is {seen}"
+        assert state == consumer.announced, f"{consumer} is {state}, but the last event said {consumer.announced}"
+        if state != "isolating":
+            assert attached == linked, f"{consumer} is {state} with attached={attached}, and the server disagrees"
+        assert state != "consuming" or linked, f"{consumer} is consuming without a link"
+
+
+@check("idle")
+def health_recovers(world: World) -> None:
+    def has_no_cause(each: Consumer) -> bool:
+        busy = each.calls or each.held
+        return not busy and not any(troubled(world, sibling) for sibling in each.worker.consumers)
+
+    for consumer, since in lasting(world, "no cause", has_no_cause):
+        if now() - since > SOON + TURN and consumer.worker.drained == math.inf:
+            assert not problems(consumer), f"nothing is wrong, but health says {problems(consumer)[0]}"
+            assert consumer.worker.runtime.health().ready, f"nothing is wrong, but {consumer.worker.name} is not ready"
+
+
+@check("idle")
+def problems_are_logged(world: World) -> None:
+    for consumer, since in lasting(world, "degraded", problems):
+        if since == now():
+            names = [each.name for each in problems(consumer)]
+            assert any(name in line for line in world.log for name in names), f"not logged: {problems(consumer)[0]}"
+
+
+@check("call")
+def tools_say_what_they_missed(world: World, call: Call) -> None:
+    if isinstance(call.result, Exception):
+        return
+    after = world.ids(call.queue)
+    stayed = call.before & after
+    if call.name == "depth":
+        total = call.result.ready + call.result.delayed + call.result.in_flight
+        most = len(call.before) + world.server.published - call.published
+        assert len(stayed) <= total <= most, f"depth is {call.result}, but the queue has {len(after)}"
+    elif call.name == "list":
+        report, found = call.result
+        assert report.incomplete or stayed <= found, f"the list silently left out {stayed - found}"
+    else:
+        report = call.result
+        assert report.incomplete or report.failed or not stayed, f"the replay silently left {stayed}"

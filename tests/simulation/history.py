@@ -1,0 +1,172 @@
+"""Draws, plays and shrinks histories. A history is plain data, so a printed one can be pasted into a test."""
+
+from __future__ import annotations
+
+import math
+import traceback
+from collections.abc import Callable, Collection, Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import attrs
+import trio
+
+from tests.faults.schedule import same_schedule, seeded_rng
+from tests.simulation.actions import ACTIONS, wind_up
+from tests.simulation.checks import CHECKS
+from tests.simulation.world import World
+
+Step = tuple[str, dict[str, Any]]
+"""The name of an action, and those arguments that differ from their first choice."""
+
+MAX_READINGS = 500_000
+"""Readings of the clock at one instant, after which tasks are taken to be spinning."""
+MAX_SHRINKS = 600
+
+
+@attrs.frozen
+class History:
+    """The steps, the retry limit, and the seed of trio's scheduler and of the library's jitter."""
+
+    seed: int
+    max_attempts: int
+    steps: list[Step]
+
+    def __str__(self) -> str:
+        steps = "".join(f"    {step!r},\n" for step in self.steps)
+        return f"History({self.seed}, {self.max_attempts}, [\n{steps}])"
+
+
+@attrs.frozen
+class Failure:
+    check: str
+    time: float
+    text: str
+
+    def __str__(self) -> str:
+        return f"{self.check} failed at {self.time:g} s: {self.text}"
+
+
+def draw(seed: int) -> History:
+    """Draw a history. Each leaves out some actions and options, so that the others meet more often."""
+    rng = seeded_rng(seed)
+    names = [name for name in ACTIONS if name in ("start", "publish") or rng.random() < 0.55]
+    weights = [ACTIONS[name].weight for name in names]
+    plain = {key for key in ("size", "rate", "limit", "lease", "alone", "copies", "process") if rng.random() < 0.3}
+    chosen = rng.choices(names, weights, k=rng.randint(6, 36))
+    for _ in range(rng.randint(1, 3)):
+        chosen.insert(rng.randrange(4), "start")
+    steps = []
+    for name in chosen:
+        choices = ACTIONS[name].choices
+        drawn = {key: rng.choice(values) for key, values in choices.items() if key not in plain}
+        steps.append((name, {key: value for key, value in drawn.items() if value != choices[key][0]}))
+    return History(seed, rng.choice([1, 1, 2, 3]), steps)
+
+
+class Clock(trio.abc.Clock):
+    """Jumps to the next deadline whenever no task can run, and first calls `idle` with that deadline."""
+
+    def __init__(self) -> None:
+        self.idle: Callable[[float], None] = lambda _: None
+        self.finished = False
+        self._now, self._readings = 0.0, 0
+
+    def start_clock(self) -> None:
+        pass
+
+    def current_time(self) -> float:
+        self._readings += 1
+        if self._readings > MAX_READINGS:
+            raise RuntimeError(f"tasks are spinning at {self._now:g} s")
+        return self._now
+
+    def deadline_to_sleep_time(self, deadline: float) -> float:
+        if deadline == math.inf and not self.finished:
+            raise RuntimeError(f"every task waits for ever at {self._now:g} s")
+        if self._now < deadline < math.inf:
+            self.idle(deadline)
+            self._now, self._readings = deadline, 0
+        return 0
+
+
+def _arguments(name: str, given: dict[str, Any]) -> Any:
+    return SimpleNamespace(**{key: values[0] for key, values in ACTIONS[name].choices.items()} | given)
+
+
+def play(history: History, only: Collection[str] | None = None) -> Failure | None:
+    """Play a history with all checks, or `only` the named ones, and return the first failure."""
+    clock, failures = Clock(), []
+
+    async def main(log: list[str]) -> None:
+        def notify(moment: str, *arguments: Any) -> None:
+            for check in CHECKS[moment]:
+                if not nursery.cancel_scope.cancel_called and (only is None or check.__name__ in only):
+                    try:
+                        check(world, *arguments)
+                    except AssertionError as error:
+                        failures.append(Failure(check.__name__, trio.current_time(), str(error)))
+                        nursery.cancel_scope.cancel()
+
+        def idle(deadline: float) -> None:
+            world.next_time = deadline
+            notify("idle")
+
+        async with trio.open_nursery() as nursery:
+            world, clock.idle = World(nursery, history.max_attempts, log, notify), idle
+            for name, given in history.steps:
+                step = _arguments(name, given)
+                await ACTIONS[name].run(world, step)
+                for _ in range(step.ticks):
+                    await trio.lowlevel.checkpoint()
+                if step.then:
+                    await trio.sleep(step.then)
+            await wind_up(world, _arguments("start", {"queues": "ab", "concurrency": 4}))
+            notify("end")
+            nursery.cancel_scope.cancel()
+
+    async def guarded(log: list[str]) -> None:
+        try:
+            await main(log)
+        finally:
+            clock.finished = True
+
+    with same_schedule(history.seed) as log:
+        try:
+            trio.run(guarded, log, clock=clock)
+        except Exception as error:  # noqa: BLE001 -- it is shrunk and reported like any other failure
+            failures.append(Failure("the run", clock._now, "".join(traceback.format_exception(error))))
+    return failures[0] if failures else None
+
+
+def _simpler(steps: list[Step], at: int) -> Iterator[list[Step]]:
+    """Yield variants without the step at `at` and some after it, and then without each of its arguments."""
+    for count in (8, 3, 1):
+        yield steps[:at] + steps[at + count :]
+    name, given = steps[at]
+    for key in given:
+        yield [*steps[:at], (name, {each: value for each, value in given.items() if each != key}), *steps[at + 1 :]]
+
+
+def shrink(history: History, check: str) -> History:
+    """Remove steps and arguments for as long as the same check fails."""
+    budget, before = MAX_SHRINKS, None
+    while history != before:
+        before, at = history, 0
+        while at < len(history.steps):
+            for steps in _simpler(history.steps, at):
+                if (budget := budget - 1) < 0:
+                    return history
+                failure = play(simpler := attrs.evolve(history, steps=steps), [check])
+                if failure is not None and failure.check == check:
+                    history = simpler
+                    break
+            else:
+                at += 1
+    return history
+
+
+def explain(history: History, failure: Failure) -> str:
+    """Describe a failure by its seed and a shrunk history."""
+    short = shrink(history, failure.check)
+    return f"seed {history.seed}: {failure}\n\nShrunk: {play(short, [failure.check])}\nplay({short})"

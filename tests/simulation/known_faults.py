@@ -1,0 +1,61 @@
+"""Short histories of faults that the library once had, each with the check that found it.
+
+Run as a program, this prints which of the histories in `RELEASED` fail their checks on the code in PYTHONPATH.
+"""
+
+import json
+import sys
+
+from tests.simulation.history import History, play
+
+RELEASE = "e3fbd54"
+
+# fmt: off
+RELEASED = {
+    "an operator's call closes a runtime's connection": ("a_runtime_stops_only_for_a_reason", History(82, 2, [
+        ("replay", {"ticks": 8}),
+        ("start", {}),
+    ])),
+    "operators' calls close each other's connection": ("an_operators_call_fails_only_for_a_fault", History(172, 1, [
+        ("list_dead", {}),
+        ("replay", {}),
+    ])),
+    "a paused subscription gives up": ("a_runtime_stops_only_for_a_reason", History(131, 1, [
+        ("start", {"then": 100}),
+        ("refuse_link", {"seconds": 900}),
+        ("pause", {"then": 700}),
+    ])),
+    "isolation stops the intake in silence": ("progress_or_a_reason", History(0, 1, [
+        ("start", {"process": 1, "limit": 1, "then": 2}),
+        ("publish", {"seconds": 7200, "then": 2}),
+        ("start", {"worker": 1, "concurrency": 4, "then": 2}),
+        ("publish", {"seconds": 7200, "then": 2}),
+        ("drain", {"then": 20}),
+        ("publish", {"count": 9, "then": 700}),
+    ])),
+    "isolation waits to fill a batch of one": ("a_batch_that_cannot_grow_does_not_wait", History(20, 2, [
+        ("start", {"size": 3, "wait": 45}),
+        ("publish", {"count": 9, "result": "crash"}),
+    ])),
+    "one suspect stops every worker": ("one_message_stops_at_most_one_worker", History(0, 1, [
+        ("start", {"process": 1, "limit": 1, "then": 2}),
+        ("publish", {"seconds": 7200, "then": 2}),
+        ("start", {"worker": 1, "concurrency": 4, "rate": 0.2, "then": 2}),
+        ("start", {"worker": 2, "concurrency": 4, "rate": 0.2, "then": 2}),
+        ("publish", {"count": 3, "seconds": 7200, "then": 20}),
+        ("drain", {}),
+        ("kill", {"process": 1, "then": 20}),
+        ("publish", {"count": 9, "then": 700}),
+    ])),
+    "restarts dead-letter a healthy job": ("no_healthy_message_is_dead_lettered", History(16, 1, [
+        ("publish", {"seconds": 7200}),
+        ("start", {"then": 2}),
+        ("restart", {"then": 100}),
+        ("drain", {"then": 100}),
+    ])),
+}
+# fmt: on
+
+if __name__ == "__main__":
+    failures = {name: play(history, [check]) for name, (check, history) in RELEASED.items()}
+    json.dump({name: failure and failure.check for name, failure in failures.items()}, sys.stdout)

@@ -1,0 +1,87 @@
+"""One in-memory server, and the connection that each simulated process has to it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Iterable
+from contextlib import asynccontextmanager
+from typing import Any
+
+from links.errors import ConnectionBroken
+from links.memory import Entry, MemoryBroker, MemoryLink, MemoryQueue
+from links.memory.store import MemoryStore
+from settlement import OutgoingMessage
+
+
+class Log(list[Entry]):
+    """A broker's log that reports its entries instead of keeping them."""
+
+    def __init__(self, report: Callable[[Entry], None]) -> None:
+        super().__init__()
+        self.append = report
+
+    def extend(self, entries: Iterable[Entry]) -> None:
+        for entry in entries:
+            self.append(entry)
+
+
+class Server(MemoryBroker):
+    """Holds the queues, and reports everything that happens to them. Nobody connects to it directly."""
+
+    def __init__(
+        self,
+        queues: Iterable[str],
+        stored: Callable[[str, str, OutgoingMessage], None],
+        logged: Callable[[Entry], None],
+    ) -> None:
+        super().__init__("server")
+        self.log = Log(logged)
+        self.links: dict[MemoryLink, str] = {}
+        """The name under which each link was attached."""
+
+        class Store(MemoryStore):
+            def add(self, outgoing: OutgoingMessage) -> None:
+                super().add(outgoing)
+                stored(self.name, str(self.broker.published), outgoing)
+
+        self._stores = {name: Store(name, self) for name in queues}
+
+
+class Client(MemoryBroker):
+    """The broker object that all runtimes and operator calls of one process share."""
+
+    def __init__(self, name: str, server: Server) -> None:
+        super().__init__(name)
+        self.server = server
+        self.links: list[MemoryLink] = []
+        self.crashed = False
+
+    def crash(self) -> None:
+        """Drop the connection, which counts an attempt for all that it held. Later calls reach only empty queues."""
+        self.sever_connection()
+        self.crashed = True
+
+    def store(self, name: str) -> MemoryStore:
+        return super().store(name) if self.crashed else self.server.store(name)
+
+    def queue(self, name: str, **options: Any) -> MemoryQueue:
+        source = super().queue(name, **options)
+        attach = source.attach
+
+        @asynccontextmanager
+        async def tracked(subscription: str, *arguments: Any, **keywords: Any) -> AsyncGenerator[Any, None]:
+            async with attach(subscription, *arguments, **keywords) as link:
+                self.links.append(link)
+                self.server.links[link] = subscription
+                try:
+                    yield link
+                finally:
+                    self.links.remove(link)
+                    del self.server.links[link]
+
+        source.attach = tracked
+        return source
+
+    def _disconnect(self, reason: str) -> None:
+        super()._disconnect(reason)
+        for link in self.links:
+            link.end(ConnectionBroken, reason)

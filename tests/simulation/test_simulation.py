@@ -1,0 +1,72 @@
+"""Random histories that cross the runtime's features. See checks.py for what must hold."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.faults.schedule import chosen, sized
+from tests.simulation.actions import ACTIONS
+from tests.simulation.checks import CHECKS
+from tests.simulation.history import draw, explain, play, shrink
+from tests.simulation.known_faults import RELEASE, RELEASED
+from tests.simulation.world import World
+from tests.support.programs import ROOT
+from tests.support.releases import unpack
+
+pytestmark = pytest.mark.memory
+
+FULL = 200
+SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=10, full=FULL, long=10_000)))
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_the_promises_hold(seed: int) -> None:
+    history = draw(seed)
+    if failure := play(history):
+        pytest.fail(explain(history, failure), pytrace=False)
+
+
+@pytest.mark.parametrize("name", RELEASED)
+def test_a_known_fault_stays_fixed(name: str) -> None:
+    assert play(RELEASED[name][1]) is None
+
+
+@pytest.mark.long
+def test_the_checks_find_the_known_faults_of_a_release(tmp_path: Path) -> None:
+    path = os.pathsep.join([str(unpack(RELEASE, tmp_path)), str(ROOT)])
+    command = [sys.executable, "-m", "tests.simulation.known_faults"]
+    output = subprocess.check_output(command, cwd=tmp_path, env={**os.environ, "PYTHONPATH": path}, timeout=100)
+    assert json.loads(output) == {name: check for name, (check, _) in RELEASED.items()}
+
+
+def test_a_full_run_makes_every_choice_of_every_action() -> None:
+    steps = [step for seed in range(FULL) for step in draw(seed).steps]
+    for name, action in ACTIONS.items():
+        for key in action.choices.keys() - {"then", "ticks"}:
+            values = action.choices[key]
+            assert {given.get(key, values[0]) for each, given in steps if each == name} == set(values), (name, key)
+
+
+def test_a_history_repeats_exactly(monkeypatch: pytest.MonkeyPatch) -> None:
+    def record(world: World) -> None:
+        visits = [visit for message in world.messages.values() for visit in message.visits]
+        records.append([(str(visit), visit.received, visit.started, visit.ended) for visit in visits])
+
+    records: list[object] = []
+    monkeypatch.setitem(CHECKS, "end", [record])
+    for seed in [*range(5)] * 2:
+        play(draw(seed), ["record"])
+    assert any(records)
+    assert records[:5] == records[5:]
+
+
+def test_a_failure_shrinks_to_its_cause(monkeypatch: pytest.MonkeyPatch) -> None:
+    def nothing_is_published(world: World) -> None:
+        assert not world.messages
+
+    monkeypatch.setitem(CHECKS, "idle", [nothing_is_published])
+    assert shrink(draw(1), "nothing_is_published").steps == [("publish", {})]

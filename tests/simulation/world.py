@@ -1,0 +1,375 @@
+"""The simulated deployment, and the records that its handlers and its server keep. The checks read these records."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+import attrs
+import trio
+
+import actors
+from actors import BatchSubscription, Runtime, Subscription
+from links.abc import SettlementMode
+from links.memory import Delivered, Entry, MemoryLink, Returned, Settled
+from settlement import Ack, Copies, DeadLetter, Delivery, Drop, Native, OutgoingMessage, Policy, Retry, RetryAfter
+from tests.simulation.server import Client, Server
+
+QUEUES = ("a", "b")
+DEAD = {queue: f"dead-{queue}" for queue in QUEUES}
+CLOSE_TIMEOUT = 5.0
+HAS_STATES = hasattr(actors, "SubscriptionState")
+"""False for the release on which known_faults.py is run."""
+OUTCOMES = {"ack": Ack(), "retry": Retry(), "delay": RetryAfter(40), "drop": Drop(), "dead letter": DeadLetter()}
+
+now = trio.current_time
+
+
+class HandlerError(Exception):
+    """Raised by a handler."""
+
+
+@attrs.define(eq=False)
+class Message:
+    """A message, whose handler takes `seconds`, and ends with `result` on its first `times` calls and then with Ack."""
+
+    queue: str
+    sent: OutgoingMessage
+    seconds: float
+    result: str
+    times: float
+    confirmed: bool = False
+    stored: set[str] = attrs.Factory(set)
+    """The ids under which the server has it now, in any queue."""
+    visits: list[Visit] = attrs.Factory(list)
+
+    def __str__(self) -> str:
+        return self.sent.body.decode()
+
+
+@attrs.define(eq=False)
+class Visit:
+    """One delivery of a message to a subscription, or to an operator's call if `consumer` is None."""
+
+    message: Message
+    queue: str
+    consumer: Consumer | None
+    attempt: int
+    received: float = attrs.Factory(now)
+    started: float | None = None
+    result: str | None = None
+    """What the handler did, or None if it has not finished."""
+    ended: float = math.inf
+    end: Settled | Returned | None = None
+
+    def __str__(self) -> str:
+        return f"{self.message} (attempt {self.attempt}, at {self.consumer or 'an operator'})"
+
+
+@attrs.define(eq=False)
+class Consumer:
+    """One subscription of one worker."""
+
+    name: str
+    queue: str
+    worker: Worker
+    paused: bool = False
+    changed: float = attrs.Factory(now)
+    """When it was last paused or resumed."""
+    visits: dict[str, Visit] = attrs.Factory(dict)
+    """The latest delivery of each id."""
+    held: list[Visit] = attrs.Factory(list)
+    """What the server has delivered to it, and has not yet got back."""
+    calls: list[list[Visit]] = attrs.Factory(list)
+    """The handler calls that are running."""
+    last_batch: Sequence[Visit] = ()
+    last_start: float = -math.inf
+    last_finish: float = -math.inf
+    served: Counter[str] = attrs.Factory(Counter)
+    """The server's counts of deliveries and of settlement actions."""
+    announced: Any = None
+    """The state in the latest `StateChanged` event."""
+    watched: Any = None
+    """What a task in `Runtime.wait_until` saw last, if there is such a task."""
+
+    def __str__(self) -> str:
+        return self.name
+
+
+@attrs.define(eq=False)
+class Process:
+    """Runtimes and operator calls that share a broker object, and that crash together."""
+
+    broker: Client
+    nursery: trio.Nursery
+
+
+@attrs.define(eq=False)
+class Worker:
+    """One runtime. `options` has the arguments of the action `start`."""
+
+    name: str
+    process: Process
+    options: Any
+    runtime: Runtime = attrs.field(init=False)
+    consumers: list[Consumer] = attrs.Factory(list)
+    began: float = attrs.Factory(now)
+    drained: float = math.inf
+    ended: float = math.inf
+    error: BaseException | None = None
+
+    @property
+    def live(self) -> bool:
+        return self.ended == math.inf and not self.process.broker.crashed
+
+
+@attrs.define(eq=False)
+class Call:
+    """An operator's call. `before` and `published` are its queue's ids and the server's count when it began."""
+
+    name: str
+    queue: str
+    process: Process
+    before: set[str]
+    published: int
+    began: float = attrs.Factory(now)
+    ended: float = math.inf
+    result: Any = None
+
+
+@attrs.define(eq=False)
+class Fault:
+    """An injected fault of a queue or a process, where None means all. A `costly` one can use up attempts."""
+
+    queue: str | None
+    process: Process | None
+    costly: bool
+    began: float = attrs.Factory(now)
+    ended: float = math.inf
+
+
+class World:
+    """Everything in one history. `notify(moment, *arguments)` runs the checks of a moment."""
+
+    def __init__(self, nursery: trio.Nursery, max_attempts: int, log: list[str], notify: Callable[..., None]) -> None:
+        self.nursery, self.max_attempts, self.log, self.notify = nursery, max_attempts, log, notify
+        self.server = Server([*QUEUES, *DEAD.values()], self._stored, self._logged)
+        self.messages: dict[bytes, Message] = {}
+        self.stored: dict[str, tuple[str, Message]] = {}
+        """The queue and the message of each id that the server has now."""
+        self.processes: dict[int, Process] = {}
+        self.slots: dict[int, Worker] = {}
+        """The latest worker in each of the deployment's places."""
+        self.workers: list[Worker] = []
+        self.consumers: dict[str, Consumer] = {}
+        self.calls: list[Call] = []
+        self.faults: list[Fault] = []
+        self.since: defaultdict[object, dict[object, float]] = defaultdict(dict)
+        """For the checks, which note here since when something has been true."""
+        self.ending = trio.Event()
+        """Set after the last step. It ends the faults, and makes slow handlers finish."""
+        self.next_time = 0.0
+        """At an idle moment, the time until which nothing will change."""
+        self._visits: dict[str, Visit] = {}
+
+    # --- questions
+
+    @property
+    def live(self) -> list[Consumer]:
+        return [consumer for worker in self.slots.values() if worker.live for consumer in worker.consumers]
+
+    def link(self, consumer: Consumer) -> MemoryLink | None:
+        """Return the link that the server has for this subscription."""
+        links = self.server.store(consumer.queue).links
+        return next((link for link in links if self.server.links.get(link) == consumer.name), None)
+
+    def ids(self, queue: str) -> set[str]:
+        return {each for each, (where, _) in self.stored.items() if where == queue}
+
+    def is_suspect(self, visit: Visit) -> bool:
+        return visit.attempt == self.max_attempts + 1
+
+    def troubled(self, queue: str, process: Process, since: float, until: float = math.inf, *, costly: bool = False):
+        """Return whether a fault affected this process's use of the queue, or of its dead letters, in this period."""
+        return any(
+            each.began <= until
+            and each.ended >= since
+            and each.queue in (None, queue.removeprefix("dead-"))
+            and each.process in (None, process)
+            and (each.costly or not costly)
+            for each in self.faults
+        )
+
+    # --- processes
+
+    async def process(self, number: int) -> Process:
+        """Return the process with this number, which is a new one after a crash."""
+
+        async def run(task_status: trio.TaskStatus[Process]) -> None:
+            async with trio.open_nursery() as nursery:
+                task_status.started(Process(Client(f"process{number}", self.server), nursery))
+                await trio.sleep_forever()
+
+        while number not in self.processes or self.processes[number].broker.crashed:
+            started = await self.nursery.start(run)
+            if number not in self.processes or self.processes[number].broker.crashed:
+                self.processes[number] = started
+        return self.processes[number]
+
+    def crash(self, process: Process) -> None:
+        """End a process at once. Its workers are started again a second later, as a process manager would do."""
+        for worker in self.slots.values():
+            if worker.process is process and worker.live and worker.drained == math.inf:
+                self.nursery.start_soon(self._start_again, worker)
+        self.faults.append(Fault(None, process, costly=True, ended=now()))
+        process.broker.crash()
+        process.nursery.cancel_scope.cancel()
+
+    async def _start_again(self, worker: Worker) -> None:
+        await trio.sleep(1)
+        if worker.drained == math.inf:
+            await self.start(worker.options)
+
+    async def sleep(self, seconds: float) -> None:
+        """Sleep, but not beyond the last step."""
+        with trio.move_on_after(seconds):
+            await self.ending.wait()
+
+    async def call(self, number: int, name: str, queue: str, function: Callable[[Client], Awaitable[Any]]) -> None:
+        """Start an operator's call in a process."""
+        process = await self.process(number)
+
+        async def run() -> None:
+            self.calls.append(call := Call(name, queue, process, self.ids(queue), self.server.published))
+            try:
+                call.result = await function(process.broker)
+            except Exception as error:  # noqa: BLE001 -- the checks judge it
+                call.result = error
+            finally:
+                call.ended = now()
+            if not process.broker.crashed:
+                self.notify("call", call)
+
+        process.nursery.start_soon(run)
+
+    # --- workers
+
+    async def start(self, options: Any) -> None:
+        """Start a worker, unless its place is taken."""
+        process = await self.process(options.process)
+        if options.worker in self.slots and self.slots[options.worker].live:
+            return
+        worker = self.slots[options.worker] = Worker(f"worker{len(self.workers)}", process, options)
+        self.workers.append(worker)
+        worker.consumers = [Consumer(f"{worker.name}.{queue}", queue, worker) for queue in options.queues]
+        self.consumers.update({each.name: each for each in worker.consumers})
+        limits = {"max_restarts": None, "outage_timeout": None} if options.patient and HAS_STATES else {}
+        worker.runtime = Runtime(
+            *map(self._subscription, worker.consumers),
+            grace=options.grace,
+            close_timeout=CLOSE_TIMEOUT,
+            observers=[self._observe],
+            **limits,
+        )
+        process.nursery.start_soon(self._run, worker)
+
+    async def _run(self, worker: Worker) -> None:
+        try:
+            await worker.runtime.run()
+        except Exception as error:  # noqa: BLE001 -- the checks judge it
+            worker.error = error
+        finally:
+            worker.ended = now()
+        if not worker.process.broker.crashed:
+            self.notify("exit", worker)
+
+    def _observe(self, event: Any) -> None:
+        if type(event).__name__ == "StateChanged":
+            self.consumers[event.subscription].announced = event.state
+
+    def policy(self, queue: str) -> Policy:
+        return Policy(max_attempts=self.max_attempts, dead_letter=DEAD[queue], on_error=RetryAfter(3))
+
+    def _subscription(self, consumer: Consumer) -> Any:
+        options = consumer.worker.options
+        source = consumer.worker.process.broker.queue(
+            consumer.queue,
+            delays=Copies() if options.copies else Native(),
+            lease=options.lease,
+            limit=options.limit,
+            settles=SettlementMode.ALONE if options.alone else SettlementMode.TOGETHER,
+        )
+        common = {"name": consumer.name, "policy": self.policy(consumer.queue), "concurrency": options.concurrency}
+        common |= {"rate": options.rate} | ({"stuck_after": options.stuck_after} if HAS_STATES else {})
+
+        async def many(deliveries: list[Delivery[bytes]]) -> Any:
+            return await self._handle(consumer, deliveries)
+
+        async def one(delivery: Delivery[bytes]) -> Any:
+            return (await self._handle(consumer, [delivery]))[0]
+
+        if options.size > 1:
+            return BatchSubscription(source, many, size=options.size, wait=options.wait, **common)
+        return Subscription(source, one, **common)
+
+    async def _handle(self, consumer: Consumer, deliveries: list[Delivery[bytes]]) -> list[Any]:
+        process = consumer.worker.process
+        if process.broker.crashed:
+            await trio.sleep_forever()
+        batch = [consumer.visits[delivery.id] for delivery in deliveries]
+        self.notify("start", consumer, batch)
+        for visit in batch:
+            visit.started = consumer.last_start = now()
+        consumer.last_batch = batch
+        consumer.calls.append(batch)
+        try:
+            if seconds := max(visit.message.seconds for visit in batch):
+                await self.sleep(seconds)
+            if process.broker.crashed:
+                await trio.sleep_forever()
+            results = [visit.message.result if visit.message.times > 0 else "ack" for visit in batch]
+            shared = next((each for each in ("crash", "raise") if each in results), None)
+            for visit, result in zip(batch, results, strict=True):
+                visit.result = shared or result
+                visit.message.times -= 1
+            if shared == "crash":
+                self.crash(process)
+                await trio.sleep_forever()
+            if shared == "raise":
+                raise HandlerError
+            return [OUTCOMES[result] for result in results]
+        finally:
+            consumer.calls.remove(batch)
+            consumer.last_finish = now()
+
+    # --- the server's reports
+
+    def _stored(self, queue: str, id: str, outgoing: OutgoingMessage) -> None:  # noqa: A002 -- as Delivery.id
+        message = self.messages[outgoing.body]
+        message.stored.add(id)
+        self.stored[id] = queue, message
+        self.notify("store", queue, message, outgoing)
+
+    def _logged(self, entry: Entry) -> None:
+        if isinstance(entry, Delivered):
+            links = self.server.store(entry.queue).links
+            link = next(link for link in links if any(each.id == entry.id for each in link.unsettled.values()))
+            consumer = self.consumers.get(self.server.links[link])
+            visit = self._visits[entry.id] = Visit(self.stored[entry.id][1], entry.queue, consumer, entry.attempt)
+            visit.message.visits.append(visit)
+            if consumer is not None:
+                consumer.visits[entry.id] = visit
+                consumer.held.append(visit)
+                consumer.served["delivered"] += 1
+        elif isinstance(entry, Settled | Returned):
+            visit = self._visits.pop(entry.id)
+            visit.end, visit.ended = entry, now()
+            action = type(entry.verb).__name__ if isinstance(entry, Settled) else "Returned"
+            if action in ("Accept", "Reject"):
+                visit.message.stored.remove(entry.id)
+                del self.stored[entry.id]
+            if visit.consumer is not None:
+                visit.consumer.held.remove(visit)
+                visit.consumer.served[action] += 1
