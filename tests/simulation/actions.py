@@ -39,7 +39,7 @@ ACTIONS: dict[str, Action] = {}
 
 def action(weight: float, **choices: Sequence[Any]) -> Callable[[Any], Any]:
     """Register an action. After it, the history waits for `ticks` checkpoints and `then` seconds."""
-    pauses = {"then": (0, 0, 0, 0.001, 0.5, 2, 20, 20, 100, 700, 4000), "ticks": (0, 0, 1, 2, 3, 5, 8)}
+    pauses = {"then": (*[0] * 8, *[0.001, 0.5, 2, 2, 20, 20, 100] * 2, 700, 700, 4000), "ticks": (0, 0, 1, 2, 3, 5, 8)}
 
     def register(function: Any) -> Any:
         ACTIONS[function.__name__] = Action(function, weight, choices | pauses)
@@ -165,8 +165,8 @@ async def resume(world: World, step: Any) -> None:
         set_paused(consumer, False)
 
 
-def visible_state(consumer: Consumer) -> tuple[Any, ...]:
-    statistics = consumer.worker.runtime.statistics()[consumer.name]
+def visible_state(consumer: Consumer, snapshot: dict[str, Any] | None = None) -> tuple[Any, ...]:
+    statistics = (snapshot or consumer.worker.runtime.statistics())[consumer.name]
     return statistics.attached, statistics.paused, getattr(statistics, "state", None)
 
 
@@ -209,7 +209,7 @@ def _inject(world: World, fault: Fault, seconds: float, begin: Callable[[], Any]
     async def finish() -> None:
         await world.sleep(seconds)
         end()
-        fault.ended = now()
+        fault.ended, world.eventful = now(), True
 
     world.faults.append(fault)
     begin()

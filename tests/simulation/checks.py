@@ -2,7 +2,7 @@
 
 A check is a function that asserts. It runs at one kind of moment:
 
-* `idle()`: no task can run, and the clock is about to advance. So this follows every step, and every timer.
+* `idle()`: no task can run, and the clock is about to advance. So this follows every step, and all that it leads to.
 * `start(consumer, batch)`: a handler is called.
 * `store(queue, message, outgoing)`: the server stores a message.
 * `call(call)`: an operator's call has ended.
@@ -32,6 +32,8 @@ TURN = 60.0
 RECOVERY = 100.0
 """Seconds after a fault within which everything works again. The longest backoff is 60."""
 ROUNDING = 0.011
+LATE = 1.1
+"""A subscription looks ten times within `stuck_after`, so its report can be a tenth late."""
 
 CHECKS: defaultdict[str, list[Callable[..., None]]] = defaultdict(list)
 
@@ -53,7 +55,7 @@ def lasting(world: World, name: str, holds: Callable[[Consumer], Any]) -> Iterat
 
 def problems(consumer: Consumer) -> list[Any]:
     names = consumer.name, consumer.worker.process.broker.name
-    return [each for each in consumer.worker.runtime.health().problems if each.name in names]
+    return [each for each in consumer.worker.health.problems if each.name in names]
 
 
 def troubled(world: World, consumer: Consumer) -> bool:
@@ -154,13 +156,13 @@ def overdue(world: World, consumer: Consumer, since: float, extra: float = 0) ->
 @check("idle")
 def progress_or_a_reason(world: World) -> None:
     def silent(each: Consumer) -> bool:
-        starting = each.worker.runtime.health().state == "starting"
+        starting = each.worker.health.state == "starting"
         return could_start(world, each) and not problems(each) and not starting
 
     for consumer, since in lasting(world, "silent", silent):
         no_room = is_full(consumer) or any(world.is_suspect(each) for call in consumer.calls for each in call)
         finished = max(since, consumer.last_finish) if no_room else since
-        assert not overdue(world, consumer, finished, consumer.worker.options.stuck_after if no_room else 0), (
+        assert not overdue(world, consumer, finished, LATE * consumer.worker.options.stuck_after * no_room), (
             f"{consumer} has had a free handler and a ready message since {since:g} s, and health gives no reason"
         )
 
@@ -168,7 +170,7 @@ def progress_or_a_reason(world: World) -> None:
 @check("idle")
 def one_message_stops_at_most_one_worker(world: World) -> None:
     def unexplained(each: Consumer) -> bool:
-        blocked = each.worker.runtime.health().state == "starting" and any(
+        blocked = each.worker.health.state == "starting" and any(
             troubled(world, sibling) for sibling in each.worker.consumers
         )
         return could_start(world, each) and not (
@@ -205,7 +207,7 @@ def stuck_handlers_are_reported(world: World) -> None:
 
     for consumer, since in lasting(world, "stuck", stuck):
         ended = max((visit.ended for visit in consumer.visits.values() if visit.end), default=since)
-        if now() - max(since, consumer.last_finish, ended) > consumer.worker.options.stuck_after + SOON:
+        if now() - max(since, consumer.last_finish, ended) > LATE * consumer.worker.options.stuck_after + ROUNDING:
             assert "progress" in [each.operation for each in problems(consumer)], f"{consumer} is stuck in silence"
 
 
@@ -361,7 +363,7 @@ def final_ledgers_agree_with_the_server(world: World, worker: Worker) -> None:
 @check("idle")
 def states_agree_with_the_server(world: World) -> None:
     for consumer in world.live:
-        attached, paused, state = seen = visible_state(consumer)
+        attached, paused, state = seen = visible_state(consumer, consumer.worker.statistics)
         linked = world.link(consumer) is not None
         assert paused == consumer.paused, f"{consumer} reports paused={paused}"
         assert consumer.watched in (None, seen), f"wait_until saw {consumer.watched}, but {consumer} is {seen}"
@@ -380,7 +382,7 @@ def health_recovers(world: World) -> None:
     for consumer, since in lasting(world, "no cause", has_no_cause):
         if now() - since > SOON + TURN and consumer.worker.drained == math.inf:
             assert not problems(consumer), f"nothing is wrong, but health says {problems(consumer)[0]}"
-            assert consumer.worker.runtime.health().ready, f"nothing is wrong, but {consumer.worker.name} is not ready"
+            assert consumer.worker.health.ready, f"nothing is wrong, but {consumer.worker.name} is not ready"
 
 
 @check("idle")

@@ -100,6 +100,7 @@ def play(history: History, only: Collection[str] | None = None) -> Failure | Non
 
     async def main(log: list[str]) -> None:
         def notify(moment: str, *arguments: Any) -> None:
+            world.eventful = True
             for check in CHECKS[moment]:
                 if not nursery.cancel_scope.cancel_called and (only is None or check.__name__ in only):
                     try:
@@ -108,15 +109,13 @@ def play(history: History, only: Collection[str] | None = None) -> Failure | Non
                         failures.append(Failure(check.__name__, trio.current_time(), str(error)))
                         nursery.cancel_scope.cancel()
 
-        def idle(deadline: float) -> None:
-            world.next_time = deadline
-            notify("idle")
-
         async with trio.open_nursery() as nursery:
-            world, clock.idle = World(nursery, history.max_attempts, log, notify), idle
+            world = World(nursery, history.max_attempts, log, notify)
+            clock.idle = world.idle
             for name, given in history.steps:
                 step = _arguments(name, given)
                 await ACTIONS[name].run(world, step)
+                world.eventful = True
                 for _ in range(step.ticks):
                     await trio.lowlevel.checkpoint()
                 if step.then:

@@ -11,7 +11,8 @@ import attrs
 import trio
 
 import actors
-from actors import BatchSubscription, Runtime, Subscription
+from actors import BatchSubscription, Health, Runtime, Subscription
+from actors.events import Disconnected
 from links.abc import SettlementMode
 from links.memory import Delivered, Entry, MemoryLink, Returned, Settled
 from settlement import Ack, Copies, DeadLetter, Delivery, Drop, Native, OutgoingMessage, Policy, Retry, RetryAfter
@@ -20,6 +21,7 @@ from tests.simulation.server import Client, Server
 QUEUES = ("a", "b")
 DEAD = {queue: f"dead-{queue}" for queue in QUEUES}
 CLOSE_TIMEOUT = 5.0
+QUIET = 60.0
 HAS_STATES = hasattr(actors, "SubscriptionState")
 """False for the release on which known_faults.py is run."""
 OUTCOMES = {"ack": Ack(), "retry": Retry(), "delay": RetryAfter(40), "drop": Drop(), "dead letter": DeadLetter()}
@@ -89,7 +91,7 @@ class Consumer:
     last_finish: float = -math.inf
     served: Counter[str] = attrs.Factory(Counter)
     """The server's counts of deliveries and of settlement actions."""
-    announced: Any = None
+    announced: Any = "attaching" if HAS_STATES else None
     """The state in the latest `StateChanged` event."""
     watched: Any = None
     """What a task in `Runtime.wait_until` saw last, if there is such a task."""
@@ -119,6 +121,9 @@ class Worker:
     drained: float = math.inf
     ended: float = math.inf
     error: BaseException | None = None
+    health: Health = attrs.field(init=False)
+    statistics: dict[str, Any] = attrs.field(init=False)
+    """What the runtime reports at the current idle moment."""
 
     @property
     def live(self) -> bool:
@@ -172,7 +177,19 @@ class World:
         """Set after the last step. It ends the faults, and makes slow handlers finish."""
         self.next_time = 0.0
         """At an idle moment, the time until which nothing will change."""
+        self.eventful = False
+        """Whether the server, a handler, a runtime or the history has done anything since the last idle checks."""
+        self._checked = 0.0
         self._visits: dict[str, Visit] = {}
+
+    def idle(self, next_time: float) -> None:
+        """Run the idle checks. While only timers such as lease renewals fire, do that every `QUIET` seconds."""
+        if self.eventful or next_time - self._checked > QUIET:
+            self.next_time, self._checked = next_time, now()
+            for worker in self.slots.values():
+                worker.health, worker.statistics = worker.runtime.health(), worker.runtime.statistics()
+            self.notify("idle")
+            self.eventful = False
 
     # --- questions
 
@@ -286,6 +303,7 @@ class World:
             self.notify("exit", worker)
 
     def _observe(self, event: Any) -> None:
+        self.eventful |= not isinstance(event, Disconnected)
         if type(event).__name__ == "StateChanged":
             self.consumers[event.subscription].announced = event.state
 
@@ -342,7 +360,7 @@ class World:
             return [OUTCOMES[result] for result in results]
         finally:
             consumer.calls.remove(batch)
-            consumer.last_finish = now()
+            consumer.last_finish, self.eventful = now(), True
 
     # --- the server's reports
 
@@ -353,6 +371,7 @@ class World:
         self.notify("store", queue, message, outgoing)
 
     def _logged(self, entry: Entry) -> None:
+        self.eventful = True
         if isinstance(entry, Delivered):
             links = self.server.store(entry.queue).links
             link = next(link for link in links if any(each.id == entry.id for each in link.unsettled.values()))
