@@ -7,7 +7,7 @@ import trio
 
 from actors import BatchSubscription, Subscription, connected, open_runtime
 from links.memory import MemoryBroker
-from settlement import Policy
+from settlement import Policy, Retry
 from tests.actors.doubles import answers, numbered
 
 POLICY = Policy(max_attempts=1, dead_letter="dead")
@@ -108,7 +108,7 @@ def test_an_invalid_threshold_is_refused(broker, value):
 # --- a blocked event loop
 
 
-@pytest.mark.parametrize(("seconds", "calls", "warns"), [(11, 1, True), (3, 4, True), (9, 1, False)])
+@pytest.mark.parametrize(("seconds", "calls", "warns"), [(12, 1, True), (3, 4, True), (9, 1, False)])
 @pytest.mark.parametrize("in_child_task", [False, True])
 async def test_the_subscription_that_blocks_the_loop_is_named(
     broker, *, seconds, calls, warns, in_child_task, caplog, autojump_clock
@@ -128,12 +128,14 @@ async def test_the_subscription_that_blocks_the_loop_is_named(
         Subscription(broker.queue("leased", lease=30), answers(taking=60)),
         Subscription(broker.queue("blocking"), handler, concurrency=4),
     ):
-        for _ in range(2):
+        for _ in range(3):
             broker.fill("leased", [b"x"])
+            await trio.sleep(0.1)
             broker.fill("blocking", numbered(calls))
             await trio.sleep(100)
-    named = [record.subscription for record in caplog.records if "blocked the event loop" in record.getMessage()]
-    assert named == ["blocking"] * warns
+    causes = re.findall(r"the event loop was blocked for at least [\d.]+ s (.*?)\. The leases of leased", caplog.text)
+    expected = ["while these subscriptions were busy: leased, blocking", "by a handler or decoder of blocking"]
+    assert causes == expected * warns
 
 
 # --- crash isolation beside other work
@@ -191,6 +193,19 @@ async def test_a_suspect_that_waits_is_released_uncounted(broker, end, when, aut
     async with open_runtime(Subscription(broker.queue("q"), answers(), policy=POLICY)):
         await broker.until_empty("q")
     assert broker.ready("dead") == []
+
+
+@pytest.mark.parametrize("outcome", [None, Retry()])
+async def test_a_suspect_that_was_kept_waits_for_no_batch_and_no_dead_letter(broker, outcome, autojump_clock):
+    async def handler(batch):
+        return outcome if batch[0].body == b"suspect" else None
+
+    broker.fill("q", numbered(3))
+    await add_suspects(broker, b"suspect")
+    broker.close("dead")
+    subscription = BatchSubscription(broker.queue("q"), handler, size=3, wait=HOUR, policy=POLICY, concurrency=2)
+    async with open_runtime(subscription) as runtime:
+        await runtime.wait_for("q", acked=3, within=60)
 
 
 async def test_isolation_does_not_start_an_ordinary_long_job_with_room_for_one(broker, autojump_clock):
