@@ -159,12 +159,16 @@ def progress_or_a_reason(world: World) -> None:
         starting = each.worker.health.state == "starting"
         return could_start(world, each) and not problems(each) and not starting
 
-    for consumer, since in lasting(world, "silent", silent):
-        no_room = is_full(consumer) or any(world.is_suspect(each) for call in consumer.calls for each in call)
-        finished = max(since, consumer.last_finish) if no_room else since
-        assert not overdue(world, consumer, finished, LATE * consumer.worker.options.stuck_after * no_room), (
-            f"{consumer} has had a free handler and a ready message since {since:g} s, and health gives no reason"
-        )
+    def has_room(each: Consumer) -> bool:
+        return not (is_full(each) or any(world.is_suspect(visit) for call in each.calls for visit in call))
+
+    quiet = {each for each in world.live if silent(each)}
+    text = "{} has had a free handler and a ready message since {:g} s, and health gives no reason"
+    for consumer, since in lasting(world, "silent", lambda each: each in quiet and has_room(each)):
+        assert not overdue(world, consumer, since), text.format(consumer, since)
+    for consumer, since in lasting(world, "silent without room", lambda each: each in quiet and not has_room(each)):
+        threshold = LATE * consumer.worker.options.stuck_after
+        assert not overdue(world, consumer, max(since, consumer.last_end), threshold), text.format(consumer, since)
 
 
 @check("idle")
@@ -206,8 +210,7 @@ def stuck_handlers_are_reported(world: World) -> None:
         return is_working(each) and len(each.calls) >= each.worker.options.concurrency
 
     for consumer, since in lasting(world, "stuck", stuck):
-        ended = max((visit.ended for visit in consumer.visits.values() if visit.end), default=since)
-        if now() - max(since, consumer.last_finish, ended) > LATE * consumer.worker.options.stuck_after + ROUNDING:
+        if now() - max(since, consumer.last_start, consumer.last_end) > LATE * consumer.worker.options.stuck_after + ROUNDING:
             assert "progress" in [each.operation for each in problems(consumer)], f"{consumer} is stuck in silence"
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import traceback
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection
 from types import SimpleNamespace
 from typing import Any
 
@@ -21,7 +21,7 @@ Step = tuple[str, dict[str, Any]]
 
 MAX_READINGS = 500_000
 """Readings of the clock at one instant, after which tasks are taken to be spinning."""
-MAX_SHRINKS = 600
+MAX_SHRINKS = 200
 
 
 @attrs.frozen
@@ -138,30 +138,24 @@ def play(history: History, only: Collection[str] | None = None) -> Failure | Non
     return failures[0] if failures else None
 
 
-def _simpler(steps: list[Step], at: int) -> Iterator[list[Step]]:
-    """Yield variants without the step at `at` and some after it, and then without each of its arguments."""
-    for count in (8, 3, 1):
-        yield steps[:at] + steps[at + count :]
-    name, given = steps[at]
-    for key in given:
-        yield [*steps[:at], (name, {each: value for each, value in given.items() if each != key}), *steps[at + 1 :]]
-
-
 def shrink(history: History, check: str) -> History:
-    """Remove steps and arguments for as long as the same check fails."""
+    """Remove steps, and then arguments, for as long as the same check fails."""
     budget, before = MAX_SHRINKS, None
+
+    def attempt(at: int, count: int, *replacement: Step) -> None:
+        nonlocal history, budget
+        simpler = attrs.evolve(history, steps=[*history.steps[:at], *replacement, *history.steps[at + count :]])
+        if (budget := budget - 1) >= 0 and (failure := play(simpler, [check])) and failure.check == check:
+            history = simpler
+
     while history != before:
-        before, at = history, 0
-        while at < len(history.steps):
-            for steps in _simpler(history.steps, at):
-                if (budget := budget - 1) < 0:
-                    return history
-                failure = play(simpler := attrs.evolve(history, steps=steps), [check])
-                if failure is not None and failure.check == check:
-                    history = simpler
-                    break
-            else:
-                at += 1
+        before = history
+        for count in (8, 3, 1):
+            for at in reversed(range(0, len(history.steps), count)):
+                attempt(at, count)
+        for at, (name, given) in enumerate(history.steps):
+            for key in given:
+                attempt(at, 1, (name, {each: value for each, value in history.steps[at][1].items() if each != key}))
     return history
 
 

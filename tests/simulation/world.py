@@ -88,7 +88,8 @@ class Consumer:
     """The handler calls that are running."""
     last_batch: Sequence[Visit] = ()
     last_start: float = -math.inf
-    last_finish: float = -math.inf
+    last_end: float = -math.inf
+    """When a delivery last left it."""
     served: Counter[str] = attrs.Factory(Counter)
     """The server's counts of deliveries and of settlement actions."""
     announced: Any = "attaching" if HAS_STATES else None
@@ -262,7 +263,7 @@ class World:
             self.calls.append(call := Call(name, queue, process, self.ids(queue), self.server.published))
             try:
                 call.result = await function(process.broker)
-            except Exception as error:  # noqa: BLE001 -- the checks judge it
+            except* Exception as error:  # noqa: BLE001 -- the checks judge it
                 call.result = error
             finally:
                 call.ended = now()
@@ -295,7 +296,7 @@ class World:
     async def _run(self, worker: Worker) -> None:
         try:
             await worker.runtime.run()
-        except Exception as error:  # noqa: BLE001 -- the checks judge it
+        except* Exception as error:  # noqa: BLE001 -- the checks judge it
             worker.error = error
         finally:
             worker.ended = now()
@@ -360,7 +361,7 @@ class World:
             return [OUTCOMES[result] for result in results]
         finally:
             consumer.calls.remove(batch)
-            consumer.last_finish, self.eventful = now(), True
+            self.eventful = True
 
     # --- the server's reports
 
@@ -391,4 +392,5 @@ class World:
                 del self.stored[entry.id]
             if visit.consumer is not None:
                 visit.consumer.held.remove(visit)
+                visit.consumer.last_end = now()
                 visit.consumer.served[action] += 1
