@@ -210,7 +210,10 @@ def stuck_handlers_are_reported(world: World) -> None:
         return is_working(each) and len(each.calls) >= each.worker.options.concurrency
 
     for consumer, since in lasting(world, "stuck", stuck):
-        if now() - max(since, consumer.last_start, consumer.last_end) > LATE * consumer.worker.options.stuck_after + ROUNDING:
+        if (
+            now() - max(since, consumer.last_start, consumer.last_end)
+            > LATE * consumer.worker.options.stuck_after + ROUNDING
+        ):
             assert "progress" in [each.operation for each in problems(consumer)], f"{consumer} is stuck in silence"
 
 
@@ -342,9 +345,11 @@ def compare_ledger(world: World, consumer: Consumer) -> None:
         assert count <= served[action] <= count + doubt, f"{consumer}: {ledger.deliveries}, but the server has {served}"
     if ledger.in_flight != len(consumer.held):
         abandoned = sum(was_hit(world, each) for each in consumer.held)
-        assert troubled(world, consumer) or 0 < len(consumer.held) - ledger.in_flight <= abandoned, (
-            f"{consumer} reports {ledger.in_flight} in flight, but holds {len(consumer.held)}"
-        )
+        noticed = now() - max(RECOVERY, consumer.worker.options.lease or 0)  # the next renewal finds a lost lease
+        assert (
+            world.troubled(consumer.queue, consumer.worker.process, noticed)
+            or 0 < len(consumer.held) - ledger.in_flight <= abandoned
+        ), f"{consumer} reports {ledger.in_flight} in flight, but holds {len(consumer.held)}"
 
 
 @check("idle")

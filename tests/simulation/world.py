@@ -346,6 +346,7 @@ class World:
         try:
             if seconds := max(visit.message.seconds for visit in batch):
                 await self.sleep(seconds)
+            await trio.lowlevel.checkpoint_if_cancelled()  # a cancelled handler has no outcome
             if process.broker.crashed:
                 await trio.sleep_forever()
             results = [visit.message.result if visit.message.times > 0 else "ack" for visit in batch]
