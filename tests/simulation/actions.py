@@ -20,7 +20,7 @@ from actors.admin import DeadLetters, depth
 from links.errors import LinkError
 from settlement import OutgoingMessage
 from tests.simulation.server import Client
-from tests.simulation.world import DEAD, QUEUES, Consumer, Fault, Message, Worker, World, now
+from tests.simulation.world import DEAD, HAS_STATES, QUEUES, Consumer, Fault, Message, Worker, World, now
 
 WORKERS = (0, 1, 2)
 PROCESSES = (0, 0, 1, 2)
@@ -185,16 +185,16 @@ async def watch(world: World, step: Any) -> None:
             consumer.worker.process.nursery.start_soon(follow, consumer)
 
 
-@action(0.5, process=PROCESSES)
+@action(1, process=PROCESSES, seconds=(math.inf, 0, 2, 100))
 async def hold(world: World, step: Any) -> None:
-    """Keep the broker open around everything else, as a program that also publishes does."""
+    """Keep the broker open, as a program that also publishes does. It exits if that fails."""
     process = await world.process(step.process)
 
     async def run() -> None:
-        if not process.broker.is_open:
+        if HAS_STATES or not process.broker.is_open:
             try:
                 async with connected(process.broker):
-                    await trio.sleep_forever()
+                    await trio.sleep(step.seconds)
             except* (LinkError, LinkGaveUp):
                 if not process.broker.crashed:
                     world.crash(process)
@@ -288,6 +288,20 @@ def _dead_letters(world: World, broker: Client, queue: str) -> DeadLetters:
 @action(1.5, process=PROCESSES, queue=QUEUES)
 async def ask_depth(world: World, step: Any) -> None:
     await world.call(step.process, "depth", step.queue, lambda broker: depth(broker.queue(step.queue)))
+
+
+@action(1, process=PROCESSES, queue=QUEUES, after=(0, 1, 2, 3, 5, 8, 13))
+async def abandon_call(world: World, step: Any) -> None:
+    """Begin to list the dead letters, and cancel that `after` some checkpoints."""
+
+    async def run(broker: Client) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_dead_letters(world, broker, step.queue).list)
+            for _ in range(step.after):
+                await trio.lowlevel.checkpoint()
+            nursery.cancel_scope.cancel()
+
+    await world.call(step.process, "an abandoned call", DEAD[step.queue], run)
 
 
 @action(1, process=PROCESSES, queue=QUEUES)

@@ -414,6 +414,6 @@ def tools_say_what_they_missed(world: World, call: Call) -> None:
     elif call.name == "list":
         report, found = call.result
         assert report.incomplete or stayed <= found, f"the list silently left out {stayed - found}"
-    else:
+    elif call.name == "replay":
         report = call.result
         assert report.incomplete or report.failed or not stayed, f"the replay silently left {stayed}"

@@ -54,6 +54,23 @@ RELEASED = {
         ("drain", {"then": 100}),
     ])),
 }
+
+UNRELEASED = {
+    "an empty release hides stuck handlers": ("stuck_handlers_are_reported", History(0, 1, [
+        ("start", {"concurrency": 2, "process": 1, "then": 2}),
+        ("publish", {"seconds": 7200, "then": 2}),
+        ("publish", {"seconds": 7200, "then": 2}),
+        ("start", {"worker": 1, "then": 700}),
+        ("publish", {"result": "crash"}),
+        ("publish", {"result": "crash", "then": 100}),
+    ])),
+    "runtimes that share a broker stop together": ("a_runtime_stops_only_for_a_reason", History(11, 1, [
+        ("start", {"then": 2}),
+        ("start", {"worker": 1, "queues": "ab", "then": 2}),
+        ("drain", {"ticks": 1}),
+        ("drain", {"worker": 1, "then": 20}),
+    ])),
+}
 # fmt: on
 
 if __name__ == "__main__":

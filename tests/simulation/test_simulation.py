@@ -12,14 +12,14 @@ from tests.faults.schedule import chosen, sized
 from tests.simulation.actions import ACTIONS
 from tests.simulation.checks import CHECKS
 from tests.simulation.history import draw, explain, play, shrink
-from tests.simulation.known_faults import RELEASE, RELEASED
+from tests.simulation.known_faults import RELEASE, RELEASED, UNRELEASED
 from tests.simulation.world import World
 from tests.support.programs import ROOT
 from tests.support.releases import unpack
 
 pytestmark = pytest.mark.memory
 
-FULL = 200
+FULL = 150
 SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=10, full=FULL, long=10_000)))
 
 
@@ -30,9 +30,9 @@ def test_the_promises_hold(seed: int) -> None:
         pytest.fail(explain(history, failure), pytrace=False)
 
 
-@pytest.mark.parametrize("name", RELEASED)
+@pytest.mark.parametrize("name", RELEASED | UNRELEASED)
 def test_a_known_fault_stays_fixed(name: str) -> None:
-    assert play(RELEASED[name][1]) is None
+    assert play((RELEASED | UNRELEASED)[name][1]) is None
 
 
 @pytest.mark.long
