@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import json
+import math
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any
 
+import attrs
 import trio
 
+from actors.monitoring.counts import copy_counts, delivery_counts
+from actors.monitoring.sampler import INTERVAL, Sampler, check_interval
 from actors.reporting.health import Health
 from actors.runtime import Instrument, Runtime
 from actors.subscription import AnyHandler, AnySubscription
-from links.abc import ConnectionState
+from links.abc import ConnectionState, connection_of
 from links.extras import missing_extra
+from settlement.outcomes import Duration
 
 if TYPE_CHECKING:
     from actors.monitoring.metrics import Metrics
@@ -26,6 +32,7 @@ _FILES = {
     "/status.css": ("status.css", "text/css"),
     "/status.js": ("status.js", "text/javascript"),
 }
+_COSTLY = ("/metrics", "/status.json")
 _HEADERS = {
     "allow": "GET, HEAD",
     "cache-control": "no-store",
@@ -42,9 +49,13 @@ class StatusApp(Instrument):
 
     Args:
         metrics: What to serve at `/metrics`, if anything. Pass it to the runtime too.
+        depth_interval: The least time between two counts of a queue or its dead letters, or None to count nothing. A
+            runtime's instruments share the counts, so set this on any one of them.
     """
 
-    def __init__(self, *, metrics: Metrics | None = None) -> None:
+    def __init__(self, *, metrics: Metrics | None = None, depth_interval: Duration | None = INTERVAL) -> None:
+        self._depth_interval = check_interval(depth_interval)
+        self._sampler = Sampler()
         self._metrics = metrics
         self._runtime: Runtime | None = None
         self._subscriptions: dict[str, AnySubscription] = {}
@@ -60,12 +71,19 @@ class StatusApp(Instrument):
 
     def bind(self, runtime: Runtime) -> None:
         """Start reporting on `runtime`."""
-        self._runtime = runtime
+        self._runtime, self._sampler = runtime, Sampler.of(runtime, self._depth_interval)
 
-    async def serve(  # noqa: ASYNC128 -- Hypercorn calls started
+    async def run_alongside(self, runtime: Runtime) -> None:
+        """Count the queues of `runtime` from time to time. Cancellation: the counts become unknown."""
+        await Sampler.of(runtime).run(runtime)
+
+    async def serve(  # noqa: ASYNC128 -- the server calls started
         self, port: int, host: str = "127.0.0.1", *, task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Serve the application with Hypercorn until cancelled. This needs the `cli` extra.
+        """Serve the application over HTTP/1.1 until cancelled. This needs the `cli` extra.
+
+        No request can make this raise. Connections are limited in number, rate and duration, and `/metrics` and
+        `/status.json` are prepared in a thread.
 
         Args:
             port: The TCP port, or 0 for any free one.
@@ -79,14 +97,10 @@ class StatusApp(Instrument):
             The listener and its connections are closed.
         """
         try:
-            import hypercorn.trio  # noqa: PLC0415 -- an extra
+            from actors.monitoring.server import Server  # noqa: PLC0415 -- an extra
         except ModuleNotFoundError as error:
             raise missing_extra("cli", "StatusApp.serve()", error) from error
-        config = hypercorn.Config()
-        config.loglevel = "WARNING"
-        listeners = await trio.open_tcp_listeners(port, host=host)  # Hypercorn leaks its socket if binding fails
-        config.bind = [f"fd://{listener.socket.detach()}" for listener in listeners]
-        await hypercorn.trio.serve(self, config, task_status=task_status, mode="asgi")  # pyright: ignore[reportUnknownMemberType]
+        await Server(self).run(port, host, task_status.started)
 
     async def __call__(
         self, scope: Mapping[str, Any], receive: Callable[[], Awaitable[Any]], send: Callable[[Any], Awaitable[None]]
@@ -99,7 +113,10 @@ class StatusApp(Instrument):
         elif scope["type"] == "websocket":
             await send({"type": "websocket.close"})
         else:
-            status, body, content_type = self._respond(scope)
+            if "paced" in scope and scope["path"] in _COSTLY:
+                status, body, content_type = await scope["paced"](scope["path"], partial(self._respond, scope))
+            else:
+                status, body, content_type = self._respond(scope)
             headers = {**_HEADERS, "content-type": content_type, "content-length": str(len(body))}
             encoded = [(name.encode(), value.encode()) for name, value in headers.items()]
             await send({"type": "http.response.start", "status": status, "headers": encoded})
@@ -138,27 +155,42 @@ class StatusApp(Instrument):
         subscriptions: list[object] = []
         if (runtime := self._runtime) is not None:
             brokers += [
-                {"name": each.name, "connected": each.presence is ConnectionState.UP} for each in runtime.brokers
+                {"name": each.name, "connected": connection_of(each).state is ConnectionState.UP}
+                for each in runtime.brokers
             ]
             for name, statistics in runtime.statistics().items():
                 subscription, ledger = self._subscriptions[name], runtime.ledger(name)
+                queue, dead = self._sampler.sample(name), self._sampler.sample(name, dead=True)
                 subscriptions.append(
                     {
-                        "name": name,
+                        "subscription": name,
+                        "name": name,  # a released key
                         "source": subscription.source.name,
                         "concurrency": subscription.concurrency,
                         "rate": subscription.rate,
                         "lease": subscription.source.lease,
+                        "state": statistics.state.value,
+                        "reason": statistics.reason,
+                        "oldest_handler": statistics.oldest_handler,
+                        "depth": attrs.asdict(queue.depth),
+                        "depth_sample_age": queue.age,
+                        "dead_letters": dead.stored,
+                        "dead_letters_sample_age": dead.age,
                         "attached": statistics.attached,
                         "paused": statistics.paused,
                         "degraded": bool(statistics.degraded),
                         "restarts": statistics.restarts,
-                        "deliveries": {"received": ledger.received, **dict(ledger.deliveries.right)},
-                        "copies": dict(ledger.copies.right),
+                        "deliveries": delivery_counts(ledger),
+                        "copies": copy_counts(ledger),
                     }
                 )
-        # Not trio's clock, because the server may run under asyncio.
-        return {"clock": time.monotonic(), "health": self._health(), "brokers": brokers, "subscriptions": subscriptions}
+        return {
+            "clock": time.monotonic(),  # not trio's, because the server may run under asyncio
+            "health": self._health(),
+            "brokers": brokers,
+            "subscriptions": subscriptions,
+            "depth_interval": None if self._sampler.interval == math.inf else self._sampler.interval,
+        }
 
 
 def _json(status: int, value: object) -> tuple[int, bytes, str]:
