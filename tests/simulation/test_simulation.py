@@ -8,10 +8,14 @@ from pathlib import Path
 
 import pytest
 
+from links.abc import Depth
+from settlement import FinalStatus, OutgoingMessage
+from settlement.memory import Accept, PutBack
+from settlement.plans import Plan
 from tests.faults.schedule import chosen, sized
 from tests.simulation.actions import ACTIONS
 from tests.simulation.checks import CHECKS
-from tests.simulation.history import draw, explain, play, shrink
+from tests.simulation.history import History, draw, explain, play, shrink
 from tests.simulation.known_faults import RELEASE, RELEASED, UNRELEASED
 from tests.simulation.world import World
 from tests.support.programs import ROOT
@@ -41,6 +45,29 @@ def test_the_checks_find_the_known_faults_of_a_release(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.simulation.known_faults"]
     output = subprocess.check_output(command, cwd=tmp_path, env={**os.environ, "PYTHONPATH": path}, timeout=100)
     assert json.loads(output) == {name: check for name, (check, _) in RELEASED.items()}
+
+
+async def no_depth(_admin: object) -> Depth:
+    return Depth(0, 0, 0)
+
+
+PLANTED = {
+    "nothing_is_lost": ("links.memory.MemoryPublisher._store", lambda *_: None),
+    "messages_stay_intact": ("settlement.OutgoingMessage.of", lambda delivery: OutgoingMessage(delivery.body)),
+    "only_a_fault_repeats_work": ("settlement.memory._ACK", Plan(FinalStatus.RETRIED, PutBack())),
+    "ledgers_agree_with_the_server": ("settlement.memory._ACK", Plan(FinalStatus.DROPPED, Accept())),
+    "tools_say_what_they_missed": ("links.memory.admin.MemoryAdmin.depth", no_depth),
+}
+
+
+@pytest.mark.parametrize("check", PLANTED)
+def test_a_planted_bug_is_found(check: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    steps = [("publish", {}), ("publish", {"result": "dead letter"}), ("ask_depth", {"then": 2}), ("start", {})]
+    assert play(History(0, 3, steps)) is None
+    monkeypatch.setattr(*PLANTED[check])
+    failure = play(History(0, 3, steps))
+    assert failure is not None
+    assert failure.check == check
 
 
 def test_a_full_run_makes_every_choice_of_every_action() -> None:
