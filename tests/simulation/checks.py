@@ -319,7 +319,7 @@ def only_a_fault_repeats_work(world: World, _consumer: Consumer, batch: list[Vis
         assert visit.started is None or was_hit(world, visit), f"{visit} was handled twice"
         others = [each for each in visit.message.visits if each is not visit]
         done = [each for each in others if each.result in ("ack", "drop") or each.end is None]
-        if done and not any(was_hit(world, each) or was_interrupted(each) for each in others):
+        if done and not any(was_hit(world, each) or was_interrupted(each) for each in visit.message.visits):
             raise AssertionError(f"{visit} repeats {done[0]}")
 
 
