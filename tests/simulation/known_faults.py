@@ -70,6 +70,37 @@ UNRELEASED = {
         ("drain", {"ticks": 1}),
         ("drain", {"worker": 1, "then": 20}),
     ])),
+    "waits for the turn to isolate add up in silence": ("progress_or_a_reason", History(22, 2, [
+        ("start", {"worker": 2, "process": 1, "lease": 600}),
+        ("start", {"worker": 1, "queues": "ab", "concurrency": 2, "lease": 600, "then": 2}),
+        ("publish", {"process": 0, "ticks": 8}),
+        ("publish", {"count": 9, "seconds": 7200, "process": 0, "then": 700, "ticks": 3}),
+        ("start", {"process": 1, "concurrency": 4, "limit": 3}),
+        ("break_connection", {}),
+        ("publish", {"then": 100}),
+        ("kill", {"process": 1}),
+        ("publish", {"then": 700}),
+    ])),
+    "a suspect runs beside a refused dead letter": ("a_suspect_is_handled_alone", History(0, 1, [
+        ("start", {"concurrency": 2, "limit": 3, "process": 1, "then": 2}),
+        ("start", {"worker": 1, "limit": 1, "then": 2}),
+        ("refuse_dead_letters", {"seconds": 900}),
+        ("publish", {"seconds": 30, "result": "dead letter", "then": 2}),
+        ("publish", {"result": "crash", "seconds": 1, "then": 100}),
+    ])),
+    "wait_until misses a pause during a drain": ("states_agree_with_the_server", History(38, 3, [
+        ("start", {}),
+        ("watch", {}),
+        ("publish", {"seconds": 1000, "then": 0.001}),
+        ("restart", {"then": 0.001}),
+        ("pause", {"then": 2}),
+    ])),
+    "a link that breaks during start-up is shown as attached": ("states_agree_with_the_server", History(112, 1, [
+        ("publish", {}),
+        ("start", {"concurrency": 4, "then": 2}),
+        ("start", {"worker": 1, "queues": "ab", "ticks": 3}),
+        ("break_connection", {}),
+    ])),
 }
 # fmt: on
 
