@@ -614,6 +614,9 @@ class Browser(ABC):
         """Move messages atomically, resetting their attempts. `NotApplied` means that none was moved."""
         raise NotImplementedError(f"{type(self).__name__} must implement move() if moves_to() returns True")
 
+    async def rehearse(self, batch: Sequence[Received[Any]], target: QueueAdmin) -> None:  # noqa: B027 -- optional
+        """Raise `NotApplied` if `move` would fail after the batches rehearsed so far. Change nothing."""
+
 
 class QueueAdmin:
     """What `actors.admin` needs from a transport. The defaults suit a queue that is read through an ordinary link.

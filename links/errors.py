@@ -101,9 +101,11 @@ class NotApplied(SettlementError):
     Attributes:
         frees_slot: Set by a link if the cause lies in this message and holding it costs nothing. While the settlement
             is retried, the delivery then does not count towards the subscription's limit.
+        gone: Set by a `Browser` if someone else has removed all of the dead letters that it was to change.
     """
 
     frees_slot: bool = False
+    gone: bool = False
 
 
 class SettlementUnknown(SettlementError):

@@ -170,7 +170,7 @@ class DeadLetters:
             select: Which dead letters; by default all of this subscription's.
             limit: The most to select.
             rate: The most to process per second.
-            dry_run: Only count what would be selected.
+            dry_run: Only count what would be selected and, within one database, what would fail because of its id.
             progress: A synchronous function that receives a snapshot after each batch.
 
         Returns:
@@ -179,7 +179,7 @@ class DeadLetters:
         Cancellation:
             Within one database, each message is moved or not. Elsewhere, up to 100 can be left in both places.
         """
-        return await self._run("read" if dry_run else "replay", select, limit, rate, progress)
+        return await self._run("rehearse" if dry_run else "replay", select, limit, rate, progress)
 
     async def delete(
         self,
@@ -207,7 +207,7 @@ class DeadLetters:
 
     async def _run(
         self,
-        action: Literal["read", "replay", "delete"],
+        action: Literal["read", "rehearse", "replay", "delete"],
         select: Filter,
         limit: int | None,
         rate: float | None,
@@ -227,7 +227,10 @@ class DeadLetters:
             idle = self._idle or dead.idle
             async with browsing(dead, self._max_held, idle) as browser:
                 current = Pass(browser, dead, target, select, most, visit, progress, self._warn)
-                if action == "read":
+                if action == "rehearse" and browser.moves_to(target):
+                    current.dry_run = True
+                    await current.run(current.move, None)
+                elif action in ("read", "rehearse"):
                     await current.run(None, None)
                 elif action == "delete":
                     await current.run(partial(current.atomically, browser.remove), rate)

@@ -35,9 +35,10 @@ class Report:
     Attributes:
         total: How many there were at the start, if the broker tells.
         scanned: How many were examined.
-        matched: How many were selected.
+        matched: How many were selected, without those that someone else removed first.
         done: How many were replayed or deleted; 0 in a dry run.
         failed: How many were selected, but were left as they were: refused, or behind such a message with their key.
+            In a dry run, how many are already known to fail.
         foreign: How many were skipped only because they came from another source.
         errors: The causes of the first 100 failures.
         incomplete: Why some may have been missed, or None. Reaching `limit` does not set this.
@@ -76,6 +77,7 @@ class Pass:
         blocked: For each key, the id of the first message that was not replayed.
         refusals: How many messages were refused.
         stopped: Why the pass ends early.
+        dry_run: Whether changes are only rehearsed.
     """
 
     browser: Browser
@@ -93,6 +95,7 @@ class Pass:
     blocked: dict[str, str] = attrs.Factory(dict[str, str])
     refusals: int = 0
     stopped: str | None = None
+    dry_run: bool = False
 
     async def run(self, apply: Callable[[_Batch], Awaitable[None]] | None, rate: float | None) -> None:
         """Read to the end or the limit, and pass each batch of selected messages to `apply`."""
@@ -114,7 +117,7 @@ class Pass:
                     await apply(batch)
                     self._notify()
             self._notify()
-            if self.refusals >= _MAX_ERRORS and not report.done:
+            if self.refusals >= _MAX_ERRORS and not report.done and not self.dry_run:
                 self.stopped = f"stopped because the first {report.failed} all failed"
         reasons = [self.stopped, report.incomplete, self.browser.incomplete]
         if report.undecided:
@@ -196,7 +199,8 @@ class Pass:
 
     async def move(self, batch: _Batch) -> None:
         """Replay within the transport's own transactions."""
-        await self.atomically(partial(self.browser.move, target=self.target), batch, ordered=True)
+        move = self.browser.rehearse if self.dry_run else self.browser.move
+        await self.atomically(partial(move, target=self.target), batch, ordered=True)
 
     async def atomically(
         self, change: Callable[[_Batch], Awaitable[None]], batch: _Batch, *, ordered: bool = False
@@ -208,11 +212,14 @@ class Pass:
             with responding(self.dead.queue.broker):
                 await change(batch)
         except NotApplied as error:
+            if error.gone:
+                self.report.matched -= len(batch)
+                return
             if len(batch) == 1:
                 self._refused(batch[0], error, ordered=ordered)
                 return
         else:
-            self.report.done += len(batch)
+            self.report.done += 0 if self.dry_run else len(batch)
             return
         for received in batch:
             await self.atomically(change, [received], ordered=ordered)

@@ -113,5 +113,4 @@ def _time(message: DeadMessage) -> datetime | None:
 
 def _ids(message: DeadMessage) -> list[str]:
     """Return every spelling of an id that selects a message."""
-    ids = [message.id]
-    return ids + [spelling for each in ids if _UUID.fullmatch(each) for spelling in (each.lower(), each.upper())]
+    return [message.id, message.id.lower(), message.id.upper()] if _UUID.fullmatch(message.id) else [message.id]

@@ -271,8 +271,9 @@ def _change(terminal: Terminal, application: Application, options: dict[str, Any
     if terminal.as_json:
         terminal.json({"subscription": name, "action": action, "dry_run": dry_run, **attrs.asdict(report)})
     else:
-        result = f"Would {action} {report.matched}" if dry_run else f"{past} {report.done}"
-        terminal.line(f"{result} of {report.scanned} examined{f'; {report.failed} failed' if report.failed else ''}.")
+        result = f"Would {action} {report.matched - report.failed}" if dry_run else f"{past} {report.done}"
+        failed = f"; {report.failed} {'would fail' if dry_run else 'failed'}"
+        terminal.line(f"{result} of {report.scanned} examined{failed if report.failed else ''}.")
     code = _conclude(terminal, report)
     if not code and report.matched < min(len(set(options["ids"])), options["limit"] or len(options["ids"])):
         terminal.note("error", "not every --id matched a dead letter")

@@ -289,7 +289,9 @@ class Law:
     async def dry_run(self):
         select, limit, _, count = await self.choose()
         report = await self.run(self.ours, self.rng.choice(["delete", "replay"]), select, count, limit, dry_run=True)
-        assert (report.matched, report.done, report.failed, report.incomplete) == (count, 0, 0, None), report
+        assert (report.matched, report.done, report.incomplete) == (count, 0, None), report
+        assert not report.failed or self.id_type in ("text", "uuid"), report
+        assert all("already has a row with the id" in each or "stays behind" in each for each in report.errors)
 
     async def delete(self):
         await self.remove(self.ours, "delete", await self.choose())

@@ -52,6 +52,16 @@ class Rows(QueueAdmin):
         return await self.database.call(function, doing, idempotent=idempotent, table=self.table.name)
 
 
+class _Gone(NotApplied):
+    """Another connection has replayed or deleted the rows."""
+
+    gone = True
+
+
+class _IdInUse(StatementFailed):
+    """The queue has a row with a dead letter's id, and cannot generate another."""
+
+
 class DeadRow(NamedTuple):
     """The token of a dead letter: its stored values, and the time in its `dead_at` column."""
 
@@ -75,6 +85,8 @@ class TableBrowser(Browser):
         self._fingerprint: object = None
         self._renumbered: set[str | None] = set()
         """The keys of which a row was given a new id. Their later rows need one too, to stay behind it."""
+        self._rehearsed: set[str] = set()
+        """The ids that a dry run would have added to the queue by now."""
 
     async def _prepare(self, session: Session) -> None:
         reads = self._reads = self._queue = await self._dead.statements(session)
@@ -163,22 +175,52 @@ class TableBrowser(Browser):
         if target is not None:
             target.database.published(target.table.name, target.group)
 
-    async def _change(self, session: Session, batch: Sequence[Received[Any]], target: Rows | None) -> None:
-        tables, ids = [self._dead.table.name, (target or self._dead).table.name], [each.token.row.id for each in batch]
-        if (fingerprint := await self._catalog.fingerprint(session, tables)) != self._fingerprint:
+    async def rehearse(self, batch: Sequence[Received[Any]], target: Any) -> None:
+        async def choose_ids(session: Session) -> list[Any]:
+            await self._refresh(session, target)
+            if self._is_in_place(target) or not self._copies_rows() or self._queue.id.filled:
+                return []
+            try:
+                return await self._choose_ids(session, batch)
+            except _IdInUse as error:
+                raise NotApplied(str(error)) from error
+
+        self._rehearsed.update(map(name_of, await target.call(choose_ids, f"table {self._dead.table.name!r}")))
+
+    def _tables(self, target: Rows | None) -> list[str]:
+        return [self._dead.table.name, (target or self._dead).table.name]
+
+    def _is_in_place(self, target: Rows | None) -> bool:
+        return target is not None and self._reads.schema.location == self._queue.schema.location
+
+    async def _refresh(self, session: Session, target: Rows | None) -> None:
+        """Read both schemas, unless they are unchanged."""
+        if (fingerprint := await self._catalog.fingerprint(session, self._tables(target))) != self._fingerprint:
             session.forget_prepared()
             await self._prepare(session)
             self._queue = await target.statements(session, validate=True) if target else self._reads
             self._fingerprint = fingerprint
-        dead, schema = self._reads, self._reads.schema
-        in_place = target is not None and schema.location == self._queue.schema.location
+
+    async def _check_not_gone(self, session: Session, ids: list[Any]) -> None:
+        """Raise `NotApplied` if none of these rows is a dead letter any more, not even a leased one."""
+        reads = self._reads
+        query = f"{reads.ids_in(reads.schema)} AND {reads.unfinished}"
+        if not (await session.execute(query, {"group": self._dead.group, "ids": ids})).rows:
+            raise _Gone("another connection has replayed or deleted the row")
+
+    async def _change(self, session: Session, batch: Sequence[Received[Any]], target: Rows | None) -> None:
+        await self._refresh(session, target)
+        dead, schema, in_place = self._reads, self._reads.schema, self._is_in_place(target)
+        ids = [each.token.row.id for each in batch]
         renumbered: set[str | None] = set()
         async with session.atomic():
             locked = await self._select(session, [*dict.fromkeys(ids)], schema.for_update)
+            if not locked:
+                await self._check_not_gone(session, ids)
             if len({each.delivery.id for each in locked}) < len(locked):
                 raise StatementFailed("several rows have this id; give them distinct ids")
             if set(map(_content, locked)) != set(map(_content, batch)):
-                raise StatementFailed("another connection has changed, claimed or removed the row")
+                raise StatementFailed("another connection has changed or claimed the row")
             if target is not None and (in_place or self._copies_rows()):
                 renumbered = await self._restore_rows(session, batch, target, in_place=in_place)
             elif target is not None:
@@ -190,7 +232,8 @@ class TableBrowser(Browser):
                 keys += [key for key in await self._catalog.foreign_keys(session, schema) if not key.restricts]
                 if keys:
                     raise StatementFailed(f"deleting it could affect rows of {listed(keys)} by foreign key; use SQL")
-            if await self._catalog.fingerprint(session, tables) != fingerprint:  # a column may have been left behind
+            if await self._catalog.fingerprint(session, self._tables(target)) != self._fingerprint:
+                # A column may have been left behind.
                 raise StatementFailed("a table was altered during the transaction", Failure.CONFLICT)
         self._renumbered |= renumbered
 
@@ -274,12 +317,13 @@ class TableBrowser(Browser):
         found = await session.execute(queue.ids_in(queue.schema), {"ids": ids})
         taken = {name_of(row_id) for (row_id,) in found.rows}
         if not queue.id.filled:
-            for row_id in ids:
-                if name_of(row_id) in taken:
-                    raise StatementFailed(
-                        f"table {table.name!r} already has a row with the id {name_of(row_id)}; replay this dead "
-                        "letter when that row is gone, or delete it"
+            for name in map(name_of, ids):
+                if name in taken or name in self._rehearsed:
+                    raise _IdInUse(
+                        f"table {table.name!r} already has a row with the id {name}; replay this dead letter when that "
+                        "row is gone, or delete it"
                     )
+                taken.add(name)
             return ids
         upcoming = await self._catalog.next_id(session, queue.schema, table.id) if queue.id.integer else None
         keys, chosen = {*self._renumbered}, list[Any]()

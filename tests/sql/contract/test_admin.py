@@ -2,12 +2,15 @@
 
 import re
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from urllib.parse import urlsplit
 
 import attrs
 import pytest
+import trio
 
 from actors import Subscription, open_runtime
 from actors.admin import DeadLetters, Filter, check, depth
@@ -405,3 +408,41 @@ async def test_null_headers_are_null_after_a_replay(variant, in_place, request):
     await dead_letter_all(subscription, 1)
     assert (await DeadLetters(subscription).replay()).done == 1
     assert backend.run("SELECT headers FROM jobs") == [(None,)]
+
+
+@backends("lease")
+@pytest.mark.parametrize("in_place", [False, True])
+async def test_a_replay_leaves_out_the_rows_that_another_has_moved(variant, in_place, request):
+    backend = Backend.of(variant, 1, request)
+    jobs = attrs.evolve(Table.standard("jobs"), dead_at="died" if in_place else None)
+    first, second = (subscribe(backend.queue(jobs), "died" if in_place else "dead_jobs", refuse) for _ in range(2))
+    await first.source.broker.create(jobs)
+    backend.run("INSERT INTO jobs (body, partition_key) VALUES ('a', 'k'), ('b', 'k'), ('c', 'k')")
+    await dead_letter_all(first, 3)
+
+    def overtaken(message):
+        """The other replay runs after this one has read its page."""
+        if message.body == b"a":
+            with ThreadPoolExecutor() as pool:
+                assert pool.submit(trio.run, partial(DeadLetters(second).replay, limit=2)).result().done == 2
+        return True
+
+    report = await DeadLetters(first).replay(Filter(where=overtaken))
+    assert (report.matched, report.done, report.failed, report.errors) == (1, 1, 0, [])
+    assert (await depth(first.source)).ready == 3
+
+
+@backends("lease")
+async def test_a_dry_run_predicts_the_ids_that_are_in_use(variant, request):
+    backend, jobs = Backend.of(variant, 1, request), Table.standard("jobs", id_type="text")
+    subscription = subscribe(backend.queue(jobs), "dead_jobs", refuse)
+    await subscription.source.broker.create(jobs)
+    insert = "INSERT INTO jobs (id, body, partition_key) VALUES (?, 'x', ?)"
+    for row in (("twice", None), ("twice", None), ("queued", "k"), ("then", "k"), ("unique", None)):
+        backend.run(insert, *row)
+        await dead_letter_all(subscription, 1)
+    backend.run(insert, "queued", None)
+    letters = DeadLetters(subscription)
+    predicted = await letters.replay(dry_run=True)
+    assert (predicted.matched, predicted.done, predicted.failed, await letters.count()) == (5, 0, 3, 5)
+    assert await letters.replay() == attrs.evolve(predicted, done=2)
