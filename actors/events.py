@@ -207,12 +207,20 @@ class EventDispatcher:
         self.observers = observers
         self.failure: ObserverFailed | None = None
         """The first failure of any observer."""
+        self.waiters: set[trio.CancelScope] = set()
+        """The scopes that the next event cancels."""
         self._failed = trio.Event()
 
     def __bool__(self) -> bool:
-        return bool(self.observers)
+        return bool(self.observers or self.waiters)
+
+    def wake_waiters(self) -> None:
+        """Make waiters check their conditions again."""
+        for scope in self.waiters:
+            scope.cancel()
 
     def __call__(self, event: Event) -> None:
+        self.wake_waiters()
         for observer in self.observers:
             try:
                 copy_context().run(observer, event)

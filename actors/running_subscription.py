@@ -67,12 +67,12 @@ class RunningSubscription:
         self.subscription = subscription
         self.source = subscription.source
         self.recorder = LedgerRecorder(name, dispatch)
-        self._drain = drain
+        self._drain, self._dispatch = drain, dispatch
         self._throttle = Throttle(subscription.rate)
         self._state = StateMachine(lambda state, reason: dispatch(StateChanged(name, state, reason)))
         publishers = Publishers(self.source.broker)
         self._timer = DelayTimer(self.source.copies, publishers, self.recorder, drain)
-        isolation = Isolation(name, subscription.policy)
+        isolation = Isolation(self.recorder, subscription.policy)
         self._services = Services(
             subscription,
             self.recorder,
@@ -181,9 +181,7 @@ class RunningSubscription:
                 await trio.sleep_forever()  # `StartUp.complete` raises it with the other refusals
             startup.failed(self.subscription.name)
         self.recorder.degrade(LINK, error, self)
-        if self._throttle.paused and startup.gate.is_set():
-            self._supervisor.reset()  # a paused subscription does not give up
-        return self._supervisor.failed(error)
+        return self._supervisor.failed(error, paused=self.paused and startup.gate.is_set())
 
     def connection_failed(self, error: LinkError) -> None:
         """Show the connection's latest error as the link's, unless the subscription needs no link."""
@@ -199,6 +197,7 @@ class RunningSubscription:
             name = self.subscription.name
             log.info("%s: %s", name, "paused" if paused else "resumed", extra=log_fields(name))
             self.update_state()
+            self._dispatch.wake_waiters()  # `Statistics.paused` has changed, even if the state has not
 
     def update_state(self) -> None:
         """Act on a pause, a resume or a drain. A pause waits for start-up, which must attach every link once."""
@@ -231,6 +230,11 @@ class RunningSubscription:
         """Return whether a delivery has been in flight since then."""
         session = self._session
         return session is not None and (session.in_flight.taken > 0 or session.in_flight.last_freed >= time)
+
+    @property
+    def paused(self) -> bool:
+        """Whether a pause has been requested."""
+        return self._throttle.paused
 
     @property
     def ready(self) -> bool:

@@ -387,6 +387,7 @@ class Runtime:
                     await startup.complete()
                 self._started = True
                 self._update_states()
+                self._dispatch.wake_waiters()
                 started()
                 if starting.cancel_called:  # drained before any delivery was received
                     nursery.cancel_scope.cancel()
@@ -422,6 +423,10 @@ class Runtime:
         def needed() -> bool:
             return dependents is None or any(running.publishing for running in self._subscriptions.values())
 
+        def paused() -> bool:
+            users = (each for each in self._subscriptions.values() if dependents is None or broker in each.brokers)
+            return all(each.paused for each in users)
+
         return Connection(
             broker,
             self._drain.step_timeout,
@@ -430,6 +435,7 @@ class Runtime:
             dependents=tuple(dependents or ()),
             on_failure=on_failure,
             needed=needed,
+            paused=paused,
         )
 
 

@@ -949,6 +949,10 @@ async def using(
 READING_POLICY: Final = Policy()
 """Internal. The policy of a link that only reads dead letters, to which advice about retries does not apply."""
 
+CHECKING: ContextVar[dict[object, Any] | None] = ContextVar("checking", default=None)
+"""Internal. Set while `check` attaches a link that never receives. A transport that allows one consumer per queue
+registers the link here, so that it conflicts only with the other links of that check."""
+
 OPEN_BROKER: ContextVar[Callable[[Broker], None] | None] = ContextVar("open_broker", default=None)
 """Internal. In a handler, makes its runtime keep one more broker connected until it stops."""
 

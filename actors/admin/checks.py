@@ -15,7 +15,7 @@ from actors.running_subscription import warn_of_default_drop
 from actors.session.attach import attach
 from actors.subscription import AnySubscription, BatchSubscription
 from actors.supervision.stored_delay_relay import relay_subscriptions
-from links.abc import Publisher, Source, log
+from links.abc import CHECKING, Publisher, Source, log
 from links.errors import LinkBroken, LinkError, LinkRefused
 from settlement.groups import leaves
 
@@ -45,8 +45,8 @@ class Finding:
 async def check(*subscriptions: AnySubscription) -> list[Finding]:
     """Connect, and validate each subscription without receiving a message or calling a handler.
 
-    Call this before the subscriptions run, and while no others do: it takes all of the library's warnings, whatever
-    the logging configuration, and most are issued only once.
+    Call this before any subscription runs: it takes all of the library's warnings, whatever the logging configuration,
+    and most are issued only once. It does not disturb one that is running.
 
     Args:
         *subscriptions: The subscriptions to check.
@@ -78,6 +78,7 @@ async def check(*subscriptions: AnySubscription) -> list[Finding]:
     with diverted_warnings(partial(add, "warning")), reporting("the check ended early: "):
         # The links stay attached together, because a broker can refuse a combination.
         async with AsyncExitStack() as stack:
+            stack.callback(CHECKING.reset, CHECKING.set({}))
             for subscription in (*subscriptions, *relays):
                 name = subscription.name
                 _review_policy(subscription)

@@ -36,7 +36,8 @@ class Health:
 
     Attributes:
         state: `"starting"` until every link has attached, then `"running"`, `"draining"` and `"stopped"`.
-        ready: Whether the runtime is running, and every subscription is either attached or paused.
+        ready: Whether the runtime is running, and every subscription is attached, paused, or changing to a new link
+            although nothing has failed.
         problems: The operations that are failing.
     """
 

@@ -168,7 +168,9 @@ class LedgerRecorder:
 
     def _clear(self, operation: str, *, abandoned: bool) -> None:
         del self._reporters[operation], self._logged_causes[operation], self.degraded[operation]
-        text = "%s: stopped waiting for %s, which had not succeeded" if abandoned else "%s: %s is no longer failing"
+        text = "%s: %s is no longer failing"
+        if abandoned:
+            text = "%s: the problem with %s is no longer reported, because that work was abandoned"
         log.warning(text, self.subscription, operation, extra=log_fields(self.subscription))
         if self._dispatch:
             self._dispatch(Recovered(self.subscription, abandoned))

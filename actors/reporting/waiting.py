@@ -1,4 +1,4 @@
-"""Waits for a state of the runtime. A waiter is an observer for as long as it waits, and costs nothing otherwise."""
+"""Waits for a state of the runtime. Every event wakes a waiter, and without one that costs nothing."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 import attrs
 import trio
 
-from actors.events import Event, EventDispatcher
+from actors.events import EventDispatcher
 from links.abc import require_trio
 from settlement.callables import sync_call_problem
 from settlement.ledger import Ledger
@@ -43,15 +43,12 @@ async def wait_until(
 async def _next_event(dispatch: EventDispatcher, finished: trio.Event) -> None:
     scope = trio.CancelScope()
 
-    def wake(_: Event) -> None:
-        scope.cancel()
-
-    dispatch.observers += (wake,)
+    dispatch.waiters.add(scope)
     try:
         with scope:
             await finished.wait()
     finally:
-        dispatch.observers = tuple(each for each in dispatch.observers if each is not wake)
+        dispatch.waiters.remove(scope)
     await trio.lowlevel.checkpoint_if_cancelled()  # a failed runtime cancels its block, and raises the better error
 
 

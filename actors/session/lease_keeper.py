@@ -144,7 +144,8 @@ class LeaseKeeper:
     def _log(self, received: Received[Any]) -> None:
         log.warning(
             "%s: the lease of delivery %s was lost, so its processing is cancelled and the message may be handled "
-            "again. If this recurs, use a longer lease and check that no handler blocks the event loop",
+            "again. If this recurs while the broker is reachable, use a longer lease and check that no handler blocks "
+            "the event loop",
             *(self._subscription, received.delivery.id),
             extra=log_fields(self._subscription, received.delivery),
         )

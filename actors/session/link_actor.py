@@ -61,9 +61,6 @@ MAX_RECEIVE_FAILURES: Final = 5
 HEALTHY_AFTER: Final = 60.0
 """Seconds after which an idle link counts as healthy."""
 
-REPORT_WAIT_AFTER: Final = 10
-"""Seconds for which a suspect waits for running handlers before the subscription is degraded."""
-
 
 class Ending(Enum):
     """Why a session ended, if it did not fail.
@@ -183,7 +180,7 @@ class LinkActor:
         return self.in_flight.taken - len(backlog) - len(self.in_flight.aside) - len(self._suspects)
 
     def _load(self, backlog: Backlog) -> Load | None:
-        if self._throttle.paused or self._drain.requested.is_set():
+        if self._drain.requested.is_set() or (self._throttle.paused and backlog.idle_workers):
             return None
         in_flight, now = self.in_flight, self.in_flight.now()
         return Load(
@@ -218,22 +215,25 @@ class LinkActor:
             self._link.degraded = partial(recorder.link_degraded, self._link)
             self.update_state()
             attached()
-            await gate.wait()
             try:
-                if self._should_detach:
-                    self._end(Ending.PAUSED)
-                else:
-                    await self._consume(progressed)
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._link.until_broken)
+                    await gate.wait()
+                    if self._should_detach:
+                        self._end(Ending.PAUSED)
+                    else:
+                        await self._consume(progressed)
+                    nursery.cancel_scope.cancel()
             finally:
                 self.in_flight.close()
                 recorder.link_closed(self._link)
+                self._link.degraded = lambda _operation, _reason: None  # nobody would withdraw a later report
         return self._ending or Ending.ISOLATED
 
     async def _consume(self, progressed: Callable[[], None]) -> None:
         services, stuck_after = self._services, self._subscription.stuck_after
         async with trio.open_nursery() as background:
             background.start_soon(self._watch_drain)
-            background.start_soon(self._link.until_broken)
             background.start_soon(_report_idle_progress, progressed)
             if self._keeper is not None:
                 background.start_soon(self._keeper.run, self._link)
@@ -421,10 +421,12 @@ class LinkActor:
     async def _isolate_here(self, backlog: Backlog) -> None:
         """Handle the first suspect once nothing else is in flight. Cancellation: the caller releases what is left."""
         await trio.sleep(QUIET)  # the stopped link releases the messages that were on their way
-        await self._wait_for_handlers()
+        await self._services.isolation.wait_for(self._until_handlers_have_ended, "the running handlers have finished")
         with trio.move_on_after(WIND_DOWN):
             while self._unfinished(backlog):
                 await self.in_flight.changed()
+        if self.in_flight.taken > len(self._suspects):
+            return  # only detaching returns the others, so the next session handles the suspect
         await trio.sleep_until(self._throttle.next_start)
         async with self._services.isolation.turn():
             await trio.lowlevel.checkpoint_if_cancelled()
@@ -441,20 +443,9 @@ class LinkActor:
             while backlog or self._running_handlers:
                 await self._until_a_handler_may_have_ended()
 
-    async def _wait_for_handlers(self) -> None:
-        recorder, operation, since = self._services.recorder, "crash isolation", self.in_flight.now()
-        problem = (
-            f"delivery {self._suspects[0].delivery.id} is past its retry limit and must be handled alone, so this "
-            "subscription receives nothing until its running handlers finish. Other workers keep consuming"
-        )
-        try:
-            while self._running_handlers:
-                if self.in_flight.now() - since >= REPORT_WAIT_AFTER:
-                    recorder.degrade(operation, problem, self, retrying=False)
-                await self._until_a_handler_may_have_ended()
-            recorder.recover(operation)
-        finally:
-            recorder.withdraw(operation, self)
+    async def _until_handlers_have_ended(self) -> None:
+        while self._running_handlers:
+            await self._until_a_handler_may_have_ended()
 
     async def _until_a_handler_may_have_ended(self) -> None:
         with trio.move_on_after(QUIET):  # a handler whose delivery is then held frees no slot

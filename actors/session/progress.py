@@ -21,7 +21,7 @@ CHECKS: Final = 10
 
 @attrs.frozen
 class Load:
-    """A snapshot of the work of a session that is not paused.
+    """A snapshot of the work of a session.
 
     Attributes:
         idle_workers: The workers that wait for a delivery.
@@ -58,7 +58,7 @@ def obstacle(load: Load, stuck_after: float) -> str | None:
 async def watch_progress(
     stuck_after: float, load: Callable[[], Load | None], in_flight: InFlight, recorder: LedgerRecorder
 ) -> None:
-    """Keep the subscription degraded while it is stuck. `load` returns None during a pause or a drain.
+    """Keep the subscription degraded while it is stuck. `load` returns None if a pause or a drain is the reason.
 
     Cancellation: the report is withdrawn.
     """
@@ -67,7 +67,7 @@ async def watch_progress(
             now = load()
             problem = None if now is None or not in_flight.taken else obstacle(now, stuck_after)
             if problem is not None:
-                recorder.degrade(OPERATION, problem, in_flight, retrying=False)
+                recorder.degrade(OPERATION, recorder.degraded.get(OPERATION, problem), in_flight, retrying=False)
             elif now is None:
                 recorder.withdraw(OPERATION, in_flight)
             else:

@@ -30,6 +30,7 @@ class Connection:
 
     `dependents` names the subscriptions that consume from the broker. `on_failure` is called with each connection
     failure after start-up. During a drain, the broker is reconnected only while `needed()` is true or others use it.
+    While `paused()` is true, it does not give up.
     """
 
     def __init__(
@@ -42,6 +43,7 @@ class Connection:
         dependents: tuple[str, ...] = (),
         on_failure: Callable[[LinkError], None] = lambda _: None,
         needed: Callable[[], bool] = lambda: True,
+        paused: Callable[[], bool] = lambda: False,
     ) -> None:
         self._broker = broker
         self._shared = connection_of(broker)
@@ -50,7 +52,7 @@ class Connection:
         self._supervisor = supervisor
         self._dependents = dependents
         self._on_failure = on_failure
-        self._needed = needed
+        self._needed, self._paused = needed, paused
         self._scope = trio.CancelScope(shield=True)
         self._finished = trio.Event()
 
@@ -88,7 +90,7 @@ class Connection:
                     self._on_failure(error)
                 else:
                     await self._fail_start_up(startup, error)
-                await self._back_off(self._supervisor.failed(error))
+                await self._back_off(self._supervisor.failed(error, paused=startup.gate.is_set() and self._paused()))
 
     async def _follow(self, startup: StartUp) -> None:
         """Wait for as long as an earlier user keeps the broker connected."""

@@ -15,13 +15,14 @@ At concurrency 1 it is always the first, which keeps the order of the messages a
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
 import attrs
 import trio
 
+from actors.reporting.recorder import LedgerRecorder
 from links.abc import Received, log, log_fields
 from settlement.policy import Policy
 
@@ -34,6 +35,9 @@ WIND_DOWN: Final = 10.0
 """Seconds for which held delays and failing settlements can postpone what comes next, once all handlers are done."""
 LOCK_TIMEOUT: Final = 60.0
 """Seconds to wait for the isolation of other subscriptions, which may be stuck or depend on this one."""
+REPORT_AFTER: Final = 10.0
+"""Seconds for which a suspect waits before the subscription is degraded."""
+OPERATION: Final = "crash isolation"
 
 _LOCK = trio.lowlevel.RunVar[trio.Lock]("isolation")
 
@@ -67,10 +71,10 @@ def split(waiting: Sequence[Received[Any]], policy: Policy, *, concurrency: int,
 class Isolation:
     """What one subscription remembers from one isolation to the next."""
 
-    def __init__(self, subscription: str, policy: Policy) -> None:
+    def __init__(self, recorder: LedgerRecorder, policy: Policy) -> None:
         self.quiet = QUIET
         """Seconds for which a session with room for one delivery waits for a suspect."""
-        self._name, self._policy = subscription, policy
+        self._name, self._recorder, self._policy = recorder.subscription, recorder, policy
         self._saw_suspect = False
 
     @asynccontextmanager
@@ -81,13 +85,32 @@ class Isolation:
         self._saw_suspect = False
         try:
             with trio.move_on_after(LOCK_TIMEOUT):
-                await lock.acquire()
+                await self.wait_for(lock.acquire, "another subscription of this process has handled its own")
             yield
         finally:
             if lock.statistics().owner is trio.lowlevel.current_task():
                 lock.release()
         self.quiet = QUIET if self._saw_suspect else min(self.quiet * 2, MAX_QUIET)
         log.info("%s: crash isolation has ended", self._name, extra=log_fields(self._name))
+
+    async def wait_for(self, wait: Callable[[], Awaitable[None]], until: str) -> None:
+        """Call `wait`, with the subscription degraded if that takes long. Cancellation: the report is withdrawn."""
+
+        async def report() -> None:
+            await trio.sleep(REPORT_AFTER)
+            problem = (
+                f"a message is past its retry limit and must be handled alone, so nothing is received until {until}"
+            )
+            self._recorder.degrade(OPERATION, problem, self, retrying=False)
+
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(report)
+                await wait()
+                nursery.cancel_scope.cancel()
+            self._recorder.recover(OPERATION)
+        finally:
+            self._recorder.withdraw(OPERATION, self)
 
     def found(self, received: Received[Any]) -> None:
         """Note a delivery past the retry limit during a turn, and warn if its handler is about to be called."""

@@ -126,11 +126,14 @@ class RestartPolicy:
         """Leave time spent waiting for a connection out of the outage."""
         self._last_healthy += waited
 
-    def failed(self, now: float, *, jitter: float) -> Decision:
-        """Note that the current session failed, and decide what follows."""
+    def failed(self, now: float, *, jitter: float, excused: bool = False) -> Decision:
+        """Note that the current session failed, and decide what follows. If `excused`, that is a restart."""
         attached, progressed = self._attached, self._progressed
         self._attached = self._progressed = False
         self._stalled = attached and not progressed
+        if excused:
+            self._last_healthy, self._failures = now, 1 if progressed else self._failures + 1
+            return Restart(backoff(self._failures, jitter))
         if progressed:
             self._last_healthy = now
             self._failures = 0

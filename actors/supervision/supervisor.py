@@ -55,16 +55,17 @@ class Supervisor:
         self.history.attached()
         self._dispatch(Attached(self._name))
 
-    def failed(self, error: LinkError) -> float:
+    def failed(self, error: LinkError, *, paused: bool) -> float:
         """Note and report the failure of a session, and return the seconds until the next. Raises `LinkGaveUp`.
 
-        The loss of a connection counts against that connection, and not against its links.
+        The loss of a connection counts against that connection, and not against its links. Nothing counts while
+        everything that needs the link or connection is `paused`.
         """
         if self._subscription is not None and isinstance(error, ConnectionBroken):
             delay = None
             self.history.connection_lost(trio.current_time())
         else:
-            decision = self.history.failed(trio.current_time(), jitter=random.random())  # noqa: S311
+            decision = self.history.failed(trio.current_time(), jitter=random.random(), excused=paused)  # noqa: S311
             if isinstance(decision, GiveUp):
                 raise LinkGaveUp(self._name, f"{decision.why}; last error: {error}") from error
             delay = decision.delay

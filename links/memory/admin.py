@@ -22,6 +22,12 @@ class MemoryAdmin(QueueAdmin):
     async def read_warning(self) -> None:
         """Return None, because a release is not counted."""
 
+    async def missed(self) -> str | None:
+        """Name another link, which may have taken messages since the pass counted them."""
+        if len(self._store.links) > 1:
+            return f"{self.name!r} has another consumer, which may hold messages; stop it and run this again"
+        return None
+
     def clears(self, header: str) -> bool:
         """Include this broker's retry header."""
         return header == self._store.broker.retry_header or super().clears(header)

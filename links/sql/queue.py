@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import attrs
 import trio
 
-from links.abc import Link, Lost, Publisher, SettlementMode, Source, in_background
+from links.abc import CHECKING, Link, Lost, Publisher, SettlementMode, Source, in_background
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused
 from links.sql.engine.codec import RowReader, load_object
 from links.sql.engine.custom import check_custom
@@ -434,7 +434,10 @@ class SqlQueue(Source[R]):
         await self.broker.until_up()  # last, because the connections may be replaced during any wait
         connections, store = database.connections, dialect.store(spec)
         pool = TransactionPool(dialect, limit, connections.queues.is_outdated)
-        schedule = self._schedule = PollSchedule(self._poll_interval, self._schedule, handover=self._stores)
+        checking = CHECKING.get() is not None
+        schedule = PollSchedule(self._poll_interval, None if checking else self._schedule, handover=self._stores)
+        if not checking:
+            self._schedule = schedule
         reader = RowReader(self.table, self.name, policy)
         context = LinkContext(spec, connections, schedule, database.wake, reader, as_seconds(close_timeout), limit)
         async with AsyncExitStack() as stack:
@@ -451,6 +454,8 @@ class SqlQueue(Source[R]):
                 if dialect.single_writer and isinstance(store, AdvisoryStore):
                     new_holder = partial(SharedHolder, connections.queues, store, pool)
                 link = LockLink(context, new_holder, lost, size)
+                if checking:
+                    link.stop()  # or its slots would claim rows
                 await stack.enter_async_context(in_background(link.run))
             link.counts_crashes = not isinstance(facts.claim, sql.RowLock)
             stack.push_async_callback(link.aclose)

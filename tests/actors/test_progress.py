@@ -63,6 +63,9 @@ async def test_handlers_that_all_hang_are_reported_until_one_returns(broker, siz
             broker.fill("q", [b"more"] * trickle)
         assert runtime.statistics()["q"].oldest_handler == 120
         assert runtime.health().ready
+        runtime.pause()
+        await trio.sleep(60)
+        assert operations(runtime) == ["progress"]
         release.set()
         with trio.fail_after(1):
             await runtime.wait_until(lambda: not runtime.health().degraded)
@@ -84,7 +87,7 @@ async def test_a_settlement_that_hangs_is_reported(broker, autojump_clock):
         pytest.param({}, 299, 9, id="slow but steady"),
         pytest.param({"rate": 0.001}, 0, 9, id="a low rate"),
         pytest.param({"stuck_after": None}, HOUR, 9, id="turned off"),
-        pytest.param({"name": "paused"}, HOUR, 9, id="paused"),
+        pytest.param({"name": "paused", "concurrency": 2}, HOUR, 1, id="paused"),
     ],
 )
 async def test_a_subscription_that_works_as_told_is_not_stuck(

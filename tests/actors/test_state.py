@@ -2,6 +2,7 @@
 
 import json
 import logging
+from contextlib import nullcontext
 from datetime import timedelta
 
 import attrs
@@ -84,6 +85,22 @@ async def test_a_paused_subscription_never_gives_up(after, detaches, monkeypatch
         broker.admit("q")
         broker.fill("q", [b"x"])
         await runtime.wait_for("q", acked=1, within=60)
+
+
+@pytest.mark.parametrize("other_is_paused", [True, False])
+async def test_a_connection_gives_up_only_if_a_subscription_needs_it(other_is_paused, caplog, autojump_clock):
+    broker = MemoryBroker()
+    with nullcontext() if other_is_paused else pytest.RaisesGroup(LinkGaveUp):
+        async with open_runtime(*(Subscription(broker.queue(name), answers()) for name in "qr")) as runtime:
+            runtime.pause(None if other_is_paused else "q")
+            start_outage(broker, "connection")
+            await trio.sleep(3600)
+            runtime.resume()
+            await trio.sleep(300)
+            broker.admit_connection()
+            broker.fill("q", [b"x"])
+            await runtime.wait_for("q", acked=1, within=60)
+    assert caplog.text.count("trying again") < 300
 
 
 @pytest.mark.parametrize("end", ["pause", "drain"])

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, NoReturn, TypeAlias, TypeVar
 
 import trio
 
-from links.abc import Broker, Link
+from links.abc import CHECKING, Broker, Link
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from links.sql.engine.codec import RowReader
 from links.sql.engine.dialect import Dialect, Wake
@@ -27,6 +27,9 @@ from settlement.sql import Lease
 T = TypeVar("T")
 P = TypeVar("P", bound=Operation)
 _WAITING = "waiting for the database"
+
+_Attached: TypeAlias = dict[tuple[str, str | None], tuple[str, PollSchedule]]
+"""By table and group, the name and the schedule of the subscription that consumes it."""
 
 
 class Connections:
@@ -60,9 +63,8 @@ class Connections:
         try:
             for executor in self._executors:
                 await executor.open()
-            if (
-                self.notifier is not None and broker.connection_count == 0
-            ):  # after a restart, consumers need not wait for it
+            # After a restart, consumers need not wait for the notifier.
+            if self.notifier is not None and broker.connection_count == 0:
                 await self.notifier.open()
             async with trio.open_nursery() as nursery:
                 for executor in self._executors:
@@ -88,6 +90,7 @@ class Connections:
         if self._failure is not None:
             raise ConnectionBroken(str(self._failure)) from self._failure.__cause__
 
+    @trio.lowlevel.enable_ki_protection
     async def _serve(self, executor: Executor) -> None:
         try:
             await executor.run()
@@ -159,7 +162,7 @@ class Database:
 
     def __init__(self, broker: Broker, dialect: Dialect) -> None:
         self.broker, self.dialect = broker, dialect
-        self._attached: dict[tuple[str, str | None], tuple[str, PollSchedule]] = {}
+        self._attached: _Attached = {}
         self._writers: dict[Table[Any], TableWriter] = {}
         self._next_polls: dict[float, float] = {}
         self.dead_lettering: dict[Identity, dict[Identity, str]] = {}
@@ -212,13 +215,15 @@ class Database:
     def attached(self, spec: QueueSpec, schedule: PollSchedule) -> Generator[None, None, None]:
         """Register a queue's consumer for the block. Raises `LinkRefused` if this broker already has one."""
         name, group = self.dialect.canonical(spec.table.name), spec.group
-        for other, _ in self._consumers(name, group):
+        checking = CHECKING.get()
+        attached: _Attached = self._attached if checking is None else checking.setdefault(self, {})
+        for other, _ in _consumers(attached, name, group):
             queue = f"table {spec.table.name!r}" if group is None else f"group {group!r} of table {spec.table.name!r}"
             raise LinkRefused(
                 f"subscription {spec.subscription!r}: {queue} is already consumed on this broker by subscription "
                 f"{other!r}; raise that subscription's concurrency, or use a second SqlBroker"
             )
-        self._attached[name, group] = (spec.subscription, schedule)
+        attached[name, group] = (spec.subscription, schedule)
         if isinstance(spec.strategy, Lease):
             schedule.shared = self._next_polls
         try:
@@ -227,16 +232,11 @@ class Database:
             with self.connections.in_use():
                 yield
         finally:
-            del self._attached[name, group]
-
-    def _consumers(self, name: str, group: str | None) -> list[tuple[str, PollSchedule]]:
-        if consumer := self._attached.get((name, group)) or self._attached.get((name, None)):
-            return [consumer]
-        return [each for (table, _), each in self._attached.items() if table == name] if group is None else []
+            del attached[name, group]
 
     def wake(self, table: str, group: str | None) -> None:
         """See `Wake`."""
-        for _, schedule in self._consumers(self.dialect.canonical(table), group):
+        for _, schedule in _consumers(self._attached, self.dialect.canonical(table), group):
             schedule.wake()
 
     def published(self, table: str, group: str | None) -> None:
@@ -244,3 +244,9 @@ class Database:
         self.wake(table, group)
         if self.connections.notifier is not None:
             self.connections.notifier.notify(self.dialect.canonical(table), group)
+
+
+def _consumers(attached: _Attached, name: str, group: str | None) -> list[tuple[str, PollSchedule]]:
+    if consumer := attached.get((name, group)) or attached.get((name, None)):
+        return [consumer]
+    return [each for (table, _), each in attached.items() if table == name] if group is None else []

@@ -576,7 +576,6 @@ class LeaseLink(Link[R]):
 
     async def aclose(self) -> None:
         """Release all rows, and log any that remain. Cancellation: shielded for one close timeout."""
-        self.degraded = lambda _operation, _reason: None  # nobody would withdraw what a running claim still reports
         self.stop()
         self._transactions.close()
         rows = self._rows

@@ -435,7 +435,6 @@ class LockLink(Link[R]):
 
     async def aclose(self) -> None:
         """Release all rows, and end `run`. Cancellation: shielded for one close timeout."""
-        self.degraded = lambda _operation, _reason: None  # nobody would withdraw what a running claim still reports
         self.stop()
         with trio.move_on_after(self.close_timeout, shield=True):
             while self._slot_of or self._running_claims:

@@ -81,6 +81,7 @@ class Runner:
     def start(self, nursery: trio.Nursery, work: Work[None], done: Callable[[BaseException | None], None]) -> None:
         """Start work in the background. `done` is called in trio with its exception, or None."""
 
+        @trio.lowlevel.enable_ki_protection  # Ctrl-C inside the driver would leave `done` uncalled
         async def task() -> None:
             failure: Exception | None = None
             try:

@@ -23,7 +23,7 @@ from links.sql.times import parse_format
 from settlement.policy import Policy
 from settlement.sql import AdvisoryLock
 
-CREATE_TABLE: Final = "create it first, for example with broker.create(table) or the SQL from ddl()"
+CREATE_TABLE: Final = "create it first, for example with broker.create(table), `trio-settlement create` or ddl()"
 _MOVE: Final = "the statement that moves dead letters"
 _TIME_ROLES: Final = ("locked_until", "retry_after", "processed_at", "dead_at", "sent_at")
 _IN_PLACE: Final = (

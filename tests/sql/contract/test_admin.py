@@ -446,3 +446,22 @@ async def test_a_dry_run_predicts_the_ids_that_are_in_use(variant, request):
     predicted = await letters.replay(dry_run=True)
     assert (predicted.matched, predicted.done, predicted.failed, await letters.count()) == (5, 0, 3, 5)
     assert await letters.replay() == attrs.evolve(predicted, done=2)
+
+
+@backends()
+async def test_check_and_a_runtime_do_not_take_each_other_for_a_second_consumer(variant, request):
+    backend, handled = Backend.of(variant, 1, request).create(), []
+
+    async def handle(delivery):
+        handled.append(delivery.attempt)
+
+    async def errors(*subscriptions):
+        return [each.text for each in await check(*subscriptions) if each.level == "error"]
+
+    subscription = Subscription(backend.queue(), handle, name="q")
+    async with open_runtime(subscription) as runtime:
+        assert await errors(subscription) == []
+        await subscription.source.broker.publisher(backend.table()).publish(b"x")
+        await runtime.wait_for("q", acked=1, within=30)
+    (twice,) = await errors(subscription, Subscription(subscription.source, handle, name="again"))
+    assert ("already consumed" in twice, handled) == (True, [1])
