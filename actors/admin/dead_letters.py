@@ -4,22 +4,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
-import trio
-
-from actors.admin.link_browser import CLEANUP_TIMEOUT, browsing
+from actors.admin.link_browser import browsing
 from actors.admin.passes import Pass, Report
 from actors.admin.queues import reaching, responding
 from actors.admin.selection import DeadMessage, Filter
 from actors.subscription import AnySubscription, BatchSubscription
-from links.abc import QueueAdmin, Source, in_background, log, log_fields
+from links.abc import QueueAdmin, Source, log, log_fields
 from settlement.outcomes import Duration, seconds
 from settlement.policy import positive
-
-T = TypeVar("T")
 
 
 def _ignore(_value: object) -> None: ...
@@ -32,36 +28,6 @@ async def _warnings(dead: QueueAdmin, target: QueueAdmin, *, replay: bool, origi
         await dead.origin_warning(target) if origins else None,
     )
     return [*filter(None, found)]
-
-
-@asynccontextmanager
-async def _outlasting(context: AbstractAsyncContextManager[T]) -> AsyncGenerator[T, None]:
-    """Enter `context` so that a cancellation ends the block first, whose cleanup can then still use its connections.
-
-    Cancellation:
-        Cancels the block at once. The tasks of `context` are shielded until it ends, for up to `CLEANUP_TIMEOUT`.
-    """
-    around, block = trio.CancelScope(), trio.CancelScope()
-
-    async def forward_cancellation(*, task_status: trio.TaskStatus[None]) -> None:  # noqa: ASYNC114 -- local
-        task_status.started()
-        try:
-            await trio.sleep_forever()
-        finally:
-            block.cancel()
-            around.deadline = trio.current_time() + CLEANUP_TIMEOUT
-
-    async with in_background(forward_cancellation):
-        with around:
-            async with context as value:
-                around.shield = True
-                try:
-                    with block:
-                        yield value
-                finally:
-                    around.shield = False
-        if block.cancel_called:
-            await trio.sleep_forever()  # raises the caller's `Cancelled`
 
 
 class DeadLetters:
@@ -220,7 +186,7 @@ class DeadLetters:
         if rate is not None and not 0 < rate < math.inf:
             raise ValueError(f"rate must be a positive number of messages per second, not {rate!r}")
         most = math.inf if limit is None else positive("limit", limit)
-        async with _outlasting(self._located()) as (dead, target):
+        async with self._located() as (dead, target):
             for warning in await _warnings(dead, target, replay=action == "replay"):
                 if warning not in self._warned:
                     self._warn(warning)

@@ -28,8 +28,6 @@ from settlement.outcomes import Ack
 
 BATCH: Final = 100
 """The most messages that are changed together, and so the most that a crash can duplicate."""
-CLEANUP_TIMEOUT: Final = 3 * CLOSE_TIMEOUT
-"""The most seconds that `browsing` takes to end: it reads on to keep the order, releases, and detaches."""
 _BYTES_PER_MESSAGE: Final = 8192
 """Turns `max_held` into a size limit. The default then stays below Pub/Sub's flow control."""
 _OVERDUE: Final = 15.0
@@ -43,7 +41,8 @@ async def browsing(admin: QueueAdmin, max_held: int, idle: float) -> AsyncGenera
     """Yield the transport's own browser, or one over a link.
 
     Cancellation:
-        Releases what is held. That is shielded for up to `CLEANUP_TIMEOUT`.
+        Releases what is held. Reading on to keep the order, releasing and detaching are each shielded for up to
+        `CLOSE_TIMEOUT`.
     """
     if (own := await admin.browser()) is not None:
         yield own

@@ -73,6 +73,8 @@ async def watch_progress(
             else:
                 recorder.recover(OPERATION)
             with trio.move_on_after(stuck_after / CHECKS if in_flight.taken else math.inf):
-                await (trio.sleep_forever() if in_flight.taken and problem is None else in_flight.changed())
+                if in_flight.taken and problem is None:
+                    await trio.sleep_forever()
+                await in_flight.changed()
     finally:
         recorder.withdraw(OPERATION, in_flight)

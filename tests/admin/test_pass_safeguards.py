@@ -7,7 +7,6 @@ import trio
 
 from actors import Subscription, open_runtime
 from actors.admin import DeadLetters, Filter
-from actors.admin.link_browser import CLEANUP_TIMEOUT
 from links.abc import ConnectionState
 from links.amqp.link import AmqpLink
 from links.errors import LinkBroken
@@ -65,17 +64,15 @@ async def test_a_removal_that_the_broker_does_not_confirm_is_not_reported_as_don
     assert {each.done for each in reports} == {0}
 
 
-async def test_a_cancelled_pass_closes_its_connection_even_if_the_cleanup_does_not_end(autojump_clock, monkeypatch):
-    broker = MemoryBroker()
+async def test_a_cancelled_pass_releases_its_messages_before_it_disconnects(autojump_clock, monkeypatch):
+    broker, states = MemoryBroker(), []
     broker.fill("dead", [b"a"])
 
-    async def give_back_until_disconnected(self, held):
-        with trio.move_on_after(10 * CLEANUP_TIMEOUT, shield=True):
-            while broker.state is ConnectionState.UP:  # noqa: ASYNC110 -- virtual time
-                await trio.sleep(1)
+    async def give_back_slowly(self, held):
+        await trio.sleep(1)
+        states.append(broker.state)
 
-    monkeypatch.setattr(MemoryLink, "give_back", give_back_until_disconnected)
+    monkeypatch.setattr(MemoryLink, "give_back", give_back_slowly)
     with trio.CancelScope() as scope:
         await DeadLetters(subscribe(broker.queue("jobs"), "dead")).scan(lambda _: scope.cancel())
-    assert scope.cancelled_caught
-    assert CLEANUP_TIMEOUT <= trio.current_time() < 2 * CLEANUP_TIMEOUT
+    assert (scope.cancelled_caught, states, broker.is_open) == (True, [ConnectionState.UP], False)

@@ -48,7 +48,8 @@ async def test_a_scrape_has_the_ledger_and_the_handler_calls(autojump_clock):
         "state it was paused paused q": 1,
         "paused q": 1,
     }
-    assert set(re.findall(r"trio_settlement_\w+", Page("operations").text)) <= {each.name for each in samples}
+    offered = {each.name for each in (*samples, *metrics.describe())}
+    assert set(re.findall(r"trio_settlement_\w+", Page("operations").text)) <= offered
 
 
 def test_unordered_buckets_and_a_second_registration_are_refused():

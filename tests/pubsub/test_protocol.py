@@ -48,6 +48,7 @@ async def test_routing_headers_equal_those_of_googles_client(embedded, monkeypat
             async with open_runtime(Subscription(source, Handler({b"x": [Retry()]}), policy=policy)) as runtime:
                 await broker.publisher(name).publish(b"x")
                 await until(lambda: runtime.ledger(name).acked)
+            await broker.publisher(name).check_access()
         methods = {each.path.split("/")[-1] for each in vars(wire).values() if isinstance(each, wire.Method)}
         for method in methods - {"StreamingPull"}:
             request, ours = calls.pop(method)

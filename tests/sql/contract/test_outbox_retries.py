@@ -164,7 +164,7 @@ async def test_only_old_processed_records_are_purged(tables):
 
 
 @on_sqlite
-async def test_a_relay_opens_its_destination_unless_the_program_does(tables):
+async def test_a_relay_keeps_its_destination_open_after_the_program_has_left_it(tables):
     broker, memory = tables.broker(), MemoryBroker()
     relay = Subscription(broker.queue(ORDERS), forward(memory.publisher("out")), concurrency=2)
     async with open_runtime(relay) as runtime:
@@ -173,4 +173,4 @@ async def test_a_relay_opens_its_destination_unless_the_program_does(tables):
             await until(lambda: runtime.ledger("orders").acked == 1, 60)
         await broker.publisher(ORDERS).publish_many([b"b", b"c"])
         await until(lambda: runtime.ledger("orders").acked == 3, 60)
-    assert (len(memory.ready("out")), memory.connection_count, memory.is_open) == (3, 2, False)
+    assert (len(memory.ready("out")), memory.connection_count, memory.is_open) == (3, 1, False)

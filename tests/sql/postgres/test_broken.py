@@ -20,6 +20,7 @@ from links.sql.engine.timing import TIMING
 from links.sql.postgres.dialect import PostgresDialect
 from links.sql.postgres.session import PostgresSession
 from settlement import Delivery, Policy, Retry
+from settlement.groups import leaves
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_fixtures import attached, bodies, broker_of, open_link, order, until
 
@@ -180,9 +181,11 @@ async def test_the_broker_fails_if_it_cannot_reconnect(
             server.run("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = %s", name)
             await link.settle([order(queue, received, Retry())])
 
-    with pytest.raises(BaseExceptionGroup) as caught:
+    with pytest.raises((ConnectionBroken, ExceptionGroup)) as caught:  # the connection and the link race to raise it
         await out_of_reach()
-    assert caught.group_contains(ConnectionBroken, match="the connection was lost and reconnecting failed")
+    for error in leaves(caught.value):
+        assert isinstance(error, ConnectionBroken)
+        assert "the connection was lost and reconnecting failed" in str(error)
 
 
 @pytest.mark.parametrize(
