@@ -387,9 +387,17 @@ def health_recovers(world: World) -> None:
         busy = each.calls or each.held
         return not busy and not any(troubled(world, sibling) for sibling in each.worker.consumers)
 
+    def awaits_its_turn(each: Consumer) -> bool:
+        """Whether it has just released a suspect, which it cannot isolate while another subscription has one."""
+        lately = now() - SOON - TURN
+        released = any(visit.attempt > world.max_attempts and visit.ended >= lately for visit in each.visits.values())
+        return released and shares_turns(world, each, lately)
+
     for consumer, since in lasting(world, "no cause", has_no_cause):
         if now() - since > SOON + TURN and consumer.worker.drained == math.inf:
-            assert not problems(consumer), f"nothing is wrong, but health says {problems(consumer)[0]}"
+            excused = "crash isolation" if awaits_its_turn(consumer) else None
+            untrue = [each for each in problems(consumer) if each.operation != excused]
+            assert not untrue, f"nothing is wrong, but health says {untrue[0]}"
             assert consumer.worker.health.ready, f"nothing is wrong, but {consumer.worker.name} is not ready"
 
 
