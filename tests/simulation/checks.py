@@ -134,10 +134,19 @@ def holds_suspect(world: World, consumer: Consumer) -> bool:
     return any(map(world.is_suspect, consumer.held))
 
 
+def is_running(consumer: Consumer, visit: Visit) -> bool:
+    return any(each is visit for call in consumer.calls for each in call)
+
+
+def has_lost_a_lease(consumer: Consumer) -> bool:
+    """Whether a handler runs for a message that the broker has taken back. The worker learns that when it renews."""
+    return any(visit.ended < math.inf for call in consumer.calls for visit in call)
+
+
 def shares_turns(world: World, consumer: Consumer, since: float) -> bool:
     """Whether another subscription has had a suspect lately. All processes here share one turn to isolate."""
     return any(
-        visit.attempt > world.max_attempts and visit.ended >= since - SOON
+        visit.attempt > world.max_attempts and (visit.ended >= since - SOON or is_running(other, visit))
         for other in world.consumers.values()
         if other is not consumer
         for visit in other.visits.values()
@@ -178,7 +187,7 @@ def one_message_stops_at_most_one_worker(world: World) -> None:
             troubled(world, sibling) for sibling in each.worker.consumers
         )
         return could_start(world, each) and not (
-            is_full(each) or holds_suspect(world, each) or troubled(world, each) or blocked
+            is_full(each) or holds_suspect(world, each) or troubled(world, each) or blocked or has_lost_a_lease(each)
         )
 
     for consumer, since in lasting(world, "unexplained", unexplained):
@@ -199,7 +208,8 @@ def a_batch_that_cannot_grow_does_not_wait(world: World) -> None:
         options, since = consumer.worker.options, max(began, consumer.last_start)
         allowed = SOON + options.size / (options.rate or math.inf)
         if world.next_time - since > allowed:
-            assert holds_suspect(world, consumer) and shares_turns(world, consumer, since), (  # noqa: PT018
+            reported = "crash isolation" in [each.operation for each in problems(consumer)]  # it waits for its turn
+            assert holds_suspect(world, consumer) and (reported or shares_turns(world, consumer, since)), (  # noqa: PT018
                 f"{consumer} has waited since {since:g} s to fill a batch, but has no room for more"
             )
 
