@@ -372,6 +372,8 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
             subscription, one per `place`, and publishes due copies as `forwarded` specifies.
         decodes: Whether the source can find a valid message undecodable. If so, the runtime warns about the default
             `on_undecodable`, as it does for a subscription with a decoder.
+        refunds: True if `decide` observes `RetryAfter.counted`, and `postpone` is implemented. Otherwise every delay
+            counts as an attempt, and the runtime warns once.
     """
 
     name: str
@@ -383,6 +385,7 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
     copies: int = 0
     store: Source[Any] | None = None
     decodes: bool = False
+    refunds: bool = False
 
     def renewal(self) -> float:
         """Return the seconds until leases are next renewed, a third of `lease` by default. Called before each wait."""
@@ -452,6 +455,24 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
         Cancellation:
             Everything acquired so far is released within `close_timeout`.
         """
+
+    def postpone(self, delivery: Delivery[Any], delay: float) -> Plan[Any] | None:  # noqa: ARG002 -- for overrides
+        """Plan the return of a message that a `Breaker` does not hold responsible for its failure, without I/O.
+
+        The plan must use no attempt, must not wait in this process, and must not risk the message.
+
+        Args:
+            delivery: The delivery to return.
+            delay: The seconds for which other messages should go first, if the broker can arrange that.
+
+        Returns:
+            The plan, or None by default. The runtime then keeps the delivery, and calls the handler again later.
+        """
+        return None
+
+    def identify(self, delivery: Delivery[Any]) -> Hashable:
+        """Return a small value by which a `Breaker` recognizes a returning message; `Delivery.id` by default."""
+        return delivery.id
 
     def with_failure_record(self, plan: Plan[Any], failure: FailureRecord) -> Plan[Any]:
         """Make a dead-letter plan store its cause, without I/O. Override this if the plan moves instead of publishing.

@@ -22,6 +22,10 @@ Otherwise `RetryAfter` does the following:
 * `Scheduled`: publish a copy that the broker delays, then accept.
 * `Stored`: insert a copy into a queue table that delays it, then accept.
 
+`RetryAfter(counted=False)` does the same even at the retry limit, with a copy whose header leaves this attempt out.
+`Hold` then always publishes a copy, because *released* counts towards the delivery limit before RabbitMQ 4.3. `Native`
+never does, and sends *modified* without delivery-failed.
+
 `Native` and `Scheduled` shorten the delay to `LONGEST`, with a warning. If a drain ends before the steps that precede a
 settlement have succeeded, the delivery is settled as modified instead.
 
@@ -38,6 +42,7 @@ The retry limit applies in the same way in both modes.
 from __future__ import annotations
 
 from enum import Enum
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 import attrs
@@ -48,7 +53,7 @@ from settlement.delivery import Delivery, Destination, OutgoingMessage, publisha
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, Drop, Retry, RetryAfter, as_optional_seconds
 from settlement.plans import CapReached, DelayIgnored, Notice, Plan, Publish, Step, Unsayable, Wait, dead_letter_notice
-from settlement.policy import DeadLetter, Ending, Policy, RetryDecision
+from settlement.policy import DeadLetter, Ending, Policy, RetryDecision, is_uncounted
 
 __all__ = [
     "AT_LEAST_ONCE",
@@ -76,19 +81,22 @@ class Accepted:
 
 @attrs.frozen
 class Modified:
-    """The AMQP *modified* disposition, which requeues the message and increments its delivery-count.
+    """The AMQP *modified* disposition, which requeues the message.
 
-    It is sent with delivery-failed true and undeliverable-here false. A retry never uses *released*.
+    It is sent with undeliverable-here false. A retry never uses *released*.
 
     Attributes:
         deliver_after: The delay in seconds for the `x-opt-delivery-time` annotation that `Native` uses, or None to send
             no annotation.
+        failed: The value of delivery-failed, which makes the broker increment delivery-count. Defaults to True.
     """
 
     deliver_after: float | None = attrs.field(default=None, converter=as_optional_seconds)
+    failed: bool = attrs.field(default=True, kw_only=True)
 
     def __str__(self) -> str:
-        return "modified" if self.deliver_after is None else f"modified, due in {self.deliver_after:g} s"
+        due = "" if self.deliver_after is None else f", due in {self.deliver_after:g} s"
+        return f"modified{due}{'' if self.failed else ', uncounted'}"
 
 
 @attrs.frozen
@@ -186,6 +194,8 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
             return _DROP
         case DeadLetter():
             return _dead_letter(delivery, policy, is_retry=False)
+        case RetryAfter(delay) if is_uncounted(outcome, delivery, policy):
+            return _delayed_retry(delay, delivery, facts, policy, counted=False)
         case Retry() | RetryAfter():
             match policy.retry_decision(delivery.attempt):
                 case RetryDecision.DEAD_LETTER:
@@ -200,11 +210,23 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
                     return _RETRY
 
 
-def _delayed_retry(delay: float, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
+def postpone(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[SettlementAction]:
+    """Return the plan that requeues a message without using an attempt; see `links.abc.Source.postpone`.
+
+    `Copies` and `Hold` would wait in this process, so with them a copy goes to the back of the queue at once.
+    """
+    if isinstance(facts.delays, Copies | Hold):
+        return _publish_then_accept(FinalStatus.RETRIED, Publish(_copy(delivery, facts, counted=False), facts.address))
+    return _delayed_retry(delay, delivery, facts, Policy(), counted=False)
+
+
+def _delayed_retry(
+    delay: float, delivery: Delivery[Any], facts: Facts, policy: Policy, *, counted: bool = True
+) -> Plan[SettlementAction]:
+    copy = partial(_copy, delivery, facts, counted=counted)
     match facts.delays:
         case Copies():
-            copy = _copy(delivery, facts)
-            return Plan(FinalStatus.DELAYED, Rejected(), after=(Wait(delay), Publish(copy, facts.address)))
+            return Plan(FinalStatus.DELAYED, Rejected(), after=(Wait(delay), Publish(copy(), facts.address)))
         case Hold(max_delay=max_delay):
             wait = Wait(min(delay, max_delay))
             notice = (
@@ -212,25 +234,19 @@ def _delayed_retry(delay: float, delivery: Delivery[Any], facts: Facts, policy: 
                 if delay > max_delay
                 else None
             )
-            if _needs_copy(delivery, policy):
-                return _publish_then_accept(
-                    FinalStatus.DELAYED, wait, Publish(_copy(delivery, facts), facts.address), notice=notice
-                )
+            if not counted or _needs_copy(delivery, policy):
+                return _publish_then_accept(FinalStatus.DELAYED, wait, Publish(copy(), facts.address), notice=notice)
             return Plan(FinalStatus.DELAYED, Modified(), before=(wait,), instead=Modified(), notice=notice)
         case Native():
-            if _needs_copy(delivery, policy):
-                return _publish_then_accept(
-                    FinalStatus.DELAYED, Wait(delay), Publish(_copy(delivery, facts), facts.address)
-                )
+            if counted and _needs_copy(delivery, policy):
+                return _publish_then_accept(FinalStatus.DELAYED, Wait(delay), Publish(copy(), facts.address))
             clamped, notice = _clamp_delay(delay)
-            return Plan(FinalStatus.DELAYED, Modified(clamped), notice=notice)
+            return Plan(FinalStatus.DELAYED, Modified(clamped, failed=counted), notice=notice)
         case Scheduled():
             clamped, notice = _clamp_delay(delay)
-            return _publish_then_accept(
-                FinalStatus.DELAYED, Publish(_copy(delivery, facts, clamped), facts.address), notice=notice
-            )
+            return _publish_then_accept(FinalStatus.DELAYED, Publish(copy(clamped), facts.address), notice=notice)
         case Stored(queue):
-            return _publish_then_accept(FinalStatus.DELAYED, Publish(_copy(delivery, facts, delay), queue))
+            return _publish_then_accept(FinalStatus.DELAYED, Publish(copy(delay), queue))
 
 
 def _at_most_once(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
@@ -241,6 +257,8 @@ def _at_most_once(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy
             return _REFUSED_DROP
         case DeadLetter():
             return _dead_letter_after(delivery, policy, is_retry=False)
+        case RetryAfter(delay, counted=False):
+            return _delayed_copy(delay, delivery, facts, counted=False)
         case Retry() | RetryAfter():
             match policy.retry_decision(delivery.attempt):
                 case RetryDecision.DEAD_LETTER:
@@ -255,17 +273,20 @@ def _at_most_once(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy
                     return _REFUSED_RETRY
 
 
-def _delayed_copy(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[SettlementAction]:
+def _delayed_copy(
+    delay: float, delivery: Delivery[Any], facts: Facts, *, counted: bool = True
+) -> Plan[SettlementAction]:
+    copy = partial(_copy, delivery, facts, counted=counted)
     notice: DelayIgnored | None = None
     after: tuple[Step, ...]
     match facts.delays:
         case Scheduled():
             clamped, notice = _clamp_delay(delay)
-            after = (Publish(_copy(delivery, facts, clamped), facts.address),)
+            after = (Publish(copy(clamped), facts.address),)
         case Stored(queue):
-            after = (Publish(_copy(delivery, facts, delay), queue),)
+            after = (Publish(copy(delay), queue),)
         case _:
-            after = Wait(delay), Publish(_copy(delivery, facts), facts.address)
+            after = Wait(delay), Publish(copy(), facts.address)
     return Plan(FinalStatus.DELAYED, None, after=after, notice=notice)
 
 
@@ -281,8 +302,10 @@ def _needs_copy(delivery: Delivery[Any], policy: Policy) -> bool:
     return policy.max_attempts is not None and delivery.redelivery_count is None
 
 
-def _copy(delivery: Delivery[Any], facts: Facts, deliver_after: float | None = None) -> OutgoingMessage:
-    headers = copied_headers(publishable(delivery.headers), delivery.attempt, facts.retry_header)
+def _copy(
+    delivery: Delivery[Any], facts: Facts, deliver_after: float | None = None, *, counted: bool = True
+) -> OutgoingMessage:
+    headers = copied_headers(publishable(delivery.headers), delivery.attempt - (not counted), facts.retry_header)
     # A retry copy returns to the same queue, so it needs no more durability than its original had.
     return attrs.evolve(OutgoingMessage.of(delivery, deliver_after=deliver_after), headers=headers, durable=False)
 

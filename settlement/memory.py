@@ -4,6 +4,7 @@
 * `Drop`: reject.
 * `Retry`: put back.
 * `RetryAfter`: put back after the delay. With `Copies()`: reject, wait, publish a retry copy.
+* `RetryAfter(counted=False)`: the same at any attempt, but neither the queue nor the copy counts it.
 * `DeadLetter`: publish to the dead-letter destination, then accept.
 
 At the retry limit, `Retry` and `RetryAfter` act as `DeadLetter`, or as `Drop` if there is no dead-letter destination.
@@ -25,7 +26,7 @@ from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, Drop, Retry, RetryAfter, as_seconds
 from settlement.plans import CapReached, Plan, Publish, Wait, dead_letter_notice
-from settlement.policy import DeadLetter, Ending, Policy, RetryDecision
+from settlement.policy import DeadLetter, Ending, Policy, RetryDecision, is_uncounted
 
 __all__ = ["Accept", "Delays", "Facts", "PutBack", "Reject", "SettlementAction", "Verb", "decide"]
 
@@ -40,16 +41,18 @@ class Accept:
 
 @attrs.frozen
 class PutBack:
-    """The settlement action that requeues a message and increments its delivery count.
+    """The settlement action that requeues a message.
 
     Attributes:
         delay: Seconds until the message is ready again. Defaults to 0.
+        counted: Whether its delivery count is incremented. Defaults to True.
     """
 
     delay: float = attrs.field(default=0.0, converter=as_seconds)
+    counted: bool = attrs.field(default=True, kw_only=True)
 
     def __str__(self) -> str:
-        return f"put back in {self.delay:g} s" if self.delay else "put back"
+        return (f"put back in {self.delay:g} s" if self.delay else "put back") + ("" if self.counted else ", uncounted")
 
 
 @attrs.frozen
@@ -106,6 +109,8 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
             return _DROP
         case DeadLetter():
             return _dead_letter(delivery, policy, is_retry=False)
+        case RetryAfter(delay) if is_uncounted(outcome, delivery, policy):
+            return _delayed_retry(delay, delivery, facts, counted=False)
         case Retry() | RetryAfter():
             match policy.retry_decision(delivery.attempt):
                 case RetryDecision.DEAD_LETTER:
@@ -116,10 +121,17 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
                     return _RETRY if isinstance(outcome, Retry) else _delayed_retry(outcome.delay, delivery, facts)
 
 
-def _delayed_retry(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[SettlementAction]:
+def postpone(delay: float) -> Plan[SettlementAction]:
+    """Return the plan that puts a message back without using an attempt; see `links.abc.Source.postpone`."""
+    return Plan(FinalStatus.DELAYED, PutBack(delay, counted=False))
+
+
+def _delayed_retry(
+    delay: float, delivery: Delivery[Any], facts: Facts, *, counted: bool = True
+) -> Plan[SettlementAction]:
     if isinstance(facts.delays, Native):
-        return Plan(FinalStatus.DELAYED, PutBack(delay))
-    headers = copied_headers(delivery.headers, delivery.attempt, facts.retry_header)
+        return Plan(FinalStatus.DELAYED, PutBack(delay, counted=counted))
+    headers = copied_headers(delivery.headers, delivery.attempt - (not counted), facts.retry_header)
     copy = attrs.evolve(OutgoingMessage.of(delivery), headers=headers)
     return Plan(FinalStatus.DELAYED, Reject(), after=(Wait(delay), Publish(copy, facts.queue)))
 

@@ -82,17 +82,31 @@ def _delay(delay: Duration) -> float:
 
 @attrs.frozen
 class RetryAfter:
-    """Deliver the message again after a delay. The retry counts towards `Policy.max_attempts`.
+    """Deliver the message again after a delay. By default the retry counts towards `Policy.max_attempts`.
 
     Raises:
-        ValueError: If `delay` is negative, NaN, infinite or not a duration.
+        ValueError: If `delay` is negative, NaN, infinite or not a duration, or is zero with `counted=False`.
 
     Attributes:
         delay: The delay, in seconds or as a `timedelta`; stored as seconds. It starts when the runtime applies the
-            outcome. Zero is allowed.
+            outcome. Zero is allowed if the retry is counted.
+        counted: If False, the next delivery has the same `attempt`, and the retry limit does not apply. Nothing then
+            limits the repeats. Where the attempt cannot be given back, as on Pub/Sub, it counts, with a warning.
     """
 
     delay: float = attrs.field(converter=_delay)
+    counted: bool = attrs.field(default=True, kw_only=True)
+
+    def __attrs_post_init__(self) -> None:
+        if self.counted is True:
+            return
+        if self.counted is not False:
+            raise ValueError(f"RetryAfter(counted) must be True or False, not {self.counted!r}")
+        if not self.delay:
+            raise ValueError("RetryAfter(delay) must be above 0 with counted=False, or the message could loop forever")
+
+    def __repr__(self) -> str:
+        return f"RetryAfter(delay={self.delay!r}{'' if self.counted else ', counted=False'})"
 
 
 @attrs.frozen

@@ -16,6 +16,7 @@ from settlement.ledger import FinalStatus
 from settlement.outcomes import as_seconds
 
 __all__ = [
+    "AttemptCounted",
     "CapReached",
     "DelayBeyondLease",
     "DelayIgnored",
@@ -204,7 +205,26 @@ class NoRetryLimit:
         )
 
 
-Notice: TypeAlias = CapReached | NoRetryLimit | DelayIgnored | DelayBeyondLease | TooLong | Unsayable | Outlived
+@attrs.frozen
+class AttemptCounted:
+    """A notice that `RetryAfter(delay, counted=False)` uses up an attempt. Each reason is logged once.
+
+    Attributes:
+        why: The reason, as text for the log.
+    """
+
+    why: str
+
+    def __str__(self) -> str:
+        return (
+            f"RetryAfter(counted=False) uses up an attempt, because {self.why}; the message is retried as usual, so "
+            "allow for that in max_attempts"
+        )
+
+
+Notice: TypeAlias = (
+    CapReached | NoRetryLimit | DelayIgnored | DelayBeyondLease | TooLong | Unsayable | Outlived | AttemptCounted
+)
 """Something about a plan that the runtime logs and reports to observers. `str(notice)` is the log text."""
 
 
@@ -244,6 +264,11 @@ class Plan(Generic[V_co]):
         """Describe the steps and the settlement action in order."""
         action = "no settlement" if self.verb is None else str(self.verb)
         return " → ".join([*map(_step, self.before), action, *map(_step, self.after)])
+
+
+def counted_anyway(plan: Plan[V_co], why: str) -> Plan[V_co]:
+    """Add the reason why an uncounted delay counts to the plan of a counted one, unless that has its own notice."""
+    return plan if plan.notice is not None else attrs.evolve(plan, notice=AttemptCounted(why))
 
 
 def _step(step: Step) -> str:

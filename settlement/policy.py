@@ -282,5 +282,13 @@ class Policy:
         return action
 
 
+def is_uncounted(outcome: RetryAfter, delivery: Delivery[Any], policy: Policy) -> bool:
+    """Return whether a delay is to use no attempt.
+
+    That of a delivery past the retry limit does, or each return of the message would start crash isolation again.
+    """
+    return not outcome.counted and not policy.overrun(delivery)
+
+
 # Released names; see docs/compatibility.md.
 Turn = RetryDecision

@@ -7,7 +7,7 @@ The library therefore publishes no retry copies.
 * `Drop`: acknowledge. At or above a known retry limit, nack, so that Pub/Sub dead-letters the message.
 * `Retry`: nack.
 * `RetryAfter`: keep the lease for the delay, then nack. If the delay exceeds `max_lease`, nack immediately and log an
-  error.
+  error. Pub/Sub counts every nack, so `counted=False` only adds a warning.
 * `DeadLetter`: publish to the dead-letter topic, then acknowledge.
 
 A retry on the last attempt is recorded as dead-lettered. Pub/Sub may still deliver the message a few more times; those
@@ -27,7 +27,7 @@ import attrs
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, Drop, Duration, Retry, RetryAfter, seconds
-from settlement.plans import CapReached, DelayBeyondLease, Outlived, Plan, Publish, Wait
+from settlement.plans import CapReached, DelayBeyondLease, Outlived, Plan, Publish, Wait, counted_anyway
 from settlement.policy import DeadLetter, Ending, Policy
 
 __all__ = ["CAP_RANGE", "Acknowledge", "Facts", "Nack", "SettlementAction", "Verb", "check", "decide"]
@@ -156,7 +156,8 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
             )
         case RetryAfter(delay):
             held: Plan[SettlementAction] = Plan(FinalStatus.DELAYED, Nack(), before=(Wait(delay),), instead=Nack())
-            return _retry(held, delivery, facts, policy)
+            plan = _retry(held, delivery, facts, policy)
+            return plan if outcome.counted else counted_anyway(plan, "Pub/Sub counts every nack")
 
 
 def _retry(

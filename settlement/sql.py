@@ -5,6 +5,8 @@ A settlement changes the row itself, so there are no retry copies.
 * `Ack` and `Drop`: mark the row as processed, or delete it.
 * `Retry`: release the row.
 * `RetryAfter`: release the row with a due time. Without a `retry_after` column, act as `Retry`.
+* `RetryAfter(counted=False)`: release the row with a due time and the attempt that it had before the claim, even at the
+  retry limit. Without a `retry_after` column, or with a custom statement, it counts, with a warning.
 * `DeadLetter`: move the row to the dead-letter destination. A name refers to a group if the table has groups, and
   otherwise to a table with the same columns. If the destination is a publisher, publish the message and then finish the
   row. If a drain ends before the message is published, release the row instead. The name of the table's `dead_at`
@@ -28,8 +30,8 @@ from settlement.delivery import Delivery, OutgoingMessage
 from settlement.failures import FailureRecord
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, Drop, Duration, Retry, RetryAfter, as_optional_seconds, as_seconds, seconds
-from settlement.plans import CapReached, DelayIgnored, Plan, Publish
-from settlement.policy import DeadLetter, Ending, Policy, RetryDecision
+from settlement.plans import CapReached, DelayIgnored, Plan, Publish, counted_anyway
+from settlement.policy import DeadLetter, Ending, Policy, RetryDecision, is_uncounted
 
 __all__ = [
     "EVENTS",
@@ -211,13 +213,16 @@ class Delay:
     Attributes:
         seconds: The delay, measured by the database's clock.
         count: Whether the statement increments the attempt column.
+        refund: Whether the row is left with the attempt that it had before the claim. Such an action needs no
+            `retry_after` column, without which it has no delay.
     """
 
     seconds: float = attrs.field(converter=as_seconds)
     count: bool
+    refund: bool = attrs.field(default=False, kw_only=True)
 
     def __str__(self) -> str:
-        return f"due in {self.seconds:g} s" + (", attempt + 1" if self.count else "")
+        return f"due in {self.seconds:g} s" + (", attempt + 1" if self.count else ", uncounted" if self.refund else "")
 
 
 @attrs.frozen
@@ -326,6 +331,11 @@ class Facts:
         """Whether the settlement, rather than the claim, increments the attempt column."""
         return self.has_attempt and isinstance(self.claim, RowLock)
 
+    @property
+    def refunds(self) -> bool:
+        """Whether a delay can leave the attempt unchanged."""
+        return self.has_retry_after and "retry_after" not in self.custom
+
 
 def check(facts: Facts, policy: Policy) -> None:
     """Check that a queue table can enforce a policy.
@@ -398,7 +408,10 @@ def _with_custom_statement(
     if text is None:
         return plan
     if delay is not None:  # the custom statement stores the delay, so no retry_after column is needed
-        return Plan(FinalStatus.DELAYED, Custom(event, text, delay))
+        plan = Plan(FinalStatus.DELAYED, Custom(event, text, delay))
+        if isinstance(outcome, RetryAfter) and not outcome.counted and facts.has_attempt:
+            return counted_anyway(plan, f"{facts.queue!r} has a custom retry_after statement")
+        return plan
     return attrs.evolve(plan, verb=Custom(event, text, None, group))
 
 
@@ -410,19 +423,27 @@ def _default_plan(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy
             return _DROP
         case DeadLetter():
             return _dead_letter(delivery, facts, policy, None)
+        case RetryAfter(delay) if is_uncounted(outcome, delivery, policy) and facts.refunds:
+            return postpone(delay)
         case Retry() | RetryAfter():
             if policy.retry_decision(delivery.attempt) is not RetryDecision.BACK:
                 return _dead_letter(delivery, facts, policy, policy.max_attempts)
             if isinstance(outcome, RetryAfter):
-                return _delayed_retry(outcome.delay, facts)
+                return _delayed_retry(outcome, facts)
             return _RETRY_COUNTED if facts.counts else _RETRY
 
 
-def _delayed_retry(delay: float, facts: Facts) -> Plan[SettlementAction]:
+def postpone(delay: float) -> Plan[SettlementAction]:
+    """Return the plan that releases a row without using an attempt; see `links.abc.Source.postpone`."""
+    return Plan(FinalStatus.DELAYED, Delay(delay, count=False, refund=True))
+
+
+def _delayed_retry(outcome: RetryAfter, facts: Facts) -> Plan[SettlementAction]:
     if facts.has_retry_after:
-        return Plan(FinalStatus.DELAYED, Delay(delay, facts.counts))
-    notice = DelayIgnored(delay, f"{facts.queue!r} has no retry_after column; declare one with Table(retry_after=...)")
-    return Plan(FinalStatus.RETRIED, PutBack(facts.counts), notice=notice)
+        return Plan(FinalStatus.DELAYED, Delay(outcome.delay, facts.counts))
+    counts = "" if outcome.counted or not facts.has_attempt else ", so the attempt also counts"
+    why = f"{facts.queue!r} has no retry_after column{counts}; declare one with Table(retry_after=...)"
+    return Plan(FinalStatus.RETRIED, PutBack(facts.counts), notice=DelayIgnored(outcome.delay, why))
 
 
 def _dead_letter(

@@ -557,7 +557,7 @@ async def test_real_time_transports_are_not_run_on_virtual_time(autojump_clock: 
 
 def test_every_rule_has_a_check() -> None:
     core, lifecycle = range(1, 10), [10, 11, 12, 13, 14, 15, 16, 17, 18, 19]
-    expected = {f"K-{number}" for number in [*core, *lifecycle, *range(21, 27), *range(30, 35), 50, 60]}
+    expected = {f"K-{number}" for number in [*core, *lifecycle, *range(21, 27), *range(30, 36), 50, 60]}
     assert {rule for check in CHECKS for rule in check.rules} == expected | {f"L-{number}" for number in range(1, 10)}
     assert all(check.description for check in CHECKS)
 

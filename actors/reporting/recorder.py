@@ -18,7 +18,7 @@ from settlement.delivery import Delivery
 from settlement.failures import describe_error
 from settlement.ledger import CopiesLost, CopiesOwed, CopiesPublished, Ended, Entry, FinalStatus, Ledger, Took
 from settlement.outcomes import DeadLetter, Drop
-from settlement.plans import DelayBeyondLease, Plan, Unsayable
+from settlement.plans import AttemptCounted, DelayBeyondLease, Notice, Plan, Unsayable
 from settlement.policy import Answer, Ending
 
 _LOGGED_CAUSES = 5
@@ -53,7 +53,8 @@ class LedgerRecorder:
         self._logged_causes: dict[str, dict[str, float]] = {}
         """When the recent causes of each failing operation were logged, oldest first."""
         self._dispatch = dispatch
-        self._warned_outcomes: set[str] = set()
+        self._warned: set[Notice] = set()
+        """The notices that are logged as a warning only once."""
 
     def received(self, received: Sequence[Received[Any]]) -> None:
         """Record deliveries as received."""
@@ -115,10 +116,10 @@ class LedgerRecorder:
         match plan.notice:
             case DelayBeyondLease():
                 return logging.ERROR
-            case Unsayable(outcome) if outcome in self._warned_outcomes:
+            case Unsayable() | AttemptCounted() if plan.notice in self._warned:
                 return logging.DEBUG
-            case Unsayable(outcome):
-                self._warned_outcomes.add(outcome)
+            case Unsayable() | AttemptCounted():
+                self._warned.add(plan.notice)
                 return logging.WARNING
             case None:
                 return logging.INFO if plan.line is FinalStatus.DROPPED else logging.WARNING

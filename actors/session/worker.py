@@ -36,7 +36,7 @@ from settlement.failures import failure_of
 from settlement.groups import raise_bare
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter, is_outcome, no_outcome
-from settlement.plans import DelayIgnored, Plan, Wait
+from settlement.plans import DelayIgnored, Plan, Wait, counted_anyway
 from settlement.policy import DEFAULT_RETRY, Answer, Ending, FailFast
 
 __all__ = ["Handled", "SingleWorker", "Worker", "WorkerContext"]
@@ -44,8 +44,8 @@ __all__ = ["Handled", "SingleWorker", "Worker", "WorkerContext"]
 ACK = Ack()
 _IDLE: Any = None
 _LOGGED_IDS = 5
-_ALWAYS_VALID = frozenset({Ack, Retry, RetryAfter, Drop})
-"""The outcomes that need nothing from the policy."""
+_ALWAYS_VALID = frozenset({Ack, Retry, Drop})
+"""The outcomes that need nothing from the policy or the source. So does a `RetryAfter` that is counted."""
 
 _UNDECODABLE = "it cannot be decoded: fix the decoder or the message, or change on_undecodable in the Policy"
 _ASYNC_DECODER = "make decode synchronous, and await in the handler instead"
@@ -121,6 +121,7 @@ class Worker:
         self._serial = context.subscription.concurrency == 1
         self._awaits_settlement = context.awaits_settlement
         self._last_attempt = self._policy.max_attempts or math.inf
+        self._refunds = self._source.refunds is True  # an older transport may use this name itself
         self._counts_crashes = context.counts_crashes
         self.in_handler = False
         self.since = -math.inf
@@ -291,6 +292,8 @@ class Worker:
     def _decide(self, handled: Handled) -> Plan[Any]:
         delivery = handled.received.delivery
         plan = handled.plan or self._source.decide(handled.ending, delivery, self._policy)
+        if not self._refunds and isinstance(handled.ending, RetryAfter) and not handled.ending.counted:
+            plan = counted_anyway(plan, "this transport cannot give an attempt back")
         if plan.plain:
             return plan
         if self._policy.record_failure and plan.line is FinalStatus.DEAD_LETTERED:
@@ -453,7 +456,7 @@ class SingleWorker(Worker):
                 called = result, None
                 await trio.lowlevel.checkpoint_if_cancelled()  # in case the handler swallowed `Cancelled`
                 ending: Any = ACK if result is None else result
-                if type(ending) not in _ALWAYS_VALID:
+                if type(ending) not in _ALWAYS_VALID and not (type(ending) is RetryAfter and ending.counted):
                     break
                 plan = decide(ending, received.delivery, policy)
                 if not (batched and plan.plain):

@@ -123,7 +123,7 @@ def disposition(action: object, wall: float) -> Disposition:
             return FAILED
         case Modified(float() | int() as delay):
             due = due_at(wall, delay)
-            return Disposition(State.MODIFIED, failed=True, annotations={DELIVERY_TIME: due})
+            return Disposition(State.MODIFIED, failed=action.failed, annotations={DELIVERY_TIME: due})
         case _:
             raise TypeError(
                 f"{action!r} is not an AMQP settlement action; use Accepted, Rejected or Modified from settlement.amqp"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Hashable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Final
@@ -35,11 +35,11 @@ from links.amqp.rabbitmq import STREAM_UNSUPPORTED, QueueInfo, counts, delays_na
 from links.amqp.size_limits import apply_size_limit
 from links.amqp.stored import StoringPublisher, address_of, check_broker, message_of
 from links.errors import LinkBroken, LinkRefused
-from settlement.amqp import AT_MOST_ONCE, Delays, Facts, Settle, SettlementAction, decide
+from settlement.amqp import AT_MOST_ONCE, Delays, Facts, Settle, SettlementAction, decide, postpone
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
-from settlement.delivery import Delivery, Destination
+from settlement.delivery import Delivery, Destination, publishable
 from settlement.outcomes import Duration, Retry, RetryAfter, as_seconds
-from settlement.plans import Plan, Publish, TooLong
+from settlement.plans import Plan, Publish, TooLong, counted_anyway
 from settlement.policy import Ending, Policy, positive
 
 __all__ = ["DEFAULT_DELAYS", "AmqpSource"]
@@ -66,6 +66,8 @@ class AmqpSource(Source[bytes]):
     Raises:
         ValueError: If an argument is invalid.
     """
+
+    refunds = True
 
     def __init__(
         self,
@@ -181,6 +183,8 @@ class AmqpSource(Source[bytes]):
         * The attempts of a large message on Artemis are counted with retry copies.
         * A malformed message is held unsettled during a `RetryAfter` delay, so that the broker's delivery limit
           applies. A copy of it could not carry a retry count and would be retried forever.
+        * `RetryAfter(counted=False)` counts if it needs a copy of such a message, or a copy that `Hold` would send to
+          every subscriber of a topic.
         * If a retry copy or dead letter would exceed the broker's size limit, the original is requeued instead.
 
         Args:
@@ -193,12 +197,34 @@ class AmqpSource(Source[bytes]):
         """
         facts = self._facts
         if isinstance(outcome, (Retry, RetryAfter)):
+            if isinstance(outcome, RetryAfter) and not outcome.counted and (why := self._why_counted(delivery)):
+                return counted_anyway(self.decide(RetryAfter(outcome.delay), delivery, policy), why)
             if self._uncounted is not None and isinstance(outcome, RetryAfter) and not can_be_counted(delivery):
                 facts = self._uncounted
             elif self._has_stale_count(delivery):
                 delivery = attrs.evolve(delivery, redelivery_count=None)
         plan = decide(outcome, delivery, facts, policy)
         return apply_size_limit(plan, self._excess) if plan.before or plan.after else plan
+
+    def postpone(self, delivery: Delivery[Any], delay: float) -> Plan[SettlementAction] | None:
+        """Return the plan of `settlement.amqp.postpone`, unless it needs a copy that cannot be published."""
+        if self._why_counted(delivery):
+            return None
+        plan = postpone(delay, delivery, self._facts)
+        return None if any(isinstance(step, Publish) and self._excess(step) for step in plan.before) else plan
+
+    def identify(self, delivery: Delivery[Any]) -> Hashable:
+        """Return a digest of the message, which need not have an id; see `links.abc.Source.identify`."""
+        headers = (each for each in publishable(delivery.headers).items() if each[0] != self._broker.retry_header)
+        return hash((delivery.body, delivery.key, frozenset(headers)))
+
+    def _why_counted(self, delivery: Delivery[Any]) -> str | None:
+        """Return the reason why a delay of this message must use an attempt, if there is one."""
+        if isinstance(self._delays, Hold) and isinstance(self._address, Topic):
+            return "only a copy could avoid that, and every subscriber of the topic would receive it"
+        if not isinstance(self._delays, Native) and not can_be_counted(delivery):
+            return "the message is too malformed for a copy to carry its attempt"
+        return None
 
     def _has_stale_count(self, delivery: Delivery[Any]) -> bool:
         large = len(raw_of(delivery) or b"") >= ARTEMIS_LARGE_MESSAGE

@@ -266,7 +266,7 @@ class MemoryLink(Link[bytes]):
         """Apply a settlement action to a released message, and return whether it was requeued."""
         match action:
             case PutBack(delay):
-                self.store.requeue(message, delay=delay)
+                self.store.requeue(message, delay=delay, counted=action.counted)
             case Accept() | Reject():
                 pass
             case _:

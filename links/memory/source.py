@@ -15,7 +15,7 @@ from links.memory.publisher import MemoryPublisher
 from links.memory.store import StoringBroker
 from settlement.delays import Copies, Native
 from settlement.delivery import Delivery
-from settlement.memory import Delays, Facts, SettlementAction, decide
+from settlement.memory import Delays, Facts, SettlementAction, decide, postpone
 from settlement.outcomes import Duration, seconds
 from settlement.plans import Plan
 from settlement.policy import Ending, Policy, positive
@@ -25,6 +25,8 @@ __all__ = ["MemoryQueue"]
 
 class MemoryQueue(Source[bytes]):
     """An in-memory source, created by `MemoryBroker.queue`. All links to a queue compete for its messages."""
+
+    refunds = True
 
     def __init__(
         self,
@@ -74,6 +76,10 @@ class MemoryQueue(Source[bytes]):
     def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
         """Return the plan that `settlement.memory.decide` makes with this queue's settings."""
         return decide(outcome, delivery, self._facts, policy)
+
+    def postpone(self, delivery: Delivery[Any], delay: float) -> Plan[SettlementAction]:  # noqa: ARG002
+        """Return the plan that puts the message back for `delay` seconds; see `links.abc.Source.postpone`."""
+        return postpone(delay)
 
     @asynccontextmanager
     async def attach(

@@ -138,6 +138,8 @@ class SqlQueue(Source[R]):
     Get one from `SqlBroker.queue` and pass it to a subscription. The runtime calls its methods.
     """
 
+    refunds = True
+
     @accepts_broker
     def __init__(
         self,
@@ -224,6 +226,10 @@ class SqlQueue(Source[R]):
         if plan.before and self.table.payload is None:
             return attrs.evolve(plan, before=tuple(map(self._for_row_mode, plan.before)))
         return plan
+
+    def postpone(self, delivery: Delivery[Any], delay: float) -> Plan[sql.SettlementAction]:  # noqa: ARG002
+        """Return the plan that releases the row for `delay` seconds; see `links.abc.Source.postpone`."""
+        return sql.postpone(delay)
 
     def _for_row_mode(self, step: Step) -> Step:
         """Keep the types of a row's values if it is published to another table in row mode."""

@@ -11,7 +11,7 @@ import trio
 from actors import open_runtime
 from links.abc import Broker
 from links.testing.harness import RetryLimitSupport
-from links.testing.runner import MARKER, CheckContext, Recorder, check
+from links.testing.runner import CLOCK_SKEW, MARKER, CheckContext, Recorder, check
 from settlement import Delivery, Drop, Outcome, Policy, Retry, RetryAfter
 from settlement.ledger import Ledger
 
@@ -215,6 +215,34 @@ async def _retry_until_removed(context: CheckContext, broker: Broker, name: str,
         await recorder.sees(*[b"poison"] * calls)
         await context.quiet(broker, name, recorder)
     return recorder.bodies
+
+
+@check("K-35")
+async def an_uncounted_delay_uses_no_attempt(context: CheckContext) -> None:
+    """After `RetryAfter(counted=False)`, the message returns with the same attempt, even if that is its last.
+
+    If `Source.refunds` is False, the message only has to return.
+    """
+    name, dead, broker = await context.queue(), await context.queue(), context.harness.broker()
+    can, wait = context.capabilities, RetryAfter(0.2, counted=False)
+    refunds = context.harness.source(broker, name).refunds is True
+    capped = refunds and can.delays and can.counts and can.caps is not RetryLimitSupport.NONE
+    last = max(2, can.least_cap)
+    policy = Policy(max_attempts=last, dead_letter=dead) if capped else Policy()
+    script: list[Outcome] = [wait, *[Retry()] * (last - 1), wait, wait] if capped else [wait]
+    recorder = Recorder(context, {b"throttled": script})
+    async with open_runtime(context.subscription(broker, name, recorder, policy=policy)):
+        await context.harness.publisher(broker, name).publish(b"throttled", {"tenant": b"7"})
+        await recorder.sees(*[b"throttled"] * (len(script) + 1))
+        await context.quiet(broker, name, recorder)
+    for delivery in recorder.of(b"throttled"):
+        context.headers(delivery, {"tenant": b"7"}, "headers")
+    if capped:
+        attempts = [delivery.attempt for delivery in recorder.of(b"throttled")]
+        context.equal(attempts, [1, *range(1, last + 1), last, last], "attempts")
+        waited = recorder.times[1] - recorder.times[0]
+        context.holds(waited >= wait.delay - CLOCK_SKEW, f"a delay of {wait.delay:g} s", waited)
+    await context.remains(name)
 
 
 @check("K-34")

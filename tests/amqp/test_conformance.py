@@ -108,7 +108,7 @@ RABBITS = {
     "4.0-quorum": (("4.0", "quorum"), REAL, Copies()),
     "4.0-classic": (("4.0", "classic"), attrs.evolve(REAL, counts_redeliveries=False), Copies()),
 }
-DELAY_CHECKS = ("K-9-", "K-14-", "K-16-", "K-30-", "K-31-", "K-32-", "K-33-", "K-34-", "L-7-")
+DELAY_CHECKS = ("K-9-", "K-14-", "K-16-", "K-30-", "K-31-", "K-32-", "K-33-", "K-34-", "K-35-", "L-7-")
 """The checks that `delays` can affect. The others run on every queue type, but with every `delays` only in --long."""
 CASES = [
     pytest.param(

@@ -42,7 +42,7 @@ class DelayTable:
 
 
 def plans() -> dict[str, list[str]]:
-    """Describe each source's plan for the four outcomes and for a retry at the limit."""
+    """Describe each source's plan for the four outcomes, and for a retry and an uncounted delay at the limit."""
     own = "its queue"
     lease, row, lock = sql.Lease(), sql.RowLock(), sql.AdvisoryLock("{id}")
     sources: list[tuple[str, Any, Any]] = [
@@ -63,6 +63,7 @@ def plans() -> dict[str, list[str]]:
     for name, decide, facts in sources:
         cells = [decide(outcome, delivery(1), facts, policy) for outcome in (Ack(), Retry(), RetryAfter(9), Drop())]
         cells.append(decide(Retry(), delivery(5), facts, policy))
+        cells.append(decide(RetryAfter(9, counted=False), delivery(5), facts, policy))
         rows[name] = [str(cell) for cell in cells]
     return rows
 
@@ -76,7 +77,7 @@ def table(page: str, first_heading: str) -> list[list[str]]:
 def test_the_full_outcome_table_matches_the_decision_tables() -> None:
     headings, *rows = table((ROOT / "docs/concepts.md").read_text(), "Source")
 
-    assert headings[1:] == [*OUTCOMES, "Retry limit reached"]
+    assert headings[1:] == [*OUTCOMES, "Retry limit reached", "`RetryAfter(9, counted=False)` at the limit"]
     assert rows == [[source, *cells] for source, cells in plans().items()]
 
 

@@ -131,8 +131,8 @@ class Amqp(Model):
 
     def settle(self, action: Any) -> None:
         match action:
-            case amqp.Modified():
-                if self.counts:
+            case amqp.Modified(failed=failed):
+                if self.counts and failed:
                     headers, counter = self.in_flight
                     self.ready.append((headers, (counter or 0) + 1))
                 else:
@@ -164,6 +164,8 @@ class Sql(Model):
 
     def settle(self, action: Any) -> None:
         match action:
+            case sql.Delay(refund=True):
+                self.put_back(-self.counts_at_claim)
             case sql.PutBack(count=count) | sql.Delay(count=count):
                 self.put_back(int(count))
             case sql.MoveToGroup(to) | sql.MoveToTable(to):
@@ -216,8 +218,8 @@ class Memory(Model):
 
     def settle(self, action: Any) -> None:
         match action:
-            case memory.PutBack():
-                self.put_back(1)
+            case memory.PutBack(counted=counted):
+                self.put_back(int(counted))
             case memory.Accept() | memory.Reject():
                 pass
             case _:
@@ -340,6 +342,29 @@ def test_any_mix_of_retries_calls_the_handler_max_attempts_times(case: Case, dat
     assert seen == list(range(1, max_attempts + 1))
     assert len(model.dead) == int(has_dead_letter)
     assert model.ready == []
+
+
+@each_case
+@some
+@given(data=st.data())
+def test_an_uncounted_delay_uses_no_attempt_or_has_a_notice(case: Case, data: st.DataObject) -> None:
+    max_attempts = data.draw(st.integers(*case.limit_range), label="max_attempts")
+    uncounted = st.builds(RetryAfter, st.floats(0.001, 4000), counted=st.just(False))
+    policy, model = Policy(max_attempts=max_attempts, dead_letter=DEAD), case.start(max_attempts)
+    refunds = case.name != "pubsub" and "without retry_after" not in case.name
+
+    attempt = 1
+    for outcome in data.draw(st.lists(uncounted | retries, min_size=1, max_size=20), label="outcomes"):
+        if attempt > max_attempts:
+            break
+        delivery = model.receive()
+        assert delivery.attempt == attempt
+        model.apply(plan := model.decide(outcome, delivery, policy))
+        counted = not isinstance(outcome, RetryAfter) or outcome.counted
+        assert counted or (plan.line is FinalStatus.DELAYED if refunds else plan.notice is not None)
+        attempt += counted or not refunds
+
+    assert (len(model.ready), len(model.dead)) == ((0, 1) if attempt > max_attempts else (1, 0))
 
 
 @pytest.mark.parametrize(("name", "left"), [("row lock", 3), ("lease", 4), ("advisory", 4)])

@@ -15,7 +15,7 @@ import math
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Hashable, Mapping, Sequence
+from collections.abc import Collection, Generator, Hashable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
@@ -103,7 +103,7 @@ class LeaseStore(ABC, Generic[N, Q]):
 
     @abstractmethod
     async def settle(self, session: N, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> Collection[int]:
-        """Apply single-statement actions that are equal or all delays. Returns the rows that were changed."""
+        """Apply single-statement actions with the same `batch_key`. Returns the rows that were changed."""
 
     def moves_in_one_statement(self, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> bool:
         """Return whether `settle_and_claim` can also take these actions, which otherwise need a transaction."""
@@ -191,8 +191,12 @@ def batch_key(action: SettlementAction) -> Hashable:
     if isinstance(action, Custom):
         return object()
     if isinstance(action, Delay):
-        return Delay
+        return Delay, action.refund
     return move_key(action) if isinstance(action, RecordFailure) else action
+
+
+def _refunds(batch: Deliveries, actions: Sequence[SettlementAction]) -> Deliveries:
+    return [each for each, action in zip(batch, actions, strict=True) if type(action) is Delay and action.refund]
 
 
 async def _apply(
@@ -384,6 +388,19 @@ class _RowOperation(Operation):
     async def run(self, session: Session) -> None:
         await self._complete_all(session, self.deliveries)
 
+    @contextlib.contextmanager
+    def _not_repeated(self, refunds: Deliveries) -> Generator[None, None, None]:
+        """If the block's write has no known result, do not try again for these, unless their tokens cannot recur.
+
+        After a refund, the next claim can get the same coarse expiry and attempt. A repeat would end that lease.
+        """
+        try:
+            yield
+        except BaseException as error:
+            if not isinstance(error, StatementFailed | Busy) and not self._store.queue.statements.lease.time.precise:
+                self.results.update(dict.fromkeys(refunds, SettlementUnknown(RESULT_UNKNOWN)))
+            raise
+
     async def _complete_all(self, session: Session, deliveries: Deliveries) -> None:
         batches: dict[Hashable, Deliveries] = {}
         for received in deliveries:
@@ -456,9 +473,9 @@ class Settle(_RowOperation):
         return batch_key(self.actions[received])
 
     async def _write(self, session: Session, batch: Deliveries) -> Collection[int]:
-        return await _apply(
-            session, self._store, [self.actions[each] for each in batch], [each.token for each in batch]
-        )
+        actions = [self.actions[each] for each in batch]
+        with self._not_repeated(_refunds(batch, actions)):
+            return await _apply(session, self._store, actions, [each.token for each in batch])
 
     async def _complete(self, session: Session, batch: Deliveries) -> None:
         moves = isinstance(self.actions[batch[0]], _IN_TRANSACTION)
@@ -511,7 +528,9 @@ class Settle(_RowOperation):
         """Try to apply different actions, and to claim, in the round trips of one action."""
         actions, tokens = [self.actions[each] for each in batch], [each.token for each in batch]
         self._writing, skip = batch, None if claim is None else claim.skip
-        if result := await self._store.settle_and_claim(session, actions, tokens, skip, len(batch)):
+        with self._not_repeated(_refunds(batch, actions)):
+            result = await self._store.settle_and_claim(session, actions, tokens, skip, len(batch))
+        if result:
             changed, found = result
             if claim is not None and found is not None:
                 claim.add(found)
@@ -591,10 +610,5 @@ class Release(_RowOperation):
         tokens = [received.token for received in batch]
         if batch[0] in self._counted:
             return await self._store.settle(session, [PutBack(count=False)] * len(batch), tokens)
-        try:
+        with self._not_repeated(batch):
             return await self._store.refund(session, tokens)
-        except BaseException as error:
-            # After a refund, the next claim can get the same coarse expiry and attempt. A repeat would end that lease.
-            if not isinstance(error, StatementFailed | Busy) and not self._store.queue.statements.lease.time.precise:
-                self.results.update(dict.fromkeys(batch, SettlementUnknown(RESULT_UNKNOWN)))
-            raise

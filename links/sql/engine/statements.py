@@ -272,13 +272,22 @@ class Statements(ABC, Generic[S]):
         """Delete the rows `ids`."""
         return self.schema.delete(self.table.id)
 
-    def _end_claim(self, column: Column | None = None, value: str = "", *, retried: bool = False) -> str:
+    def _end_claim(self, column: Column | None = None, value: str = "", *, attempt: str = "") -> str:
+        """`attempt` is the assignment to the attempt column, if any."""
         parts = (
             f"{self.locked_until.sql} = NULL" if self.locked_until else "",
             f"{column.sql} = {value}" if column else "",
-            self.increment if retried and not self.counts_on_claim else "",
+            attempt,
         )
         return self.update(", ".join(filter(None, parts)), column) if any(parts) else ""
+
+    @property
+    def _counted(self) -> str:
+        return "" if self.counts_on_claim else self.increment
+
+    @property
+    def _refunded(self) -> str:
+        return f"{self.attempt.sql} = {self.attempt.ref} - 1" if self.attempt and self.counts_on_claim else ""
 
     @cached_property
     def finish(self) -> str:
@@ -288,22 +297,28 @@ class Statements(ABC, Generic[S]):
     @cached_property
     def put_back(self) -> str:
         """Make rows claimable again, with this attempt counted."""
-        return self._end_claim(retried=True)
+        return self._end_claim(attempt=self._counted)
 
     @cached_property
     def refund(self) -> str:
         """Make rows claimable again, with the attempt that they had before the claim."""
-        if self.attempt and self.counts_on_claim:
-            return self._end_claim(self.attempt, f"{self.attempt.ref} - 1")
-        return self._end_claim()
+        return self._end_claim(attempt=self._refunded)
 
     delay_placeholder = "%(delay)s"
 
     @cached_property
     def delay(self) -> str:
         """Put rows back, to be due after `delay`."""
+        return self._delayed(self._counted)
+
+    @cached_property
+    def postpone(self) -> str:
+        """Combine `delay` and `refund`."""
+        return self._delayed(self._refunded)
+
+    def _delayed(self, attempt: str) -> str:
         column = self.retry_after
-        return self._end_claim(column, column.time.from_now(self.delay_placeholder), retried=True) if column else ""
+        return self._end_claim(column, column.time.from_now(self.delay_placeholder), attempt=attempt) if column else ""
 
     @cached_property
     def regroup(self) -> str:
@@ -323,7 +338,9 @@ class Statements(ABC, Generic[S]):
             case PutBack(count):
                 return self.put_back if count or self.locked_until else "", {}
             case Delay(duration) if self.retry_after:
-                return self.delay, {"delay": self.retry_after.time.offset(duration)}
+                return self.postpone if action.refund else self.delay, {"delay": self.retry_after.time.offset(duration)}
+            case Delay(refund=True):
+                return self.refund, {}
             case MoveToGroup(group) if self.group:
                 return self.regroup, {"to": group}
             case MarkDead() if self.dead_at:

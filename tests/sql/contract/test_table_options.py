@@ -10,13 +10,14 @@ from datetime import UTC, datetime, timedelta, timezone
 import attrs
 import pytest
 
-from links.errors import LeaseLost, LinkRefused, PublishNotAccepted
+from links.abc import Settlement
+from links.errors import LeaseLost, LinkRefused, PublishNotAccepted, SettlementUnknown
 from links.sql import NOW, Table, insert
 from links.sql.engine.session import Disconnected
 from links.sql.mysql.claims import MysqlLeases
 from links.sql.postgres.claims import PostgresLeases
 from settlement import Ack, Policy, Retry
-from settlement.sql import Delay
+from settlement.sql import Delay, postpone
 from tests.support.sql_databases import application_connection, dialect_of, run_script
 from tests.support.sql_variants import Backend, backends, cases, linked, receive, serving, settle
 from tests.support.sqlite_fixtures import until
@@ -132,6 +133,28 @@ async def test_a_release_whose_reply_is_lost_spares_the_next_coarse_lease(backen
     monkeypatch.setattr(store, "refund", lose_reply)
     async with linked(backend.queue(table)) as link:
         await link.give_back(await receive(link))
+    assert backend.run("SELECT tries FROM jobs WHERE lease IS NOT NULL") == [(2,)]
+
+
+@backends("postgres lease", *MYSQL)
+async def test_an_uncounted_delay_whose_reply_is_lost_spares_the_next_coarse_lease(backend, monkeypatch):
+    add(backend, table := create(backend, "integer", times="seconds"))
+    store = backend.choose(postgres=PostgresLeases, mysql=MysqlLeases)
+    write = store.settle_and_claim
+
+    async def lose_reply(self, session, actions, tokens, *_):
+        monkeypatch.undo()
+        await write(self, session, actions, tokens, None, 0)
+        backend.run("UPDATE jobs SET tries = tries + 1, lease = ?", int(tokens[0].until))  # a claim in the same second
+        session.close()
+        raise Disconnected("lost")
+
+    async with linked(backend.queue(table)) as link:
+        (received,) = await receive(link)
+        monkeypatch.setattr(store, "settle", lose_reply)
+        monkeypatch.setattr(store, "settle_and_claim", lose_reply)
+        verdicts = await link.settle([Settlement(received, postpone(0.001))])
+    assert [type(verdict) for verdict in verdicts] == [SettlementUnknown]
     assert backend.run("SELECT tries FROM jobs WHERE lease IS NOT NULL") == [(2,)]
 
 
