@@ -18,6 +18,7 @@ from actors.reporting.recorder import LedgerRecorder
 from actors.session.link_actor import Ending, LinkActor, Services
 from actors.state import Cause, StateMachine, is_attached, is_ready, state_after
 from actors.subscription import AnySubscription
+from actors.supervision.breaker import BreakerMember
 from actors.supervision.delay_timer import DelayTimer
 from actors.supervision.drain import Drain
 from actors.supervision.isolation import Isolation
@@ -26,7 +27,7 @@ from actors.supervision.restart_policy import RestartLimits
 from actors.supervision.startup import StartUp
 from actors.supervision.supervisor import Supervisor, unless_broken
 from actors.supervision.throttle import Throttle
-from links.abc import LINK, Broker, ConnectionState, Publisher, connection_of, log, log_fields
+from links.abc import LINK, Broker, ConnectionState, Publisher, connection_of, in_background, log, log_fields
 from links.errors import ConnectionBroken, LinkError, LinkRefused
 from settlement.ledger import Ledger
 
@@ -34,6 +35,7 @@ __all__ = ["RunningSubscription"]
 
 RECONNECT_WAIT: Final = 60.0
 """Seconds after which a link tries the same connection again, if only the link found it broken."""
+_SUSPENDED: Final = (Cause.PAUSED, Cause.TRIPPED)
 
 
 def warn_of_default_drop(subscription: AnySubscription) -> None:
@@ -70,6 +72,9 @@ class RunningSubscription:
         publishers = Publishers(self.source.broker)
         self._timer = DelayTimer(self.source.copies, publishers, self.recorder, drain)
         isolation = Isolation(self.recorder, subscription.policy)
+        self._breaker = subscription.breaker and BreakerMember(
+            subscription.breaker, subscription, self._throttle, self.recorder, self._breaker_changed
+        )
         self._services = Services(
             subscription,
             self.recorder,
@@ -80,6 +85,7 @@ class RunningSubscription:
             isolation,
             self._state,
             blocking,
+            self._breaker,
         )
         self._supervisor = Supervisor(name, dispatch, limits, subscription=name)
         self._restarts = 0
@@ -100,7 +106,8 @@ class RunningSubscription:
                 nursery.start_soon(self._timer.run)
                 try:
                     with self._loop_scope:
-                        await self._loop(startup)
+                        async with in_background(self._breaker.run) if self._breaker else nullcontext():
+                            await self._loop(startup)
                     self._state.enter(Cause.STOPPED)
                     self._timer.close()
                     await self._timer.finished()
@@ -111,7 +118,7 @@ class RunningSubscription:
             self._state.enter(Cause.STOPPED)
 
     async def _loop(self, startup: StartUp) -> None:
-        """Each pass waits out a pause, or runs one link session."""
+        """Each pass waits out a pause or an open breaker, or runs one link session."""
         self._supervisor.reset()
         previous: Ending | LinkError | None = None
         delay = 0.0
@@ -120,18 +127,18 @@ class RunningSubscription:
             self.update_state()
             ended: Ending | LinkError | None = None
             with self._detached_scope:
-                if self._state.cause is Cause.PAUSED:
+                if self._state.cause in _SUSPENDED:
                     await trio.sleep_forever()
                 await self._wait_to_attach(previous, delay)
                 ended = await unless_broken(self._run_session(startup, isolated=previous is Ending.SUSPECT))
             if isinstance(ended, LinkError):
                 delay = await self._failed(ended, startup)
-            elif ended is None:  # a pause began or ended
+            elif ended is None:  # a pause or a breaker's wait began or ended
                 self._supervisor.reset()
             elif self._drain.requested.is_set():
                 return
-            elif self._throttle.paused:
-                self._suspend()
+            elif suspension := self._suspension:
+                self._suspend(suspension)
             else:
                 self._state.enter(Cause.DETACHED)
             previous = ended
@@ -182,7 +189,7 @@ class RunningSubscription:
 
     def connection_failed(self, error: LinkError) -> None:
         """Show the connection's latest error as the link's, unless the subscription needs no link."""
-        if self._state.cause not in (Cause.PAUSED, Cause.STOPPED):
+        if self._state.cause not in (*_SUSPENDED, Cause.STOPPED):
             if self._state.cause in (Cause.RESUMED, Cause.DETACHED):
                 self._state.enter(Cause.FAILED)
             self.recorder.degrade(LINK, error, self)
@@ -196,8 +203,17 @@ class RunningSubscription:
             self.update_state()
             self._dispatch.wake_waiters()  # `Statistics.paused` has changed, even if the state has not
 
+    def _breaker_changed(self) -> None:
+        self.update_state()
+        self._dispatch.wake_waiters()  # `Statistics.breaker` has changed, even if the state has not
+
+    @property
+    def _suspension(self) -> Cause | None:
+        """The reason to wait without a link, if any."""
+        return Cause.PAUSED if self._throttle.paused else Cause.TRIPPED if self._throttle.tripped else None
+
     def update_state(self) -> None:
-        """Act on a pause, a resume or a drain. A pause waits for start-up, which must attach every link once."""
+        """Act on a pause, the breaker or a drain. A pause waits for start-up, which must attach every link once."""
         cause = self._state.cause
         if cause is Cause.STOPPED or self._gate is None:
             return
@@ -206,16 +222,17 @@ class RunningSubscription:
                 self._session.update_state()
         elif self._drain.requested.is_set():
             self._detached_scope.cancel()
-        elif self._throttle.paused and self._gate.is_set() and cause is not Cause.PAUSED:
+        elif (suspension := self._suspension) is None:
+            if cause in _SUSPENDED:
+                self._detached_scope.cancel()
+                self._state.enter(Cause.RESUMED if cause is Cause.PAUSED else Cause.DETACHED)
+        elif self._gate.is_set() and cause is not suspension:
             self._detached_scope.cancel()
-            self._suspend()
-        elif cause is Cause.PAUSED and not self._throttle.paused:
-            self._detached_scope.cancel()
-            self._state.enter(Cause.RESUMED)
+            self._suspend(suspension)
 
-    def _suspend(self) -> None:
+    def _suspend(self, cause: Cause) -> None:
         self.recorder.withdraw(LINK, self)
-        self._state.enter(Cause.PAUSED)
+        self._state.enter(cause)
 
     def stop(self) -> None:
         """Cancel the link session after the grace period and close timeout. Its retry copies get one closing step."""
@@ -235,7 +252,7 @@ class RunningSubscription:
 
     @property
     def ready(self) -> bool:
-        """Whether the link is attached, paused, or being attached although nothing has failed."""
+        """Whether the link is attached, paused, or detached although nothing has failed."""
         return is_ready(self._state.cause, connected=connection_of(self.source.broker).state is ConnectionState.UP)
 
     @property
@@ -274,4 +291,5 @@ class RunningSubscription:
             state=state_after(cause),
             reason=cause.value,
             oldest_handler=None if session is None else session.oldest_handler,
+            breaker=self._breaker and self._throttle.phase.value,
         )

@@ -19,9 +19,10 @@ class SubscriptionState(StrEnum):
     Attributes:
         ATTACHING: It has no link, and is attaching one or waiting to try again.
         CONSUMING: It receives messages and starts handlers.
-        WINDING_DOWN: It finishes its work before a pause, crash isolation or a stop.
+        WINDING_DOWN: It finishes its work before a pause, an open breaker, crash isolation or a stop.
         ISOLATING: It handles a message alone, because the message may have crashed a process.
         PAUSED: It starts no handler until it is resumed.
+        BREAKER_OPEN: Its `Breaker` lets it start no handler, except for a probe from time to time.
         STOPPED: It has been drained or cancelled, or has failed.
     """
 
@@ -30,6 +31,7 @@ class SubscriptionState(StrEnum):
     WINDING_DOWN = "winding down"
     ISOLATING = "isolating"
     PAUSED = "paused"
+    BREAKER_OPEN = "breaker open"
     STOPPED = "stopped"
 
 
@@ -41,30 +43,40 @@ class Cause(Enum):
     RESUMED = "it was resumed"
     DETACHED = "it is changing to a new link"
     RECEIVING = "the link is attached"
+    RECOVERING = "its breaker is raising the concurrency again"
+    TRIPPING = "its breaker opened, and it is finishing its work"
     PAUSING = "it was paused, and is finishing its work"
     SUSPECT = "a message must be handled alone, once running handlers have finished"
     DRAINING = "the runtime is draining"
     ALONE = "a message is past its retry limit, probably after a crash"
     PAUSED = "it was paused"
     PAUSED_ATTACHED = "it was paused, and keeps its link and prefetched messages"
+    TRIPPED = "its breaker is waiting for the next probe"
+    TRIPPED_ATTACHED = "its breaker is waiting for the next probe, and it keeps its link and prefetched messages"
+    PROBING = "its breaker lets it try one delivery"
     STOPPED = "it has stopped"
 
 
-_ATTACHING, _CONSUMING, _WINDING_DOWN, _ISOLATING, _PAUSED, _STOPPED = SubscriptionState
-_RUNNING: Final = (_ATTACHING, _CONSUMING, _WINDING_DOWN, _ISOLATING, _PAUSED)
+_ATTACHING, _CONSUMING, _WINDING_DOWN, _ISOLATING, _PAUSED, _OPEN, _STOPPED = SubscriptionState
+_RUNNING: Final = (_ATTACHING, _CONSUMING, _WINDING_DOWN, _ISOLATING, _PAUSED, _OPEN)
 
 TRANSITIONS: Final[Mapping[Cause, tuple[tuple[SubscriptionState, ...], SubscriptionState]]] = {
     Cause.STARTING: ((), _ATTACHING),
     Cause.FAILED: (_RUNNING, _ATTACHING),
     Cause.RESUMED: ((_PAUSED,), _ATTACHING),
-    Cause.DETACHED: ((_WINDING_DOWN, _ISOLATING, _PAUSED), _ATTACHING),
-    Cause.RECEIVING: ((_ATTACHING, _WINDING_DOWN, _PAUSED), _CONSUMING),
-    Cause.PAUSING: ((_ATTACHING, _CONSUMING, _WINDING_DOWN, _ISOLATING), _WINDING_DOWN),
-    Cause.SUSPECT: ((_CONSUMING, _WINDING_DOWN, _PAUSED), _WINDING_DOWN),
+    Cause.DETACHED: ((_WINDING_DOWN, _ISOLATING, _PAUSED, _OPEN), _ATTACHING),
+    Cause.RECEIVING: ((_ATTACHING, _CONSUMING, _WINDING_DOWN, _PAUSED, _OPEN), _CONSUMING),
+    Cause.RECOVERING: ((_ATTACHING, _WINDING_DOWN, _PAUSED, _OPEN), _CONSUMING),
+    Cause.TRIPPING: ((_ATTACHING, _CONSUMING, _WINDING_DOWN, _ISOLATING, _OPEN), _WINDING_DOWN),
+    Cause.PAUSING: ((_ATTACHING, _CONSUMING, _WINDING_DOWN, _ISOLATING, _OPEN), _WINDING_DOWN),
+    Cause.SUSPECT: ((_CONSUMING, _WINDING_DOWN, _PAUSED, _OPEN), _WINDING_DOWN),
     Cause.DRAINING: (_RUNNING, _WINDING_DOWN),
-    Cause.ALONE: ((_ATTACHING, _WINDING_DOWN, _PAUSED), _ISOLATING),
-    Cause.PAUSED: ((_ATTACHING, _WINDING_DOWN, _PAUSED), _PAUSED),
-    Cause.PAUSED_ATTACHED: ((_ATTACHING, _CONSUMING, _WINDING_DOWN, _ISOLATING), _PAUSED),
+    Cause.ALONE: ((_ATTACHING, _WINDING_DOWN, _PAUSED, _OPEN), _ISOLATING),
+    Cause.PAUSED: ((_ATTACHING, _WINDING_DOWN, _PAUSED, _OPEN), _PAUSED),
+    Cause.PAUSED_ATTACHED: ((_ATTACHING, _CONSUMING, _WINDING_DOWN, _ISOLATING, _OPEN), _PAUSED),
+    Cause.TRIPPED: ((_ATTACHING, _WINDING_DOWN, _PAUSED), _OPEN),
+    Cause.TRIPPED_ATTACHED: (_RUNNING, _OPEN),
+    Cause.PROBING: (_RUNNING, _OPEN),
     Cause.STOPPED: (_RUNNING, _STOPPED),
 }
 """For each cause, the states in which it can occur and the state to which it leads."""
@@ -77,12 +89,13 @@ def state_after(cause: Cause) -> SubscriptionState:
 
 def is_attached(cause: Cause) -> bool:
     """Return whether the subscription has a link."""
-    return state_after(cause) in (_CONSUMING, _WINDING_DOWN, _ISOLATING) or cause is Cause.PAUSED_ATTACHED
+    return state_after(cause) not in (_ATTACHING, _STOPPED) and cause not in (Cause.PAUSED, Cause.TRIPPED)
 
 
 def is_ready(cause: Cause, *, connected: bool) -> bool:
-    """Return whether the subscription has a link, is paused, or is attaching although nothing has failed."""
-    return is_attached(cause) or cause is Cause.PAUSED or (cause in (Cause.RESUMED, Cause.DETACHED) and connected)
+    """Return whether the subscription has a link, is paused, or has none although nothing has failed."""
+    by_choice = cause in (Cause.RESUMED, Cause.DETACHED, Cause.TRIPPED)
+    return is_attached(cause) or cause is Cause.PAUSED or (by_choice and connected)
 
 
 class StateMachine:

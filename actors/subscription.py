@@ -14,6 +14,7 @@ from typing import Any, Generic, TypeAlias, TypeVar, overload
 import attrs
 
 from links.abc import Publisher, Source
+from settlement.breaker import Breaker
 from settlement.callables import argument_problem, sync_call_problem
 from settlement.delivery import Delivery
 from settlement.outcomes import Duration, Outcome, seconds
@@ -38,7 +39,7 @@ class Subscription(Generic[T]):
 
     Raises:
         TypeError: The handler is neither async nor annotated to return an awaitable, the decoder is async, either one
-            cannot be called with one argument, or `source` or `policy` has the wrong type.
+            cannot be called with one argument, or `source`, `policy` or `breaker` has the wrong type.
         ValueError: A name or number is out of range, or the transport cannot apply the policy. For example, some
             transports need `max_attempts` and `dead_letter` together.
 
@@ -58,6 +59,7 @@ class Subscription(Generic[T]):
             outcome, usually that of `await call_next(delivery)`.
         stuck_after: How long the subscription may be unable to start a handler, with no delivery ending, before
             `Runtime.health` reports a problem. None turns this off. Nothing is cancelled; `within` does that.
+        breaker: A `Breaker` that stops the handlers while a service that they need is down, or None.
     """
 
     source: Source[Any]
@@ -70,6 +72,7 @@ class Subscription(Generic[T]):
     rate: float | None
     middleware: tuple[Middleware, ...]
     stuck_after: float | None
+    breaker: Breaker | None
 
     @overload
     def __init__(
@@ -85,6 +88,7 @@ class Subscription(Generic[T]):
         rate: float | None = None,
         middleware: Iterable[Middleware] = (),
         stuck_after: Duration | None = 300.0,
+        breaker: Breaker | None = None,
     ) -> None: ...
 
     @overload
@@ -101,6 +105,7 @@ class Subscription(Generic[T]):
         rate: float | None = None,
         middleware: Iterable[Middleware] = (),
         stuck_after: Duration | None = 300.0,
+        breaker: Breaker | None = None,
     ) -> None: ...
 
     def __init__(
@@ -116,6 +121,7 @@ class Subscription(Generic[T]):
         rate: float | None = None,
         middleware: Iterable[Middleware] = (),
         stuck_after: Duration | None = 300.0,
+        breaker: Breaker | None = None,
     ) -> None:
         self.__attrs_init__(  # pyright: ignore[reportUnknownMemberType, reportAttributeAccessIssue]  # attrs makes it
             source,
@@ -128,6 +134,7 @@ class Subscription(Generic[T]):
             _check_rate(rate),
             _check_middleware(source.name, middleware),
             None if stuck_after is None else seconds("stuck_after", stuck_after, zero=False),
+            _check_breaker(source.name, breaker),
         )
         source.limit(concurrency)  # raises if the source cannot serve this concurrency
 
@@ -138,7 +145,7 @@ class BatchSubscription(Generic[T]):
 
     The handler returns one outcome for the whole batch, or a sequence with one outcome per delivery. If the sequence is
     too short, an error is logged and the remaining deliveries are retried. If the handler raises, the policy applies to
-    each delivery. Undecodable messages are left out of the batch.
+    each delivery, unless `isolate_failures` is set. Undecodable messages are left out of the batch.
 
     Raises:
         TypeError: As for `Subscription`.
@@ -157,6 +164,9 @@ class BatchSubscription(Generic[T]):
         rate: The most deliveries per second, or None. After a batch of n, the next waits for n / `rate` seconds.
         middleware: As for `Subscription`, but called with the list of deliveries.
         stuck_after: As for `Subscription`.
+        breaker: As for `Subscription`. A call that acknowledges any delivery is a success, and a probe has only one.
+        isolate_failures: If True and the handler raises for several deliveries, it is called again at once for each
+            alone, in order and with the same `attempt`. The policy then applies only to those that fail alone.
     """
 
     source: Source[Any]
@@ -171,6 +181,8 @@ class BatchSubscription(Generic[T]):
     rate: float | None
     middleware: tuple[Middleware, ...]
     stuck_after: float | None
+    breaker: Breaker | None
+    isolate_failures: bool
 
     @overload
     def __init__(
@@ -188,6 +200,8 @@ class BatchSubscription(Generic[T]):
         rate: float | None = None,
         middleware: Iterable[Middleware] = (),
         stuck_after: Duration | None = 300.0,
+        breaker: Breaker | None = None,
+        isolate_failures: bool = False,
     ) -> None: ...
 
     @overload
@@ -206,6 +220,8 @@ class BatchSubscription(Generic[T]):
         rate: float | None = None,
         middleware: Iterable[Middleware] = (),
         stuck_after: Duration | None = 300.0,
+        breaker: Breaker | None = None,
+        isolate_failures: bool = False,
     ) -> None: ...
 
     def __init__(
@@ -223,6 +239,8 @@ class BatchSubscription(Generic[T]):
         rate: float | None = None,
         middleware: Iterable[Middleware] = (),
         stuck_after: Duration | None = 300.0,
+        breaker: Breaker | None = None,
+        isolate_failures: bool = False,
     ) -> None:
         self.__attrs_init__(  # pyright: ignore[reportUnknownMemberType, reportAttributeAccessIssue]  # attrs makes it
             source,
@@ -237,7 +255,11 @@ class BatchSubscription(Generic[T]):
             _check_rate(rate),
             _check_middleware(source.name, middleware),
             None if stuck_after is None else seconds("stuck_after", stuck_after, zero=False),
+            _check_breaker(source.name, breaker),
+            isolate_failures,
         )
+        if not isinstance(isolate_failures, bool):
+            raise ValueError(f"isolate_failures must be True or False, not {isolate_failures!r}")
         source.limit(concurrency, size)  # raises if the source cannot serve this concurrency
 
 
@@ -264,6 +286,12 @@ def _check_rate(rate: float | None) -> float | None:
     if rate is not None and (isinstance(rate, bool) or not isinstance(rate, int | float) or not 0 < rate < math.inf):
         raise ValueError(f"rate must be a number of deliveries per second greater than 0, or None, not {rate!r}")
     return rate
+
+
+def _check_breaker(name: str, breaker: Breaker | None) -> Breaker | None:
+    if breaker is not None and not isinstance(breaker, Breaker):
+        raise TypeError(f"{name}: breaker must be a Breaker(on=...) or None, not {breaker!r}")
+    return breaker
 
 
 def _check_middleware(name: str, middleware: Iterable[Middleware]) -> tuple[Middleware, ...]:

@@ -299,6 +299,15 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
             received: A delivery whose plan has steps to run before the settlement.
         """
 
+    def will_handle_again(self, received: Received[R]) -> None:
+        """Note that a handler has failed, and will be called again for the same delivery. Does nothing by default.
+
+        The SQL lease link rolls back the handler's transaction here, and the Pub/Sub link stops counting `max_lease`.
+
+        Args:
+            received: A delivery of a failed batch, or one that a `Breaker` keeps.
+        """
+
     async def until_broken(self) -> NoReturn:
         """Wait until the link fails, so that the runtime notices even if no other call is in progress.
 

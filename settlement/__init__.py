@@ -7,6 +7,7 @@ This package does no I/O, reads no clock and does not import trio.
 """
 
 from settlement.backoff import Backoff
+from settlement.breaker import Breaker
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, Destination, OutgoingMessage
 from settlement.failures import FailureRecord
@@ -19,6 +20,7 @@ __all__ = [
     "Ack",
     "Backoff",
     "Balance",
+    "Breaker",
     "Copies",
     "DeadLetter",
     "Delivery",

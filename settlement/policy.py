@@ -56,6 +56,8 @@ FailureAnswer: TypeAlias = Answer | Callable[[Delivery[Any], Exception], Answer]
 
 DEFAULT_RETRY = Retry()
 """The default `on_error`. Its identity tells it from a `Retry()` that the user chose."""
+DEFAULT_FAIL_FAST = FailFast()
+"""The default `on_error` of a policy with neither a retry limit nor a dead-letter destination."""
 
 _ANSWERS = (Ack, Retry, RetryAfter, Drop, DeadLetter, FailFast)
 _CHOICES = "Ack(), Retry(), RetryAfter(delay), Drop(), DeadLetter() or FailFast()"
@@ -258,7 +260,7 @@ class Policy:
     def _default(self) -> FailureAnswer:
         if self.on_error is not None:
             return self.on_error
-        return FailFast() if self.max_attempts is None and self.dead_letter is None else DEFAULT_RETRY
+        return DEFAULT_FAIL_FAST if self.max_attempts is None and self.dead_letter is None else DEFAULT_RETRY
 
     def _configured_for(self, error: Exception) -> FailureAnswer:
         for cls in type(error).__mro__:

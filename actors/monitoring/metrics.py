@@ -43,6 +43,7 @@ _FAMILIES = {
     "copies_waiting": ("gauge", "Retry copies that this process has yet to publish."),
     "attached": ("gauge", "1 if the link is attached."),
     "paused": ("gauge", "1 if the subscription is paused."),
+    "breaker_open": ("gauge", "1 if the subscription's breaker is open or probing."),
     "degraded": ("gauge", "Operations that are failing."),
     "state": ("gauge", "Always 1. The labels give the subscription's state and the reason for it."),
     "oldest_handler_seconds": ("gauge", "How long the longest-running handler has run; 0 if none is running."),
@@ -169,6 +170,7 @@ class Metrics(Instrument, Collector):
         yield "copies_waiting", "", {}, ledger.waiting
         yield "attached", "", {}, int(statistics.attached)
         yield "paused", "", {}, int(statistics.paused)
+        yield "breaker_open", "", {}, int(statistics.breaker in ("open", "probing"))
         yield "degraded", "", {}, len(statistics.degraded)
         yield "state", "", {"state": statistics.state.value, "reason": statistics.reason or ""}, 1
         yield "oldest_handler_seconds", "", {}, statistics.oldest_handler or 0

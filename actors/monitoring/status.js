@@ -53,7 +53,7 @@ function drawQueues({ subscriptions, depth_interval: interval }) {
     State: (each) => [
       badge(each.state, { consuming: "good", stopped: "bad" }[each.state] ?? "warning"),
       each.degraded ? badge("degraded", "warning") : "",
-      each.reason && each.state !== "consuming" ? note(each.reason) : "",
+      each.reason && (each.state !== "consuming" || each.breaker === "recovering") ? note(each.reason) : "",
     ],
     Ready: (each) => [figure(each.depth.ready), counted(each.depth_sample_age)],
     "Oldest waiting": ({ depth }) => [depth.ready === 0 ? none() : figure(depth.oldest_age, duration)],
@@ -90,8 +90,9 @@ function drawLedgers(subscriptions) {
   );
 }
 
-function subscriptionBranch({ name, source, paused, degraded, attached, restarts, concurrency, rate, lease, copies }) {
-  const link = attached ? badge("attached", "good") : badge("detached", paused ? "warning" : "bad");
+function subscriptionBranch(subscription) {
+  const { name, source, paused, breaker, degraded, attached, restarts, concurrency, rate, lease, copies } = subscription;
+  const link = attached ? badge("attached", "good") : badge("detached", paused || breaker === "open" ? "warning" : "bad");
   const session = [
     branch(["workers", note(rate ? `${concurrency}, limited to ${+rate.toPrecision(3)}/s` : concurrency)]),
     lease ? branch(["lease keeper", note(`${lease} s leases`)]) : "",
@@ -100,6 +101,7 @@ function subscriptionBranch({ name, source, paused, degraded, attached, restarts
   return branch(
     [element("b", "", name), paused ? badge("paused", "warning") : "", degraded ? badge("degraded", "warning") : ""],
     branch(["link", note(`${source}, restarts: ${restarts}`), link], ...(attached ? session : [])),
+    breaker ? branch(["breaker", badge(breaker, breaker === "closed" ? "good" : "warning")]) : "",
     branch(["delay timer", note(`copies: ${copies.waiting} waiting, ${copies.published} published, ${copies.lost} lost`)]),
   );
 }

@@ -178,6 +178,7 @@ class StatusApp(Instrument):
                         "dead_letters_sample_age": dead.age,
                         "attached": statistics.attached,
                         "paused": statistics.paused,
+                        "breaker": statistics.breaker,
                         "degraded": bool(statistics.degraded),
                         "restarts": statistics.restarts,
                         "deliveries": delivery_counts(ledger),

@@ -36,8 +36,8 @@ class Health:
 
     Attributes:
         state: `"starting"` until every link has attached, then `"running"`, `"draining"` and `"stopped"`.
-        ready: Whether the runtime is running, and every subscription is attached, paused, or changing to a new link
-            although nothing has failed.
+        ready: Whether the runtime is running, and every subscription is attached, paused, waiting for its
+            breaker, or changing to a new link although nothing has failed.
         problems: The operations that are failing.
     """
 
@@ -71,6 +71,7 @@ class Statistics:
         state: What the subscription is doing.
         reason: Why it is in that state. This is one of a few fixed texts, and never quotes an error.
         oldest_handler: The seconds for which the longest-running handler has run, or None if none is running.
+        breaker: `"closed"`, `"open"`, `"probing"` or `"recovering"`, even during a pause. None without a `Breaker`.
     """
 
     attached: bool
@@ -83,6 +84,7 @@ class Statistics:
     state: SubscriptionState = attrs.field(default=SubscriptionState.ATTACHING, eq=False)
     reason: str = attrs.field(default="", eq=False)
     oldest_handler: float | None = attrs.field(default=None, eq=False)
+    breaker: str | None = attrs.field(default=None, eq=False)
 
     @property
     def in_flight(self) -> int:

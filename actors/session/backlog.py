@@ -4,14 +4,15 @@ A memory channel would wake one task per delivery. Here each woken worker wakes 
 handlers that never block share one task switch. With `Link.spreads`, one worker is woken per delivery instead, so that
 their settlements fall into one batch.
 
-A pause or a rate limit keeps deliveries here, where their leases are renewed and they do not count as started.
+A pause, a breaker or a rate limit keeps deliveries here, where their leases are renewed and they do not count as
+started.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import trio
@@ -36,6 +37,7 @@ class Backlog:
         self._max_waking = math.inf if spreads else MAX_WAKING
         self._woken = 0
         """Workers that were unparked but have not run yet. Cancellation cannot intervene between the two."""
+        self._changed: trio.Event | None = None
         self.closed = False
 
     def __len__(self) -> int:
@@ -51,6 +53,28 @@ class Backlog:
         """The number of workers that wait for a delivery."""
         return len(self._lot) + self._woken
 
+    @property
+    def stopped(self) -> bool:
+        """Whether a pause or the breaker keeps the deliveries here."""
+        return self._throttle.stopped
+
+    @property
+    def next_start(self) -> float:
+        """When the rate limit allows the next delivery."""
+        return self._throttle.next_start
+
+    def count_start(self) -> None:
+        """Count a delivery against the rate limit. Only one that did not come from `take` needs this."""
+
+    def put_first(self, batch: Sequence[Received[Any]]) -> None:
+        """Insert deliveries ahead of the others."""
+        self._ready.extendleft(reversed(batch))
+        self.wake()
+
+    def remove_first(self) -> None:
+        """Remove `first`, even if it may not start."""
+        self._ready.popleft()
+
     def put(self, batch: Iterable[Received[Any]]) -> None:
         """Append deliveries without blocking."""
         self._ready.extend(batch)
@@ -59,7 +83,7 @@ class Backlog:
     def take(self) -> Received[Any] | None:
         """Return the next delivery, or None if there is none or it may not start yet."""
         ready = self._ready
-        if not ready or self._throttle.paused:
+        if not ready or self._throttle.stopped:
             return None
         received = ready.popleft()
         if self._woken < self._max_waking and ready and self._lot:
@@ -87,6 +111,12 @@ class Backlog:
         await self._lot.park()
         self._woken -= 1
 
+    async def changed(self) -> None:
+        """Wait for the next call of `wake` or `close`, without counting as a worker. Cancellation: no effect."""
+        if self._changed is None:
+            self._changed = trio.Event()
+        await self._changed.wait()
+
     def take_all(self) -> list[Received[Any]]:
         """Remove and return all waiting deliveries."""
         rest = [*self._ready]
@@ -97,12 +127,16 @@ class Backlog:
         """Signal that no more deliveries will arrive."""
         self.closed = True
         self._woken += len(self._lot.unpark_all())
+        self.wake()
 
     def wake(self) -> None:
         """Wake workers for the waiting deliveries."""
         more = min(math.ceil(len(self._ready) / self._batch_size), self._max_waking) - self._woken
         if more > 0:
             self._woken += len(self._lot.unpark(count=more))
+        if self._changed is not None:
+            self._changed.set()
+            self._changed = None
 
 
 class RateLimitedBacklog(Backlog):
@@ -126,9 +160,13 @@ class RateLimitedBacklog(Backlog):
 
     def _take_now(self) -> Received[Any] | None:
         if (received := super()._take_now()) is not None:
-            self._throttle.count_delivery()
-            self._taken.set()
+            self.count_start()
         return received
+
+    def count_start(self) -> None:
+        """See `Backlog.count_start`."""
+        self._throttle.count_delivery()
+        self._taken.set()
 
     async def run(self) -> None:
         """Wake a worker whenever the rate allows another delivery. Cancellation: no effect."""

@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, cast
 
+import trio
+
 from actors.session.collector import BatchCollector
 from actors.session.task_context import TaskContext
-from actors.session.worker import ACK, Handled, Worker, WorkerContext
+from actors.session.worker import ACK, Handled, Worker, WorkerContext, describe
 from actors.subscription import BatchSubscription
 from links.abc import Received, log, log_fields
 from settlement.delivery import Delivery
-from settlement.outcomes import Retry, is_outcome, no_outcome
+from settlement.outcomes import Ack, Retry, is_outcome, no_outcome
 from settlement.policy import Ending
 
 __all__ = ["BatchWorker"]
@@ -36,6 +38,10 @@ class BatchWorker(Worker):
                 await self._handle([received for received in batch if self._may_start(received)])
 
     async def _handle(self, batch: list[Received[Any]]) -> None:
+        await self._apply_outcomes(await self._call_for(batch))
+
+    async def _call_for(self, batch: list[Received[Any]]) -> list[Handled]:
+        """Decode and handle the deliveries, and return the outcomes that have yet to be applied."""
         readable: list[tuple[Received[Any], Delivery[Any]]] = []
         undecodable: list[Handled] = []
         for received in batch:
@@ -47,20 +53,64 @@ class BatchWorker(Worker):
         if undecodable and not (readable and undecodable[0].received.claim is not None):  # a claim settles as a whole
             await self._apply_outcomes(undecodable)
             undecodable = []
-            if self._drain.requested.is_set():  # the drain began during the settlement
-                await self._release([received for received, _ in readable])
-                return
+            if await self._put_off([received for received, _ in readable]):
+                return []
             readable = [(received, delivery) for received, delivery in readable if self._may_start(received)]
         if not readable:
-            return
+            return []
         held = [received for received, _ in readable]
         called = await self._call(self._subscription.handler, [delivery for _, delivery in readable], held)
         if called is None:
             await self._release(held)  # one lost lease cancels the batch, so release the others now
-            await self._apply_outcomes(undecodable)
-            return
+            return undecodable
         result, failure = called
-        await self._apply_outcomes([*undecodable, *self._outcomes(held, result, failure)])
+        if failure is not None and self._isolates(held):
+            return [*undecodable, *await self._call_for_each(held, failure)]
+        return [*undecodable, *self._outcomes(held, result, failure)]
+
+    async def _put_off(self, unstarted: Sequence[Received[Any]]) -> bool:
+        """If a drain, a pause or the breaker has come since they left the backlog, return them and return True."""
+        if self._drain.requested.is_set():
+            await self._release(unstarted)
+        elif self._backlog.stopped:
+            self._backlog.put_first(unstarted)
+        else:
+            return False
+        return True
+
+    def _isolates(self, batch: Sequence[Received[Any]]) -> bool:
+        return self._subscription.isolate_failures and len(batch) > 1
+
+    async def _call_for_each(self, batch: list[Received[Any]], failure: Exception) -> list[Handled]:
+        """Handle the deliveries of a failed batch one by one. Cancellation: the rest count as not started."""
+        name, backlog = self._subscription.name, self._backlog
+        log.warning(
+            "%s: the handler failed for %s; each is now handled alone, without using an attempt",
+            *(name, describe(batch)),
+            exc_info=failure,
+            extra=log_fields(name),
+        )
+        self._in_flight.restart(batch)
+        outcomes: list[Handled] = []
+        for index, received in enumerate(batch):
+            while (wait := backlog.next_start - trio.current_time()) > 0 and not backlog.stopped:
+                if not await self._drain.unless_requested(wait):
+                    break
+            if await self._put_off(batch[index:]):
+                break
+            if self._may_start(received):
+                backlog.count_start()
+                outcomes += await self._call_for([received])
+            if received.claim is None:
+                await self._apply_outcomes(outcomes)
+                outcomes = []
+        return outcomes
+
+    def _acked(self, batch: Sequence[Received[Any]], result: object) -> Sequence[Received[Any]]:
+        if not isinstance(result, Sequence):
+            return super()._acked(batch, result)
+        results = cast("Sequence[object]", result)
+        return [each for each, one in zip(batch, results, strict=False) if one is None or type(one) is Ack]
 
     def _outcomes(self, held: list[Received[Any]], result: object, failure: Exception | None) -> list[Handled]:
         """Return an outcome per delivery, asking the policy about those that failed. Raises `HandlerFailed`."""

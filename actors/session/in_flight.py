@@ -6,6 +6,7 @@ its ledger entry. Only the methods of `InFlight` change a delivery's state:
 =====================  =====================================================================
 `take`                 It waits in the backlog.
 `start`, `hand_over`   A worker has it, then perhaps the pre-settlement or the retrier.
+`restart`              It is to be handled again, and counts as not started.
 `sending`              Its settlement is on the way to the broker.
 `ended` and the like   It has a final status. `close` ends whatever remains of the session.
 =====================  =====================================================================
@@ -60,6 +61,7 @@ class InFlight:
         self.needs_confirmation = False
         """The value of `Link.proves`."""
         self._forget: Callable[[Received[Any]], None]
+        self._will_handle_again: Callable[[Received[Any]], None]
         self.now = trio.lowlevel.current_clock().current_time
         """Twice as fast as `trio.current_time`, which matters for each delivery. It also works in other threads."""
         self.last_arrival = self.last_freed = self.now()
@@ -77,6 +79,7 @@ class InFlight:
     def bind(self, link: Link[Any]) -> None:
         """Note the session's link, once it is attached."""
         self.needs_confirmation, self._forget = link.proves, link.forget
+        self._will_handle_again = link.will_handle_again
 
     # --- slots
 
@@ -150,6 +153,13 @@ class InFlight:
         """Note that a worker is about to call the handler."""
         self._states[received] = worker
         received.started = True
+
+    def restart(self, batch: Sequence[Received[Any]]) -> None:
+        """Undo `start`, for deliveries whose failed call is not to count. Those that were revoked are unaffected."""
+        for received in batch:
+            if received in self._states:
+                self._states[received], received.started = None, False
+                self._will_handle_again(received)
 
     def hand_over(self, received: Received[Any], holder: Holder) -> bool:
         """Give a delivery to another holder. Return False if it has been revoked."""

@@ -9,7 +9,8 @@ error stops the runtime.
 A drain closes the stages in order, each when its senders are done: backlog, workers, pre-settlement, settler,
 confirmer. A pause ends the session in the same way, but only once every started delivery is settled. A stopped link
 cannot receive again, so stopping it earlier would make a resume wait for the slowest handler. Crash isolation
-(`actors.supervision.isolation`) also ends the session. None of these is a restart.
+(`actors.supervision.isolation`) also ends the session. An open breaker ends it as a pause does, and each probe then
+has a session with room for one delivery, because some brokers count every release. None of these is a restart.
 
 Cancellation: deliveries in flight are recorded as unsettled, or as unknown if their settlement was being sent. Closing
 the link returns them to the broker.
@@ -37,12 +38,15 @@ from actors.session.confirmer import Confirmer
 from actors.session.dead_letter_publisher import DeadLetterPublisher
 from actors.session.in_flight import InFlight
 from actors.session.lease_keeper import LeaseKeeper
+from actors.session.postponer import Postponer
 from actors.session.pre_settlement import PreSettlement
+from actors.session.prober import probe
 from actors.session.progress import Load, watch_progress
 from actors.session.settler import Settler
 from actors.session.worker import SingleWorker, Worker, WorkerContext
 from actors.state import Cause, StateMachine
 from actors.subscription import AnySubscription, BatchSubscription
+from actors.supervision.breaker import BreakerMember
 from actors.supervision.delay_timer import DelayTimer
 from actors.supervision.drain import Drain
 from actors.supervision.isolation import QUIET, WIND_DOWN, Isolation, split
@@ -51,6 +55,7 @@ from actors.supervision.restart_policy import backoff
 from actors.supervision.throttle import Throttle
 from links.abc import Link, Received, SettlementMode, log, log_fields
 from links.errors import LinkBroken, OperationFailed
+from settlement.circuit import Phase
 from settlement.ledger import FinalStatus
 
 __all__ = ["Ending", "LinkActor", "Services"]
@@ -68,14 +73,21 @@ class Ending(Enum):
     Attributes:
         DRAINED: The runtime is draining.
         PAUSED: The subscription was paused.
+        TRIPPED: The breaker opened.
+        PROBED: It had room for one delivery, for a probe, and the breaker needs no more probes.
         SUSPECT: It released a suspect, so the next session must have room for only one delivery.
         ISOLATED: It has no more suspects to handle.
     """
 
     DRAINED = auto()
     PAUSED = auto()
+    TRIPPED = auto()
+    PROBED = auto()
     SUSPECT = auto()
     ISOLATED = auto()
+
+
+_WINDING_DOWN: Final = {Ending.PAUSED: Cause.PAUSING, Ending.TRIPPED: Cause.TRIPPING}
 
 
 @attrs.frozen
@@ -92,6 +104,7 @@ class Services:
         isolation: The turns that subscriptions take to handle a suspect.
         state: The subscription's state, which an attached session keeps current.
         blocking: Warns of a blocked event loop.
+        breaker: The subscription's part in its breaker, if it has one.
     """
 
     subscription: AnySubscription
@@ -103,10 +116,11 @@ class Services:
     isolation: Isolation
     state: StateMachine
     blocking: BlockingWatch
+    breaker: BreakerMember | None = None
 
 
 class LinkActor:
-    """One link session, from attach to detach. With `isolated`, it has room for one delivery."""
+    """One link session, from attach to detach. With `isolated`, or for a probe, it has room for one delivery."""
 
     _link: Link[Any]
     """Set when attached."""
@@ -117,8 +131,10 @@ class LinkActor:
         self._drain, self._throttle = services.drain, services.throttle
         self._isolated = isolated
         source = subscription.source
-        size = subscription.size if isinstance(subscription, BatchSubscription) and not isolated else 1
-        limit = 1 if isolated else source.limit(subscription.concurrency, size)
+        self._for_probe = self._throttle.phase is Phase.PROBING and self._throttle.postpones
+        single = isolated or self._for_probe
+        size = subscription.size if isinstance(subscription, BatchSubscription) and not single else 1
+        limit = 1 if single else source.limit(subscription.concurrency, size)
         self._size = size
         default_status = FinalStatus.REFUSED if source.at_most_once else FinalStatus.UNSETTLED
         held = source.held if isinstance(source.held, int) else None  # an older transport may use this name itself
@@ -129,7 +145,7 @@ class LinkActor:
                 subscription.name, source.lease, source.renewal, self.in_flight, services.blocking
             )
         self._activity = Cause.ALONE if isolated else Cause.RECEIVING
-        """What the session does, unless a pause or a drain overrides it."""
+        """What the session does, unless a pause, the breaker or a drain overrides it."""
         self._ending: Ending | None = None
         """Set when the session decides to stop receiving."""
         self._intake = trio.CancelScope()
@@ -152,14 +168,28 @@ class LinkActor:
     # --- the state
 
     def update_state(self) -> None:
-        """Make the subscription's state reflect this session and any pause or drain. The session must be attached."""
+        """Act on a pause, the breaker or a drain, and set the subscription's state. The session must be attached."""
+        phase = self._throttle.phase
+        if self._for_probe and self._ending is None and phase is not Phase.PROBING:
+            self._link.stop()  # now, or the probe's settlement would make room for another delivery
+            self._ending = Ending.TRIPPED if phase is Phase.OPEN else Ending.PROBED
+            self._intake.cancel()
+        self._services.state.enter(self._cause())
+
+    def _cause(self) -> Cause:
+        throttle, ending = self._throttle, self._detaching or self._ending
         if self._drain.requested.is_set():
-            cause = Cause.DRAINING
-        elif self._should_detach or self._ending is Ending.PAUSED:
-            cause = Cause.PAUSING
-        else:
-            cause = Cause.PAUSED_ATTACHED if self._throttle.paused else self._activity
-        self._services.state.enter(cause)
+            return Cause.DRAINING
+        if ending in _WINDING_DOWN:
+            return _WINDING_DOWN[ending]
+        if throttle.paused:
+            return Cause.PAUSED_ATTACHED
+        if throttle.phase is Phase.OPEN:
+            return Cause.TRIPPED_ATTACHED
+        if throttle.phase is Phase.PROBING or ending is Ending.PROBED:
+            return Cause.PROBING
+        recovering = throttle.phase is Phase.RECOVERING and self._activity is Cause.RECEIVING
+        return Cause.RECOVERING if recovering else self._activity
 
     def _end(self, ending: Ending) -> None:
         """Stop filling the backlog."""
@@ -168,8 +198,15 @@ class LinkActor:
         self.update_state()
 
     @property
-    def _should_detach(self) -> bool:
-        return self._throttle.paused and self._link.detaches_on_pause and not self._subscription.source.at_most_once
+    def _can_detach(self) -> bool:
+        return self._link.detaches_on_pause and not self._subscription.source.at_most_once
+
+    @property
+    def _detaching(self) -> Ending | None:
+        """The reason to detach once the started deliveries are settled, if there is one."""
+        if self._throttle.paused and self._can_detach:
+            return Ending.PAUSED
+        return Ending.TRIPPED if self._throttle.tripped else None
 
     @property
     def _running_handlers(self) -> int:
@@ -180,7 +217,7 @@ class LinkActor:
         return self.in_flight.taken - len(backlog) - len(self.in_flight.aside) - len(self._suspects)
 
     def _load(self, backlog: Backlog) -> Load | None:
-        if self._drain.requested.is_set() or (self._throttle.paused and backlog.idle_workers):
+        if self._drain.requested.is_set() or (backlog.stopped and backlog.idle_workers):
             return None
         in_flight, now = self.in_flight, self.in_flight.now()
         return Load(
@@ -215,6 +252,7 @@ class LinkActor:
                 self._link = link
                 await trio.lowlevel.checkpoint_if_cancelled()  # a pause or a drain may have overtaken the attach
                 self.in_flight.bind(self._link)
+                self._throttle.postpones = self._can_detach and subscription.source.refunds is True
                 self._link.degraded = partial(recorder.link_degraded, self._link)
                 self.update_state()
                 attached()
@@ -222,8 +260,8 @@ class LinkActor:
                     async with trio.open_nursery() as nursery:
                         nursery.start_soon(self._link.until_broken)
                         await gate.wait()
-                        if self._should_detach:
-                            self._end(Ending.PAUSED)
+                        if ending := self._detaching:
+                            self._end(ending)
                         else:
                             await self._consume(progressed)
                         nursery.cancel_scope.cancel()
@@ -273,7 +311,7 @@ class LinkActor:
         self, backlog: Backlog, batch_size: int, dead_letters: DeadLetterPublisher, progressed: Callable[[], None]
     ) -> None:
         subscription, link, recorder = self._subscription, self._link, self._services.recorder
-        serial = subscription.concurrency == 1
+        serial, breaker = subscription.concurrency == 1, self._services.breaker
         to_confirmer, unconfirmed = trio.open_memory_channel[AwaitingConfirmation](math.inf)
         settler = Settler(
             link, self.in_flight, recorder, self._drain, to_confirmer, mode=subscription.source.settles, serial=serial
@@ -281,6 +319,8 @@ class LinkActor:
         self._pre_settlement = pre_settlement = PreSettlement(
             link, self.in_flight, settler, self._services.timer, dead_letters
         )
+        source = subscription.source if self._throttle.postpones else None
+        postponer = Postponer(source, self.in_flight, backlog, pre_settlement, settler)
         context = WorkerContext(
             subscription,
             recorder,
@@ -294,19 +334,24 @@ class LinkActor:
             # An older link may use these names for something else.
             awaits_settlement=serial and link.pipelines is not True,
             counts_crashes=lambda: link.counts_crashes is True,
+            breaker=breaker,
+            postponer=postponer,
         )
-        if isinstance(subscription, BatchSubscription):
-            collector = BatchCollector(backlog, batch_size, subscription.wait)
-            self._workers = [BatchWorker(context, collector) for _ in range(subscription.concurrency)]
-        else:
-            self._workers = [SingleWorker(context) for _ in range(subscription.concurrency)]
+        self._workers = self._new_workers(context, subscription.concurrency, batch_size)
 
         async def run_workers() -> None:
             async with trio.open_nursery() as workers:
                 for worker in self._workers:
                     workers.start_soon(worker.run)
+                if breaker is not None:
+                    await probe(
+                        *(breaker, backlog, self._throttle, self._drain),
+                        is_full=lambda: self._running_handlers >= subscription.concurrency,
+                        handle=partial(self._handle_alone, context),
+                        postpone=postponer.postpone,
+                    )
             pre_settlement.close()
-            if backlog:  # meant to be handled before crash isolation, but held back by a pause or the rate limit
+            if backlog:  # meant to be handled before crash isolation, but held back, or kept since
                 await self._release(backlog.take_all())
             if not self._drain.requested.is_set():
                 nursery.cancel_scope.relative_deadline = WIND_DOWN
@@ -318,16 +363,34 @@ class LinkActor:
                 nursery.start_soon(settler.run)
                 if link.proves:
                     nursery.start_soon(Confirmer(link, self.in_flight).run, unconfirmed)
-                await self._feed(backlog, progressed)
+                await self._feed(backlog, postponer, progressed)
         finally:
             pre_settlement.cancel_all()
+
+    def _new_workers(self, context: WorkerContext, count: int, batch_size: int) -> list[Worker]:
+        if not isinstance(self._subscription, BatchSubscription):
+            return [SingleWorker(context) for _ in range(count)]
+        collector = BatchCollector(context.backlog, batch_size, self._subscription.wait)
+        return [BatchWorker(context, collector) for _ in range(count)]
+
+    async def _handle_alone(self, context: WorkerContext, received: Received[Any]) -> None:
+        """Handle one delivery in a worker of its own, which the throttle does not stop."""
+        backlog = Backlog(spreads=False)
+        backlog.put([received])
+        backlog.close()
+        (worker,) = self._new_workers(attrs.evolve(context, backlog=backlog), 1, 1)
+        self._workers = [*self._workers, worker]
+        try:
+            await worker.run()
+        finally:
+            self._workers = self._workers[:-1]
 
     async def _watch_pause(self, backlog: Backlog) -> None:
         async with trio.open_nursery() as nursery:
             while True:
                 backlog.wake()
                 detaching, changed = trio.CancelScope(), self._throttle.changed
-                if self._should_detach:
+                if self._detaching:
                     nursery.start_soon(self._detach_when_finished, backlog, detaching)
                 await changed.wait()
                 detaching.cancel()
@@ -336,8 +399,8 @@ class LinkActor:
         with scope:
             while self._unfinished(backlog):
                 await self.in_flight.changed()
-            if self._should_detach and self._ending is not Ending.DRAINED:
-                self._end(Ending.PAUSED)
+            if (ending := self._detaching) and self._ending is not Ending.DRAINED:
+                self._end(ending)
 
     async def _watch_drain(self) -> None:
         await self._drain.requested.wait()
@@ -348,7 +411,7 @@ class LinkActor:
 
     # --- filling the backlog
 
-    async def _feed(self, backlog: Backlog, progressed: Callable[[], None]) -> None:
+    async def _feed(self, backlog: Backlog, postponer: Postponer, progressed: Callable[[], None]) -> None:
         """Fill the backlog until the session must end, then release what is not to be handled, and close it."""
         try:
             with self._intake:
@@ -357,6 +420,9 @@ class LinkActor:
             if self._ending is Ending.SUSPECT:
                 await self._prepare_isolation(backlog)
             else:
+                if self._for_probe and self._ending is Ending.TRIPPED and self._services.breaker is not None:
+                    for received in backlog.take_all():  # another subscription had the probe, and may have each one
+                        postponer.postpone(received, self._services.breaker.circuit.search)
                 self._ending = self._ending or Ending.ISOLATED  # no suspect arrived in time
                 await self._release(backlog.take_all())
         finally:

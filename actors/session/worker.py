@@ -25,19 +25,22 @@ from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder
 from actors.session.backlog import Backlog
 from actors.session.in_flight import InFlight
 from actors.session.lease_keeper import LeaseKeeper
+from actors.session.postponer import Postponer
 from actors.session.pre_settlement import PreSettlement
 from actors.session.settler import Settler
 from actors.session.task_context import TaskContext
 from actors.subscription import AnySubscription, Subscription
+from actors.supervision.breaker import BreakerMember
 from actors.supervision.drain import Drain
 from links.abc import Received, Settlement, log, log_fields
+from settlement.circuit import Charge
 from settlement.delivery import Delivery, decoded
 from settlement.failures import failure_of
 from settlement.groups import raise_bare
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter, is_outcome, no_outcome
 from settlement.plans import DelayIgnored, Plan, Wait, counted_anyway
-from settlement.policy import DEFAULT_RETRY, Answer, Ending, FailFast
+from settlement.policy import DEFAULT_FAIL_FAST, DEFAULT_RETRY, Answer, Ending, FailFast
 
 __all__ = ["Handled", "SingleWorker", "Worker", "WorkerContext"]
 
@@ -48,6 +51,7 @@ _ALWAYS_VALID = frozenset({Ack, Retry, Drop})
 """The outcomes that need nothing from the policy or the source. So does a `RetryAfter` that is counted."""
 
 _UNDECODABLE = "it cannot be decoded: fix the decoder or the message, or change on_undecodable in the Policy"
+_SPARED = "the service may be down, so the message will be tried again without using an attempt"
 _ASYNC_DECODER = "make decode synchronous, and await in the handler instead"
 _BROKEN_POLICY = "fix the Policy function (on_error, on_undecodable or failures) that raised or returned a wrong value"
 
@@ -68,6 +72,8 @@ class WorkerContext:
         release: Returns deliveries to the broker unsettled.
         awaits_settlement: Whether the next handler call waits for the previous settlement.
         counts_crashes: Returns `Link.counts_crashes`, which can change while the link is attached.
+        breaker: The subscription's part in its breaker, if it has one.
+        postponer: Deals with the deliveries whose failures the breaker does not count.
     """
 
     subscription: AnySubscription
@@ -81,6 +87,8 @@ class WorkerContext:
     release: Callable[[Sequence[Received[Any]]], Awaitable[None]]
     awaits_settlement: bool
     counts_crashes: Callable[[], bool]
+    breaker: BreakerMember | None
+    postponer: Postponer
 
 
 @attrs.define(eq=False)
@@ -92,12 +100,14 @@ class Handled:
         ending: The outcome.
         cause: The exception, if the policy chose the outcome.
         plan: The plan for the outcome, if already computed.
+        spared: Whether the breaker has replaced a retry with an uncounted delay, which needs no plan.
     """
 
     received: Received[Any]
     ending: Ending
     cause: Exception | None = None
     plan: Plan[Any] | None = None
+    spared: bool = False
 
 
 class Worker:
@@ -123,6 +133,9 @@ class Worker:
         self._last_attempt = self._policy.max_attempts or math.inf
         self._refunds = self._source.refunds is True  # an older transport may use this name itself
         self._counts_crashes = context.counts_crashes
+        self._breaker, self._postponer = context.breaker, context.postponer
+        self._charges: dict[Received[Any], Charge] = {}
+        """The breaker's decisions about the latest call, if that raised a matching exception."""
         self.in_handler = False
         self.since = -math.inf
         """When the latest handler call began."""
@@ -149,7 +162,7 @@ class Worker:
             log.warning(
                 "%s: the grace period of %g s ended, so the processing of %s is cancelled; %s. "
                 "Increase grace to let such handlers finish",
-                *(self._subscription.name, self._drain.grace, _describe(self._current)),
+                *(self._subscription.name, self._drain.grace, describe(self._current)),
                 CONSEQUENCES[self._in_flight.default_status],
                 extra=self._log_fields(self._current),
             )
@@ -220,20 +233,37 @@ class Worker:
                 answer = copy_context().run(policy, delivery, error)
             except Exception as failure:
                 raise HandlerFailed(name, delivery, advice=_BROKEN_POLICY) from failure
+            answer, spared = self._after_breaker(received, answer)
             self._recorder.handler_raised(delivery, error, answer)
             if isinstance(answer, FailFast):
                 raise HandlerFailed(name, delivery, advice=advice) from error
+            if spared:
+                outcomes.append(Handled(received, answer, error, spared=True))
+                continue
             plan = self._source.decide(answer, delivery, self._policy)
             outcomes.append(Handled(received, answer, error, plan))
             if answer is DEFAULT_RETRY and self._policy.max_attempts is not None:
                 self._recorder.rapid_retries.failed(delivery, self._policy.max_attempts)
         log.error(
             "%s: %s failed for %s; %s",
-            *(name, stage, _describe(batch), _consequences(outcomes)),
+            *(name, stage, describe(batch), _consequences(outcomes)),
             exc_info=error,
             extra=self._log_fields(batch),
         )
         return outcomes
+
+    def _after_breaker(self, received: Received[Any], answer: Answer) -> tuple[Answer, bool]:
+        """Return the answer to an exception, and whether the breaker spares the delivery's attempt."""
+        if self._breaker is None or (charge := self._charges.pop(received, None)) is None:
+            return answer, False
+        wait = self._breaker.breaker.wait
+        if answer is DEFAULT_FAIL_FAST:  # the user has declared that this exception is no bug
+            answer = RetryAfter(wait)
+        if isinstance(answer, Retry | RetryAfter):
+            retry = self._source.decide(answer, received.delivery, self._policy)
+            if charge.spares(retry.line):
+                return RetryAfter(max(wait, answer.delay if isinstance(answer, RetryAfter) else 0), counted=False), True
+        return answer, False
 
     def _log_fields(self, batch: Sequence[Received[Any]]) -> dict[str, object]:
         return log_fields(self._subscription.name, batch[0].delivery if len(batch) == 1 else None)
@@ -248,6 +278,9 @@ class Worker:
         unblocked: list[trio.Event] = []
         for handled in map(self._checked, batch):
             received = handled.received
+            if handled.spared:
+                self._postponer.postpone(received, cast("RetryAfter", handled.ending).delay)
+                continue
             plan = self._decide(handled)
             if plan.before:
                 waits = isinstance(plan.before[0], Wait)
@@ -346,7 +379,7 @@ class Worker:
         self.since, self.in_handler = self._in_flight.now(), True
         try:
             try:
-                return await self._with_time_limit(handler)(argument), None
+                return await self._wrapped(handler)(argument), None
             finally:
                 self.in_handler = False
                 if self._context.changed():
@@ -355,6 +388,40 @@ class Worker:
             return None, error
         except BaseExceptionGroup as group:
             self._raise_rest(group, batch)
+
+    def _wrapped(self, handler: Callable[[Any], Awaitable[object]]) -> Callable[[Any], Awaitable[object]]:
+        """Wrap the handler in the time limit, and in the reports to the breaker, which must see that limit's error."""
+        limited, breaker = self._with_time_limit(handler), self._breaker
+        if breaker is None:
+            return limited
+
+        async def reported(argument: Any) -> object:
+            batch, ticket = self._current, breaker.begin()
+            self._charges = {}
+            try:
+                result = await limited(argument)
+            except BaseException as error:
+                final = not (self._cancelled or self._isolates(batch))
+                if final and isinstance(error, Exception) and breaker.breaker.matches(error):
+                    self._charges = breaker.failed(ticket, batch, error)
+                else:
+                    breaker.end(ticket)
+                raise
+            if not self._cancelled and (acked := self._acked(batch, result)):
+                breaker.succeeded(ticket, acked)
+            else:
+                breaker.end(ticket)
+            return result
+
+        return reported
+
+    def _acked(self, batch: Sequence[Received[Any]], result: object) -> Sequence[Received[Any]]:
+        """Return the deliveries that a handler's result acknowledges."""
+        return batch if result is None or type(result) is Ack else ()
+
+    def _isolates(self, batch: Sequence[Received[Any]]) -> bool:  # noqa: ARG002 -- for overrides
+        """Return whether an exception makes the worker call the handler again for each of these deliveries."""
+        return False
 
     def _with_time_limit(self, handler: Callable[[Any], Awaitable[object]]) -> Callable[[Any], Awaitable[object]]:
         """Wrap the handler in the subscription's time limit."""
@@ -395,7 +462,7 @@ class Worker:
         if error is not None:
             log.error(
                 "%s: the handler for %s failed while it was being cancelled; no settlement is sent",
-                *(self._subscription.name, _describe(batch)),
+                *(self._subscription.name, describe(batch)),
                 exc_info=error,
                 extra=self._log_fields(batch),
             )
@@ -408,7 +475,7 @@ class SingleWorker(Worker):
 
     def __init__(self, context: WorkerContext) -> None:
         super().__init__(context)
-        self._handler = self._with_time_limit(self._subscription.handler)
+        self._handler = self._wrapped(self._subscription.handler)
 
     async def run(self) -> None:
         """See `Worker.run`."""
@@ -502,10 +569,12 @@ class SingleWorker(Worker):
 
 def _consequences(outcomes: Sequence[Handled]) -> str:
     """Describe what happens to failed deliveries, with the delay that applies."""
-    texts: dict[FinalStatus, str] = {}
+    texts: dict[FinalStatus | None, str] = {}
     delays: list[float] = []
     for handled in outcomes:
-        plan = cast("Plan[Any]", handled.plan)
+        if (plan := handled.plan) is None:
+            texts[None] = _SPARED
+            continue
         texts[plan.line] = CONSEQUENCES[plan.line]
         if plan.line is FinalStatus.DELAYED and isinstance(handled.ending, RetryAfter):
             delays.append(plan.notice.kept if isinstance(plan.notice, DelayIgnored) else handled.ending.delay)
@@ -515,7 +584,7 @@ def _consequences(outcomes: Sequence[Handled]) -> str:
     return " or ".join(texts.values())
 
 
-def _describe(batch: Sequence[Received[Any]]) -> str:
+def describe(batch: Sequence[Received[Any]]) -> str:
     """Name one delivery, or the first few of a batch, for a log line."""
     if len(batch) == 1:
         return f"delivery {batch[0].delivery.id} (attempt {batch[0].delivery.attempt})"

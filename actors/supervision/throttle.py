@@ -1,10 +1,12 @@
-"""Whether a subscription is paused, and when its rate limit allows the next delivery. This outlives link sessions."""
+"""Whether a pause, the breaker and the rate limit let a subscription start a delivery. This outlives link sessions."""
 
 from __future__ import annotations
 
 import math
 
 import trio
+
+from settlement.circuit import Phase
 
 __all__ = ["Throttle"]
 
@@ -13,18 +15,38 @@ CATCH_UP = 0.01
 
 
 class Throttle:
-    """The pause switch and rate limit of one subscription. Its backlog enforces both."""
+    """The pause switch, the breaker's phase and the rate limit of one subscription. Its backlog enforces them."""
 
     def __init__(self, rate: float | None = None) -> None:
         self.paused = False
+        self.phase = Phase.CLOSED
+        self.stopped = False
+        """Whether a pause or the breaker keeps the workers from starting a handler."""
         self.changed = trio.Event()
-        """Set and replaced when `paused` changes."""
+        """Set and replaced when the pause switch or the breaker changes."""
+        self.postpones = False
+        """Whether the latest link can return messages uncounted. If not, it keeps them while the breaker is open."""
         self.next_start = -math.inf
+        self._admits = True
         self._interval = 0.0 if rate is None else 1 / rate
+
+    @property
+    def tripped(self) -> bool:
+        """Whether the breaker is open, and the subscription is to wait without a link."""
+        return self.phase is Phase.OPEN and self.postpones
 
     def set_paused(self, paused: bool) -> None:
         """Pause or resume."""
         self.paused = paused
+        self._notify()
+
+    def set_breaker(self, phase: Phase, *, admits: bool) -> None:
+        """Note the breaker's phase, and whether it lets a worker start."""
+        self.phase, self._admits = phase, admits
+        self._notify()
+
+    def _notify(self) -> None:
+        self.stopped = self.paused or not self._admits
         changed, self.changed = self.changed, trio.Event()
         changed.set()
 

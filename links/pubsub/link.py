@@ -272,6 +272,10 @@ class PubSubLink(Link[bytes]):
         self._flow.record_handled(1, trio.current_time())
         self._load_changed.set()
 
+    def will_handle_again(self, received: Received[bytes]) -> None:
+        """Count `max_lease` from the next handler call."""
+        received.token.lease_limit = math.inf
+
     @trio.lowlevel.enable_ki_protection
     def forget(self, received: Received[bytes]) -> None:
         """Abandon a delivery. Pub/Sub redelivers it when its lease expires or `close` nacks it."""

@@ -543,6 +543,10 @@ class LeaseLink(Link[R]):
     def settlement_deferred(self, received: Received[R]) -> None:
         self._transactions.undo(received)
 
+    def will_handle_again(self, received: Received[R]) -> None:
+        self._transactions.discard(received)
+        handle_of(received.delivery).callbacks = None
+
     async def give_back(self, unsettled: Sequence[Received[R]]) -> None:
         """Release rows. After an error or a cancellation, `aclose` releases those that remain."""
         for received in unsettled:

@@ -1,0 +1,55 @@
+"""The prober of a link session: while the breaker lets no worker start, it picks the one delivery that is tried.
+
+Deliveries stay in the backlog until one is tried or postponed, so a pause or a drain finds them there.
+
+Cancellation: as for a worker.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+import trio
+
+from actors.session.backlog import Backlog
+from actors.supervision.breaker import BreakerMember
+from actors.supervision.drain import Drain
+from actors.supervision.throttle import Throttle
+from links.abc import Received
+
+__all__ = ["probe"]
+
+BUSY_CHECK: Final = 1.0
+"""Seconds between two looks while earlier calls use up the subscription's concurrency."""
+
+
+async def probe(
+    breaker: BreakerMember,
+    backlog: Backlog,
+    throttle: Throttle,
+    drain: Drain,
+    *,
+    is_full: Callable[[], bool],
+    handle: Callable[[Received[Any]], Awaitable[None]],
+    postpone: Callable[[Received[Any], float], None],
+) -> None:
+    """Run until the backlog is closed. `handle` must call the handler before its first checkpoint."""
+    circuit = breaker.circuit
+    while not backlog.closed:
+        first, now, start = backlog.first, trio.current_time(), math.inf
+        if first is not None and circuit.wants_probe and not (throttle.paused or drain.requested.is_set()):
+            key = breaker.key(first)
+            start = max(circuit.offer_at(key), backlog.next_start, now + BUSY_CHECK if is_full() else now)
+            if start <= now:
+                backlog.remove_first()
+                if circuit.choose(key, now):
+                    backlog.count_start()
+                    await handle(first)
+                else:
+                    postpone(first, circuit.search)
+                await trio.lowlevel.checkpoint()
+                continue
+        with trio.move_on_at(start):
+            await backlog.changed()

@@ -1,0 +1,411 @@
+"""`Breaker` in virtual time. tests/test_outages.py repeats the main promises on every transport."""
+
+import logging
+from collections import Counter
+from datetime import timedelta
+from itertools import pairwise
+
+import attrs
+import pytest
+import trio
+
+from actors import BatchSubscription, HandlerFailed, Subscription, open_runtime
+from actors.events import Degraded, HandlerRaised, Recovered, StateChanged
+from links.memory import MemoryBroker, MemoryLink, MemoryQueue
+from settlement import Backoff, Breaker, Copies, DeadLetter, Drop, Native, Policy, Retry, RetryAfter
+from settlement.circuit import MAX_REMEMBERED, Circuit
+from tests.actors.doubles import numbered
+
+HOUR = 3600
+POLICY = Policy(max_attempts=5, dead_letter="dead", on_error=Backoff())
+IMMEDIATE = Policy(max_attempts=5, dead_letter="dead", on_error=Retry())
+now = trio.current_time
+
+
+@attrs.frozen
+class Call:
+    time: float
+    body: bytes
+    attempt: int
+    succeeded: bool
+    running: int
+
+
+@attrs.define
+class Service:
+    """Fails during its outages, and for every message whose body starts with `bad`."""
+
+    outages: list = attrs.Factory(list)
+    seconds: float = 0.1
+    calls: list = attrs.Factory(list)
+    running: int = 0
+
+    async def handle(self, delivery):
+        await self.handle_batch([delivery])
+
+    async def handle_batch(self, batch):
+        began, self.running = now(), self.running + 1
+        running = self.running
+        try:
+            await trio.sleep(self.seconds)
+        finally:
+            self.running -= 1
+        down = any(start <= now() < end for start, end in self.outages)
+        works = not down and not any(each.body.startswith(b"bad") for each in batch)
+        self.calls += [Call(began, each.body, each.attempt, works, running) for each in batch]
+        if not works:
+            raise ConnectionError("https://user:secret@service")
+
+    @property
+    def done(self):
+        return sorted(each.body for each in self.calls if each.succeeded)
+
+    def attempts(self, body):
+        return [each.attempt for each in self.calls if each.body == body]
+
+
+def dead(broker):
+    return sorted(each.body for each in broker.store("dead").ready())
+
+
+def filled(*bodies, name="q"):
+    broker = MemoryBroker()
+    broker.fill(name, bodies)
+    return broker
+
+
+async def empty(broker, name="q", within=24 * HOUR):
+    with trio.fail_after(within):
+        await broker.until_empty(name)
+
+
+async def state_is(runtime, state, name="q"):
+    with trio.fail_after(HOUR):
+        await runtime.wait_until(lambda: runtime.statistics()[name].state == state)
+
+
+@pytest.fixture(params=["detaches", "keeps", "older transport"])
+def link(request, monkeypatch):
+    monkeypatch.setattr(MemoryLink, "detaches_on_pause", request.param != "keeps")
+    monkeypatch.setattr(MemoryQueue, "refunds", request.param != "older transport")
+    return request.param
+
+
+@pytest.mark.parametrize("policy", [POLICY, IMMEDIATE], ids=["backoff", "immediate"])
+@pytest.mark.parametrize("shape", [(1, 1), (16, 1), (2, 10)], ids=["serial", "concurrent", "batches"])
+@pytest.mark.parametrize("order", [(0, 0), (1.05, 500)], ids=["from the start", "midway"])
+async def test_two_hours_of_outage_dead_letter_only_the_bad_message(link, policy, shape, order, autojump_clock):
+    (concurrency, size), (begins, bad_at) = shape, order
+    healthy, service, ends = numbered(1000), Service([(begins, begins + 2 * HOUR)]), begins + 2 * HOUR
+    broker = filled(*healthy[:bad_at], b"bad", *healthy[bad_at:])
+    options = {"policy": policy, "concurrency": concurrency, "breaker": Breaker(on=ConnectionError)}
+    if size == 1:
+        subscription = Subscription(broker.queue("q"), service.handle, **options)
+    else:
+        subscription = BatchSubscription(
+            broker.queue("q"), service.handle_batch, size=size, isolate_failures=True, **options
+        )
+    async with open_runtime(subscription) as runtime:
+        await empty(broker, within=ends + 1000)
+    assert (dead(broker), service.done) == ([b"bad"], sorted(healthy))
+    assert max(service.attempts(b"bad")) == 5
+    assert max(each.attempt for each in service.calls if each.body != b"bad") <= 2
+    after = [each for each in service.calls if each.time >= ends]
+    assert after[0].time <= ends + 300 + 1
+    assert after[0].succeeded or after[0].body == b"bad"
+    assert sum(begins + 10 < each.time < ends for each in service.calls) < 35
+    assert runtime.ledger("q").balanced
+    assert runtime.statistics()["q"].restarts == 0
+
+
+async def test_the_wait_doubles_and_then_the_concurrency_does(autojump_clock):
+    service, broker = Service([(0, 1000)], seconds=1), filled(*numbered(200))
+    breaker = Breaker(on=ConnectionError, after=3, wait=10, max_wait=200)
+    async with open_runtime(
+        Subscription(broker.queue("q"), service.handle, policy=POLICY, concurrency=16, breaker=breaker)
+    ):
+        await empty(broker)
+    starts = sorted(Counter(round(each.time) for each in service.calls).items())
+    probes = [time for time, _ in starts if 1 < time < 1200 and time <= min(t for t, _ in starts if t >= 999)]
+    waits = [later - earlier for earlier, later in pairwise(probes)]
+    assert waits == pytest.approx([21, 41, 81, 161, 201, 201, 201, 201], abs=1)
+    assert [count for time, count in starts if time >= probes[0]][: len(probes) + 3] == [1] * len(probes) + [2, 8, 16]
+
+
+@pytest.mark.parametrize("delays", [Native(), Copies()])
+@pytest.mark.parametrize("count", [1, 2, 7])
+@pytest.mark.parametrize("max_attempts", [1, 5])
+async def test_probing_uses_no_attempt_of_a_few_unlucky_messages(link, count, max_attempts, delays, autojump_clock):
+    service, broker = Service([(0, 2 * HOUR)]), filled(*numbered(count))
+    policy = attrs.evolve(IMMEDIATE, max_attempts=max_attempts)
+    queue = broker.queue("q", delays=delays)
+    async with open_runtime(Subscription(queue, service.handle, policy=policy, breaker=Breaker(OSError))) as runtime:
+        await runtime.wait_for("q", acked=count, within=2 * HOUR + 310)
+    assert max(each.attempt for each in service.calls) <= min(2, max_attempts)
+    assert runtime.ledger("q").owed == 0, "no message waited only in this process"
+
+
+@pytest.mark.parametrize("concurrency", [1, 4])
+async def test_a_service_that_keeps_relapsing_dead_letters_nothing(link, concurrency, autojump_clock):
+    """Each recovery lasts for one call, so messages that met the last outage are the first to meet the next."""
+    broker, calls = filled(*numbered(30)), []
+
+    async def handle(_delivery):
+        await trio.sleep(0.1)
+        calls.append(now())
+        if len(calls) % 15 and len(calls) < 300:
+            raise ConnectionError
+
+    subscription = Subscription(
+        broker.queue("q"), handle, policy=IMMEDIATE, concurrency=concurrency, breaker=Breaker(on=ConnectionError)
+    )
+    async with open_runtime(subscription):
+        await empty(broker)
+    assert dead(broker) == []
+
+
+@pytest.mark.parametrize("bad", [1, 12])
+async def test_bad_messages_among_good_ones_get_exactly_their_attempts(bad, autojump_clock):
+    bodies = [b"bad%d" % n if n % 10 == 0 and n < 10 * bad else b"%d" % n for n in range(130)]
+    service, broker, events = Service(), filled(*bodies), []
+    subscription = Subscription(broker.queue("q"), service.handle, policy=POLICY, breaker=Breaker(on=ConnectionError))
+    async with open_runtime(subscription, observers=[events.append]):
+        await empty(broker, within=100)
+    assert [service.attempts(body) for body in dead(broker)] == [[1, 2, 3, 4, 5]] * bad
+    assert not any(isinstance(event, Degraded) for event in events)
+
+
+@pytest.mark.parametrize("bad", [1, 3])
+async def test_bad_messages_at_the_head_do_not_hold_the_breaker_open(link, bad, autojump_clock):
+    """All of these have failed, so none is an obvious probe."""
+    service, broker = Service([(0, HOUR)]), filled(*(b"bad%d" % n for n in range(bad)), b"good")
+    subscription = Subscription(
+        broker.queue("q", limit=4), service.handle, policy=POLICY, breaker=Breaker(on=ConnectionError)
+    )
+    async with open_runtime(subscription):
+        await empty(broker, within=HOUR + (bad + 1) * 302 + 100)
+    assert (len(dead(broker)), service.done) == (bad, [b"good"])
+
+
+async def test_a_lone_bad_message_is_judged_when_another_succeeds(link, autojump_clock):
+    service, broker = Service(), filled(b"bad")
+    subscription = Subscription(broker.queue("q"), service.handle, policy=POLICY, breaker=Breaker(on=ConnectionError))
+    async with open_runtime(subscription) as runtime:
+        await trio.sleep(HOUR)
+        assert dead(broker) == []
+        broker.fill("q", [b"good"])
+        await runtime.wait_for("q", acked=1, within=302)
+        await empty(broker, within=100)
+        assert runtime.health().problems == ()
+    assert dead(broker) == [b"bad"]
+
+
+@pytest.mark.parametrize("patience", [0, HOUR])
+async def test_a_lone_bad_message_is_judged_when_patience_ends(link, patience, autojump_clock):
+    service, broker = Service(), filled(b"bad")
+    breaker = Breaker(on=ConnectionError, patience=patience)
+    async with open_runtime(Subscription(broker.queue("q"), service.handle, policy=POLICY, breaker=breaker)):
+        await empty(broker, within=patience + 5 * 302)
+    assert dead(broker) == [b"bad"]
+    assert {each.attempt for each in service.calls if each.time < patience} <= {1, 2}
+    assert patience or service.attempts(b"bad") == [1, 2, 3, 4, 5]
+
+
+async def test_an_open_breaker_is_reported_and_stays_ready(link, caplog, autojump_clock):
+    service, broker, events = Service([(0, 100)]), filled(*numbered(50)), []
+    subscription = Subscription(
+        broker.queue("q"), service.handle, policy=POLICY, concurrency=4, breaker=Breaker(on=ConnectionError)
+    )
+    async with open_runtime(subscription, observers=[events.append]) as runtime:
+        assert runtime.statistics()["q"].breaker == "closed"
+        await trio.sleep(50)
+        statistics, health = runtime.statistics()["q"], runtime.health()
+        assert (statistics.state, statistics.breaker, statistics.paused) == ("breaker open", "open", False)
+        assert statistics.attached == bool(broker.store("q").links) == (link != "detaches")
+        (problem,) = health.problems
+        assert health.ready
+        assert "ConnectionError" in problem.cause
+        assert "secret" not in problem.cause
+        await empty(broker)
+        assert (runtime.statistics()["q"].breaker, runtime.health().problems) == ("closed", ())
+    assert [type(event) for event in events if isinstance(event, Degraded | Recovered)] == [Degraded, Recovered]
+    reasons = [event.reason for event in events if isinstance(event, StateChanged)]
+    assert {"its breaker lets it try one delivery", "its breaker is raising the concurrency again"} <= {*reasons}
+    assert [event.answer for event in events if isinstance(event, HandlerRaised)][-1] == RetryAfter(5, counted=False)
+    assert "will be tried again without using an attempt" in caplog.text
+
+
+async def test_a_probe_has_a_link_with_room_for_one_delivery(autojump_clock):
+    service, broker = Service([(0, HOUR)]), filled(*numbered(500))
+    subscription = Subscription(
+        broker.queue("q"), service.handle, policy=POLICY, concurrency=16, breaker=Breaker(on=ConnectionError)
+    )
+    async with open_runtime(subscription) as runtime:
+        await state_is(runtime, "breaker open")
+        broker.store("q").most_unsettled, released = 0, runtime.ledger("q").unsettled
+        await trio.sleep(HOUR - 10)
+        assert (broker.store("q").most_unsettled, runtime.ledger("q").unsettled) == (1, released)
+
+
+@pytest.mark.parametrize("pause_at", [0.05, 3, 5.55, 50])
+async def test_the_breaker_and_a_pause_do_not_undo_each_other(link, pause_at, autojump_clock):
+    service, broker = Service([(0, HOUR)]), filled(*numbered(50))
+    subscription = Subscription(broker.queue("q"), service.handle, policy=POLICY, breaker=Breaker(on=ConnectionError))
+    async with open_runtime(subscription) as runtime:
+        await trio.sleep(pause_at)
+        runtime.pause()
+        await trio.sleep(1000)
+        assert all(each.time <= pause_at for each in service.calls)
+        assert runtime.statistics()["q"].state == "paused"
+        runtime.resume()
+        await trio.sleep(1000)
+        calls = len(service.calls)
+        runtime.pause()
+        runtime.resume()
+        await trio.sleep(1)
+        assert (len(service.calls), runtime.statistics()["q"].state) == (calls, "breaker open")
+        await empty(broker)
+    assert dead(broker) == []
+
+
+async def test_subscriptions_share_a_breaker(link, autojump_clock):
+    service, broker, breaker = Service([(0, HOUR)]), filled(*numbered(100)), Breaker(on=ConnectionError)
+    broker.fill("r", [b"r%d" % n for n in range(100)])
+    q, r, idle = (
+        Subscription(broker.queue(name), service.handle, policy=POLICY, concurrency=4, breaker=breaker)
+        for name in ("q", "r", "idle")
+    )
+    async with open_runtime(q, idle) as first, open_runtime(r) as second:
+        await trio.sleep(10)
+        assert {each.state for each in (first.statistics() | second.statistics()).values()} == {"breaker open"}
+        await empty(broker)
+        await empty(broker, "r")
+        assert {each.breaker for each in (first.statistics() | second.statistics()).values()} == {"closed"}
+    probes = [each for each in service.calls if 1 < each.time < HOUR]
+    assert {each.running for each in probes} == {1}
+    assert all(later.time - earlier.time >= 10 for earlier, later in pairwise(probes))
+    assert (len(service.done), dead(broker)) == (200, [])
+
+
+async def test_a_breaker_starts_closed_in_a_later_runtime(autojump_clock):
+    service, broker = Service([(0, 500)]), filled(*numbered(9))
+    subscription = Subscription(broker.queue("q"), service.handle, policy=POLICY, breaker=Breaker(on=ConnectionError))
+    async with open_runtime(subscription) as runtime:
+        await trio.sleep(500)
+    assert (now(), runtime.statistics()["q"].degraded) == (500, ()), "a drain does not wait for the next probe"
+    async with open_runtime(subscription):
+        await empty(broker, within=2)
+
+
+async def test_a_call_from_before_the_opening_neither_closes_the_breaker_nor_delays_the_probes(autojump_clock):
+    broker, starts = filled(b"slow", *numbered(20)), []
+
+    async def handle(delivery):
+        starts.append(now())
+        await trio.sleep(100 if delivery.body == b"slow" else 0.1)
+        if delivery.body != b"slow":
+            raise ConnectionError
+
+    subscription = Subscription(broker.queue("q"), handle, policy=POLICY, concurrency=2, breaker=Breaker(OSError))
+    async with open_runtime(subscription) as runtime:
+        await trio.sleep(101)
+        assert (runtime.ledger("q").acked, runtime.statistics()["q"].breaker) == (1, "open")
+    assert sum(1 < each < 100 for each in starts) == 4
+
+
+@pytest.mark.parametrize("result", [ValueError(), Retry(), RetryAfter(1), Drop(), DeadLetter()])
+async def test_other_results_neither_open_nor_close_it(result, autojump_clock):
+    broker, failures = filled(*numbered(20)), [ConnectionError(), result] * 2 + [ConnectionError()] + [result] * 200
+
+    async def handle(_delivery):
+        seen.append(runtime.statistics()["q"].breaker)
+        await trio.lowlevel.checkpoint()
+        if isinstance(outcome := failures.pop(0), Exception):
+            raise outcome
+        return outcome
+
+    seen, breaker = [], Breaker(on=ConnectionError, after=3)
+    async with open_runtime(Subscription(broker.queue("q"), handle, policy=POLICY, breaker=breaker)) as runtime:
+        await empty(broker)
+    assert seen == ["closed"] * 5 + ["probing"] * (len(seen) - 5)
+
+
+@pytest.mark.parametrize("error", ["within", "group"])
+async def test_time_limits_and_groups_match(error, autojump_clock):
+    async def handle(_delivery):
+        await trio.sleep(100 if error == "within" else 0)
+        raise ExceptionGroup("two requests", [ConnectionError(), TimeoutError()])
+
+    broker, breaker = filled(*numbered(9)), Breaker(on=(OSError, trio.TooSlowError))
+    async with open_runtime(Subscription(broker.queue("q"), handle, within=1, breaker=breaker)) as runtime:
+        await state_is(runtime, "breaker open")
+    assert not breaker.matches(ExceptionGroup("a bug too", [ConnectionError(), KeyError()]))
+
+
+async def test_the_default_policy_retries_only_the_breakers_exceptions(autojump_clock):
+    service, broker = Service([(0, 100)]), filled(*numbered(9))
+    async with open_runtime(Subscription(broker.queue("q"), service.handle, breaker=Breaker(on=ConnectionError))):
+        await empty(broker)
+    broker.fill("q", [b"bad"])
+    with pytest.RaisesGroup(HandlerFailed):
+        async with open_runtime(Subscription(broker.queue("q"), service.handle, breaker=Breaker(on=KeyError))):
+            await empty(broker)
+
+
+async def test_an_answer_that_is_no_retry_is_obeyed(autojump_clock):
+    service, broker = Service([(0, 100)]), filled(*numbered(6))
+    policy = attrs.evolve(POLICY, on_error=DeadLetter())
+    async with open_runtime(Subscription(broker.queue("q"), service.handle, policy=policy, breaker=Breaker(OSError))):
+        await empty(broker)
+    assert (len(dead(broker)), round(now())) == (6, 6)
+
+
+async def test_probes_obey_the_rate_limit(link, autojump_clock):
+    service, broker = Service([(0, 1000)]), filled(*numbered(20))
+    breaker = Breaker(on=ConnectionError, wait=1, max_wait=2)
+    async with open_runtime(Subscription(broker.queue("q"), service.handle, policy=POLICY, rate=0.1, breaker=breaker)):
+        await empty(broker)
+    assert min(later.time - earlier.time for earlier, later in pairwise(service.calls)) >= 10 - 0.011
+
+
+async def test_an_older_transport_warns_once_that_delays_count(monkeypatch, caplog, autojump_clock):
+    decide = MemoryQueue.decide
+    monkeypatch.setattr(MemoryQueue, "refunds", False)
+    monkeypatch.setattr(MemoryQueue, "decide", lambda self, _outcome, *rest: decide(self, RetryAfter(1), *rest))
+
+    async def throttled(_delivery):
+        await trio.lowlevel.checkpoint()
+        return RetryAfter(1, counted=False)
+
+    broker = filled(b"a", b"b")
+    async with open_runtime(Subscription(broker.queue("q"), throttled, policy=POLICY)):
+        await empty(broker)
+    assert [each.levelno for each in caplog.records if "uses up an attempt" in each.message].count(logging.WARNING) == 1
+
+
+def test_a_breaker_remembers_a_bounded_number_of_messages():
+    circuit = Circuit(Breaker(on=OSError))
+    for first in range(0, 3 * MAX_REMEMBERED, 1000):
+        circuit.failed(circuit.begin(), range(first, first + 1000), 0)
+        circuit.succeeded(circuit.begin(), [], 0)
+    assert len(circuit._is_bad) == MAX_REMEMBERED
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        *(({"on": on}, "on") for on in ((), "OSError", OSError(), [OSError, trio.Cancelled], None)),
+        ({"after": 0}, "after"),
+        ({"wait": 0}, "wait"),
+        ({"wait": timedelta(hours=1)}, "max_wait"),
+        ({"patience": -1}, "patience"),
+    ],
+)
+def test_a_bad_argument_is_named(options, named):
+    with pytest.raises(ValueError, match=rf"Breaker\({named}\) must be"):
+        Breaker(**{"on": OSError} | options)
+
+
+def test_a_subscription_refuses_anything_but_a_breaker():
+    with pytest.raises(TypeError, match="breaker must be a Breaker"):
+        Subscription(MemoryBroker().queue("q"), Service().handle, breaker=Breaker)
