@@ -122,7 +122,7 @@ class Driver:
             raise_bare(alone(group))
         finally:
             self._finish(ConnectionBroken("the connection was closed locally"), None)
-            self.engine.shrink()
+            self.engine.release()
             await trio.aclose_forcefully(self.stream)
         if self.close_reason is not None and not self._closed_cleanly():
             raise self.close_reason from self._cause

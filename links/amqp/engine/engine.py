@@ -8,6 +8,7 @@ The wrapper enforces these rules:
 * A handle is dead once its link, session or connection ends, and its pointer is never used again.
 * A link is freed once its detach is written, or with its session if it has unsettled deliveries. proton settles the
   deliveries that it frees, which would send dispositions.
+* `release` kills every handle before it frees proton's connection.
 * `tick` detects a peer that never sends its first byte, because proton does not.
 
 The engine is not thread-safe. Any operation can produce both output and events, and the caller must collect both.
@@ -66,6 +67,7 @@ class Engine:
         """
         self._received = False
         self._received_at: float | None = None
+        self._released = self._was_logged_in = False
         self._reader = EventReader(accepting=accepting, max_message=settings.max_message)
         self._transport = self._reader.transport
         self._connection = self._reader.connection
@@ -74,6 +76,8 @@ class Engine:
     @property
     def logged_in(self) -> bool:
         """Whether SASL authentication succeeded."""
+        if self._released:
+            return self._was_logged_in
         return bool(lib.pn_sasl_outcome(lib.pn_sasl(self._transport)) == lib.PN_SASL_OK)
 
     @property
@@ -81,9 +85,16 @@ class Engine:
         """Why the connection ended, or None while it is open."""
         return self._reader.ended
 
-    def shrink(self) -> None:
-        """Free what an ended connection can spare. The rest waits for a full garbage collection."""
-        self._reader.shrink()
+    def release(self) -> None:
+        """Free proton's memory once all I/O has ended, instead of leaving it to a full garbage collection.
+
+        Afterwards every handle is dead and `close` does nothing. The pointers are removed, not just freed, so that any
+        other call that needs proton raises instead of touching freed memory.
+        """
+        if not self._released:
+            self._was_logged_in, self._released = self.logged_in, True
+            self._reader.release()
+            del self._connection, self._transport
 
     # --- bytes and time
 
@@ -181,8 +192,9 @@ class Engine:
 
     def close(self, condition: Condition | None = None) -> None:
         """Close the connection."""
-        put_condition(lib.pn_connection_condition(self._connection), condition)
-        lib.pn_connection_close(self._connection)
+        if not self._released:
+            put_condition(lib.pn_connection_condition(self._connection), condition)
+            lib.pn_connection_close(self._connection)
 
     def begin(self) -> SessionHandle:
         """Begin a session. Raise `LinkRefused` at the peer's session limit."""

@@ -95,10 +95,17 @@ class EventReader:
             self._view = ffi.buffer(self._buffer)
         return self._buffer
 
-    def shrink(self) -> None:
-        """Free the buffer. It is allocated again if it is needed."""
-        self._buffer, self._size = ffi.new("char[]", 1), 1
-        self._view = ffi.buffer(self._buffer)
+    def release(self) -> None:
+        """Kill every handle, and drop every reference to proton's memory. Nothing can be read afterwards."""
+        for session in self.sessions.values():
+            _mark_dead(session)
+            session.pointer = None
+            session.links.clear()
+        for link in self.links.values():
+            link.pointer = link.partial = None
+        for table in (self.sessions, self.links, self.sent, self._handlers):
+            table.clear()
+        del self.collector, self.connection, self.transport, self._buffer, self._view
 
     def take(self) -> list[Event]:
         """Return the events since the last call."""
