@@ -59,7 +59,8 @@ class Supervisor:
         """Note and report the failure of a session, and return the seconds until the next. Raises `LinkGaveUp`.
 
         The loss of a connection counts against that connection, and not against its links. Nothing counts while
-        everything that needs the link or connection is `paused`.
+        everything that needs the link or connection is `paused`. The error loses its traceback once the observers have
+        seen it.
         """
         if self._subscription is not None and isinstance(error, ConnectionBroken):
             delay = None
@@ -74,7 +75,24 @@ class Supervisor:
         text = str(error).removeprefix(f"{self._name}: ")
         level("%s: %s; %s", self._name, text, when, extra=log_fields(self._subscription))
         self._dispatch(Disconnected(self._name, error, delay))
+        _drop_tracebacks(error)
         return AFTER_CONNECTION_LOSS if delay is None else delay
+
+
+def _drop_tracebacks(error: BaseException) -> None:
+    """Remove the tracebacks of an error and of all that led to it.
+
+    Their frames hold the failed session's tasks and buffers, in cycles that only a full garbage collection would free.
+    """
+    pending: list[BaseException | None] = [error]
+    seen: set[int] = set()
+    while pending:
+        if (each := pending.pop()) is not None and id(each) not in seen:
+            seen.add(id(each))
+            each.__traceback__ = None
+            pending += (each.__cause__, each.__context__)
+            if isinstance(each, BaseExceptionGroup):
+                pending += cast("BaseExceptionGroup[BaseException]", each).exceptions
 
 
 async def unless_broken(session: Awaitable[T]) -> T | LinkError:
@@ -91,5 +109,6 @@ async def unless_broken(session: Awaitable[T]) -> T | LinkError:
         if rest is not None:
             raise_bare(rest)
         found = leaves(cast("LinkError", transient))
+        del transient  # its traceback holds this frame
         # Prefer the connection's failure, which explains the link's.
         return next((leaf for leaf in found if isinstance(leaf, ConnectionBroken)), found[0])
