@@ -232,6 +232,7 @@ class LinkActor:
                     self._link.degraded = lambda _operation, _reason: None  # nobody would withdraw a later report
         finally:
             recorder.link_closed(link)  # only now, or health would be clean while a link that has failed is closing
+            self._workers, self._pre_settlement = [], None  # they refer to this actor
         return self._ending or Ending.ISOLATED
 
     async def _consume(self, progressed: Callable[[], None]) -> None:
@@ -318,7 +319,11 @@ class LinkActor:
                 nursery.start_soon(settler.run)
                 if link.proves:
                     nursery.start_soon(Confirmer(link, self.in_flight).run, unconfirmed)
-                await self._feed(backlog, progressed)
+                try:
+                    await self._feed(backlog, progressed)
+                except BaseException:
+                    nursery.cancel_scope.cancel()  # trio would too, but leave the tasks' frames in a reference cycle
+                    raise
         finally:
             pre_settlement.cancel_all()
 

@@ -278,7 +278,10 @@ class AmqpLink(Link[bytes]):
                     nursery.start_soon(self._connection.report_problems, self.degraded)
                 if self._probe is not None:
                     nursery.start_soon(self._run_probe, self._probe)
-                await self._receiver.until_broken()
+                try:
+                    await self._receiver.until_broken()
+                finally:
+                    nursery.cancel_scope.cancel()  # trio would too, but leave the tasks' frames in a reference cycle
         except BaseExceptionGroup as group:
             raise_bare(alone(group))
 
@@ -307,6 +310,7 @@ class AmqpLink(Link[bytes]):
             receiver.session.end()
             await receiver.session.ended()
         receiver.break_(LinkBroken(f"{self._source}: the link was detached"))
+        self._connection = None  # a closed link stays in memory until a full garbage collection
 
     def _check(self) -> None:
         if self._receiver.broken is not None:
