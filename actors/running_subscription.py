@@ -26,7 +26,7 @@ from actors.supervision.restart_policy import RestartLimits
 from actors.supervision.startup import StartUp
 from actors.supervision.supervisor import Supervisor, unless_broken
 from actors.supervision.throttle import Throttle
-from links.abc import LINK, Broker, ConnectionState, Publisher, connection_of, log, log_fields
+from links.abc import LINK, PROBLEMS, Broker, ConnectionState, Publisher, connection_of, log, log_fields, resources_of
 from links.errors import ConnectionBroken, LinkError, LinkRefused
 from settlement.ledger import Ledger
 
@@ -95,6 +95,7 @@ class RunningSubscription:
         """Run until drained. Raises `LinkGaveUp` and `HandlerFailed`."""
         warn_of_default_drop(self.subscription)
         self._gate = startup.gate
+        PROBLEMS.set(self.recorder)  # for this task and its handlers
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._timer.run)
@@ -245,6 +246,7 @@ class RunningSubscription:
         return [
             self.source.broker,
             *self.source.brokers(),
+            *(resource.broker for resource in resources_of(self.subscription.handler)),
             *([destination.broker] if isinstance(destination, Publisher) else []),
         ]
 

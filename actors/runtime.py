@@ -24,7 +24,16 @@ from actors.supervision.restart_policy import RestartLimits
 from actors.supervision.startup import StartUp
 from actors.supervision.stored_delay_relay import StoredDelayRelay, relay_subscriptions
 from actors.supervision.supervisor import Supervisor
-from links.abc import OPEN_BROKER, Broker, ConnectionState, connection_of, log, require_trio
+from links.abc import (
+    OPEN_BROKER,
+    Broker,
+    ConnectionState,
+    connection_of,
+    log,
+    require_trio,
+    resources_of,
+    with_resources,
+)
 from links.errors import LinkError
 from settlement.aliases import keyword_aliases
 from settlement.groups import alone, leaves, raise_bare
@@ -135,7 +144,7 @@ class Runtime:
             handler = instrument.wrap(subscription, handler)
         if handler is not subscription.handler:
             subscription = copy.copy(subscription)
-            object.__setattr__(subscription, "handler", handler)
+            object.__setattr__(subscription, "handler", with_resources(handler, resources_of(subscription.handler)))
         return subscription
 
     def _add(self, subscription: AnySubscription) -> None:
@@ -228,7 +237,7 @@ class Runtime:
 
     @property
     def brokers(self) -> tuple[Broker, ...]:
-        """The brokers of the sources, stored delays and dead letters, and any that `forward` opened."""
+        """The brokers of the sources, stored delays, inboxes and dead letters, and any that `forward` opened."""
         declared = [broker for running in self._subscriptions.values() for broker in running.brokers]
         return tuple(dict.fromkeys([*declared, *self._connections.copy()]))
 
@@ -385,6 +394,8 @@ class Runtime:
                 watchers.start_soon(self._watch_drain, startup, starting)
                 for running in self._subscriptions.values():
                     nursery.start_soon(run, running)
+                    for resource in resources_of(running.subscription.handler):
+                        startup.check(resource, watchers)
                 with starting:
                     await startup.complete()
                 self._started = True

@@ -13,7 +13,7 @@ from typing import Any, Generic, TypeAlias, TypeVar, overload
 
 import attrs
 
-from links.abc import Publisher, Source
+from links.abc import Publisher, Source, resources_of
 from settlement.callables import argument_problem, sync_call_problem
 from settlement.delivery import Delivery
 from settlement.outcomes import Duration, Outcome, seconds
@@ -129,7 +129,9 @@ class Subscription(Generic[T]):
             _check_middleware(source.name, middleware),
             None if stuck_after is None else seconds("stuck_after", stuck_after, zero=False),
         )
-        source.limit(concurrency)  # raises if the source cannot serve this concurrency
+        limit = source.limit(concurrency)  # raises if the source cannot serve this concurrency
+        for resource in resources_of(handler):
+            resource.review(source, limit, batches=False)
 
 
 @attrs.frozen(init=False, eq=False)
@@ -238,7 +240,9 @@ class BatchSubscription(Generic[T]):
             _check_middleware(source.name, middleware),
             None if stuck_after is None else seconds("stuck_after", stuck_after, zero=False),
         )
-        source.limit(concurrency, size)  # raises if the source cannot serve this concurrency
+        limit = source.limit(concurrency, size)  # raises if the source cannot serve this concurrency
+        for resource in resources_of(handler):
+            resource.review(source, limit, batches=True)
 
 
 AnySubscription: TypeAlias = Subscription[Any] | BatchSubscription[Any]

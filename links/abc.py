@@ -19,11 +19,13 @@ from contextlib import (
     asynccontextmanager,
     contextmanager,
     nullcontext,
+    suppress,
 )
 from contextvars import ContextVar
 from datetime import datetime
 from enum import Enum
-from typing import Any, Final, Generic, NoReturn, TypeAlias, TypeVar
+from functools import partial, wraps
+from typing import Any, Final, Generic, NoReturn, Protocol, TypeAlias, TypeVar, cast
 
 import attrs
 import trio
@@ -67,6 +69,8 @@ __all__ = [
 ]
 
 R = TypeVar("R")
+F = TypeVar("F", bound=Callable[..., Any])
+_RESOURCES: Final = "_settlement_resources"
 
 
 def require_trio(what: str) -> None:
@@ -961,6 +965,65 @@ registers the link here, so that it conflicts only with the other links of that 
 
 OPEN_BROKER: ContextVar[Callable[[Broker], None] | None] = ContextVar("open_broker", default=None)
 """Internal. In a handler, makes its runtime keep one more broker connected until it stops."""
+
+
+def keep_open(broker: Broker) -> None:
+    """Internal. In a handler, use `OPEN_BROKER`. Elsewhere, and if another `trio.run` has the broker, do nothing."""
+    if (open_broker := OPEN_BROKER.get()) is not None:
+        with suppress(RuntimeError):
+            open_broker(broker)
+
+
+class Problems(Protocol):
+    """Internal. The operations that make a subscription degraded."""
+
+    def degrade(self, operation: str, reason: object, reporter: object) -> None:
+        """Note that an operation is failing for `reporter`."""
+
+    def withdraw(self, operation: str, reporter: object) -> None:
+        """Note that `reporter` no longer attempts it."""
+
+    def recover(self, operation: str) -> None:
+        """Note that it works again."""
+
+
+PROBLEMS: ContextVar[Problems | None] = ContextVar("problems", default=None)
+"""Internal. In a handler, lets the library say why it is waiting."""
+
+
+class Resource(Protocol):
+    """Internal. A table that a handler needs, such as an inbox. Start-up opens its broker and checks it."""
+
+    @property
+    def broker(self) -> Broker:
+        """The broker that has it."""
+        ...
+
+    def review(self, source: Source[Any], limit: int, *, batches: bool) -> None:
+        """Raise `TypeError` or `ValueError` if it cannot serve a subscription with `limit` deliveries in flight."""
+
+    async def check(self) -> None:
+        """Wait for the broker, and raise `LinkRefused` if the table is unsuitable. Cancellation: no effect."""
+
+
+def resources_of(handler: object) -> tuple[Resource, ...]:
+    """Internal. Return what a handler needs. `functools.partial` and `functools.wraps` preserve that."""
+    found: tuple[Resource, ...] = getattr(handler, "__dict__", {}).get(_RESOURCES, ())
+    return found or (resources_of(cast("Any", handler).func) if isinstance(handler, partial) else ())
+
+
+def with_resources(handler: F, resources: Sequence[Resource]) -> F:
+    """Internal. Return a handler for which `resources_of` returns these."""
+    if not resources:
+        return handler
+
+    @wraps(handler)
+    async def wrapper(argument: object) -> object:
+        return await handler(argument)
+
+    setattr(wrapper, _RESOURCES, tuple(resources))
+    return cast("F", wrapper)
+
 
 # Released names; see docs/compatibility.md.
 Order = Settlement

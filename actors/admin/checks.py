@@ -15,7 +15,7 @@ from actors.running_subscription import warn_of_default_drop
 from actors.session.attach import attach
 from actors.subscription import AnySubscription, BatchSubscription
 from actors.supervision.stored_delay_relay import relay_subscriptions
-from links.abc import CHECKING, Publisher, Source, log
+from links.abc import CHECKING, Publisher, Source, log, resources_of, using
 from links.errors import LinkBroken, LinkError, LinkRefused
 from settlement.groups import leaves
 
@@ -87,6 +87,13 @@ async def check(*subscriptions: AnySubscription) -> list[Finding]:
                     await _check_dead_letters(subscription, attached=attached)
                 with reporting():
                     await _check_store(subscription, stack)
+                for resource in resources_of(subscription.handler):
+                    with reporting():
+                        await stack.enter_async_context(
+                            using(resource.broker, CLOSE_TIMEOUT, responding(resource.broker))
+                        )
+                        with responding(resource.broker):
+                            await resource.check()
     return list(dict.fromkeys(findings))
 
 

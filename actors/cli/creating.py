@@ -13,11 +13,12 @@ from actors.admin.queues import reaching, responding
 from actors.cli.application import Application, subscriptions_of, with_application
 from actors.cli.terminal import BROKER, INCOMPLETE, Terminal
 from actors.subscription import AnySubscription
+from links.abc import resources_of
 from links.errors import LinkError
 
 
 class _Needed(NamedTuple):
-    """The source or publisher of a table, and the first subscription that needs it."""
+    """The source, publisher or inbox of a table, and the first subscription that needs it."""
 
     subscription: str
     queue: Any
@@ -27,7 +28,7 @@ class _Needed(NamedTuple):
 @with_application
 @click.option("--dry-run", is_flag=True, help="Only print the SQL, without connecting.")
 def create(terminal: Terminal, application: Application, *, dry_run: bool) -> int:
-    """Create missing queue and dead-letter tables.
+    """Create missing queue, dead-letter and inbox tables.
 
     Existing tables are neither changed nor checked.
     """
@@ -38,18 +39,19 @@ def create(terminal: Terminal, application: Application, *, dry_run: bool) -> in
 
 
 async def _tables(subscriptions: Sequence[AnySubscription]) -> list[_Needed]:
-    """List the tables of all sources, and then the dead-letter tables that are not created together with those."""
+    """List the tables of all sources, the dead-letter tables that are not created with those, and the inboxes."""
     sources = [(each.name, each.source) for each in subscriptions]
     destinations = [(each.name, await _destination(each)) for each in subscriptions]
+    inboxes = [(each.name, resource) for each in subscriptions for resource in resources_of(each.handler)]
     found: list[_Needed] = []
     covered: set[tuple[str, str]] = set()
     queue: Any
-    for name, queue in sources + destinations:
+    for name, queue in (*sources, *destinations, *inboxes):
         if _is_table(queue) and (queue.broker.name, queue.table.name) not in covered:
             table, (schema, dot, bare) = queue.table, queue.table.name.rpartition(".")
             found.append(_Needed(name, queue))
             covered.add((queue.broker.name, table.name))
-            if not (table.group or table.dead_at):
+            if hasattr(table, "dead_at") and not (table.group or table.dead_at):
                 covered.add((queue.broker.name, f"{schema}{dot}dead_{bare}"))
     return found
 

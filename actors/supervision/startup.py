@@ -9,7 +9,8 @@ from collections.abc import Hashable, Iterable
 
 import trio
 
-from links.errors import LinkRefused
+from links.abc import Resource
+from links.errors import LinkError, LinkRefused
 
 __all__ = ["StartUp"]
 
@@ -40,6 +41,21 @@ class StartUp:
     def failed(self, participant: Hashable) -> None:
         """Report an attempt that failed, or that lacks a connection, and will be repeated."""
         self._reported(participant)
+
+    def check(self, resource: Resource, nursery: trio.Nursery) -> None:
+        """Keep the gate shut until a handler's resource has been checked, which may have to wait for its broker."""
+
+        async def check() -> None:
+            try:
+                await resource.check()
+            except LinkRefused as error:
+                return self.refused(resource, error)
+            except LinkError:
+                pass  # it is checked again at its first use, which waits and reports the problem
+            return self.attached(resource)
+
+        self._unattached.add(resource)
+        nursery.start_soon(check)
 
     def _reported(self, participant: Hashable) -> None:
         self._unreported.discard(participant)

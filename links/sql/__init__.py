@@ -9,32 +9,37 @@ Define a table, then get a queue and a publisher for it from a `SqlBroker`::
 For an existing table, name its columns with `Table`. Only `SqlBroker.create` creates tables, and nothing alters them.
 
 A consumer claims rows with one of three strategies: `Lease`, `RowLock` or `AdvisoryLock`. A handler can use
-`transaction` to commit its writes together with its `Ack`.
+`transaction` to commit its writes together with its `Ack`. On any other transport, an `Inbox` makes those writes take
+effect once per message.
 
 To commit application data and an outgoing message together, either `insert` the message into a queue table (`forward`
 can relay it to another transport) or record it in an `Outbox`.
 """
 
 from links.sql.broker import SqlBroker
+from links.sql.inbox import Inbox
 from links.sql.inserting import insert, insert_statement
 from links.sql.outbox import OUTBOX_ID, Outbox, OutboxPublisher
 from links.sql.publisher import SqlPublisher, forward
 from links.sql.queue import SqlQueue
-from links.sql.table import OutboxTable, Table
+from links.sql.table import InboxTable, OutboxTable, Table
 from links.sql.times import NOW
-from links.sql.transaction import transaction
+from links.sql.transaction import SqlConnection, transaction
 from settlement.sql import AdvisoryLock, Lease, RowLock
 
 __all__ = [
     "NOW",
     "OUTBOX_ID",
     "AdvisoryLock",
+    "Inbox",
+    "InboxTable",
     "Lease",
     "Outbox",
     "OutboxPublisher",
     "OutboxTable",
     "RowLock",
     "SqlBroker",
+    "SqlConnection",
     "SqlPublisher",
     "SqlQueue",
     "Table",

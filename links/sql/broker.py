@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from types import MappingProxyType
 from typing import Any, TypeVar
@@ -16,14 +17,17 @@ from links.sql.engine.admin import TableAdmin
 from links.sql.engine.create import create_tables
 from links.sql.engine.database import Connections, Database
 from links.sql.engine.dialect import fetch_password
+from links.sql.engine.inbox_store import InboxPurge
 from links.sql.engine.tables import Purge
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue
-from links.sql.table import OutboxTable, Table, check_table
+from links.sql.table import InboxTable, OutboxTable, Table, check_table
+from links.sql.transaction import SqlConnection, own_transaction
 from links.sql.urls import Url, dialect_for, url_text
 from settlement.aliases import ShadowableAlias
 from settlement.callables import sync_call_problem
 from settlement.outcomes import Duration, as_seconds, seconds
+from settlement.policy import positive
 from settlement.sql import ClaimStrategy
 
 R = TypeVar("R")
@@ -51,6 +55,8 @@ class SqlBroker(Broker):
             bypasses it. LISTEN and advisory locks need a dedicated session.
         password: A synchronous function that returns the current password, which overrides those in both URLs. It is
             called in a worker thread for every new connection. If it raises, that is a transient connection failure.
+        pool_size: The most connections that `transaction` and this broker's inboxes use at once. They are opened on
+            demand. SQLite always uses one. Queues, their handler transactions and publishers have others.
 
     Raises:
         ValueError: An argument is invalid, or the database does not support an option.
@@ -65,6 +71,7 @@ class SqlBroker(Broker):
         listen_notify: bool = False,
         direct_url: Url | None = None,
         password: Callable[[], str] | None = None,
+        pool_size: int = 10,
     ) -> None:
         dialect = dialect_for(url_text(url))
         dialect.configure(None if direct_url is None else url_text(direct_url), listen_notify=listen_notify)
@@ -73,7 +80,7 @@ class SqlBroker(Broker):
                 raise ValueError("password must be a synchronous function that takes no arguments and returns a str")
             dialect.use_password(partial(fetch_password, password, dialect.name))
         super().__init__(dialect.name)
-        self._database = Database(self, dialect)
+        self._database = Database(self, dialect, positive("pool_size", pool_size))
         self.poll_interval = seconds("poll_interval", poll_interval, zero=False)
         self._routes: dict[str, list[tuple[Table[Any], str | None]]] = {}
 
@@ -121,17 +128,17 @@ class SqlBroker(Broker):
             )
         await self._database.run(as_seconds(close_timeout), task_status.started)
 
-    async def create(self, table: Table[Any] | OutboxTable) -> None:
-        """Create those tables of `Table.ddl` or `Outbox.ddl` that are missing, and a missing SQLite file.
+    async def create(self, table: Table[Any] | OutboxTable | InboxTable) -> None:
+        """Create the missing tables of `Table.ddl`, `Outbox.ddl` or `InboxTable.ddl`, and a missing SQLite file.
 
         Several processes can call this at once. An existing table is neither changed nor checked. The call uses a
         connection of its own, so the broker need not be open.
 
         Args:
-            table: The definition of a queue table or an outbox table.
+            table: The definition of a queue table, an outbox table or an inbox table.
 
         Raises:
-            TypeError: `table` is neither.
+            TypeError: `table` is none of these.
             ValueError: The table is in row mode, so its definition lacks the message's columns.
             LinkRefused: The database refused the connection or a statement, for example for lack of a privilege.
             ConnectionBroken: The database is unreachable or stayed locked. It is safe to call again.
@@ -139,11 +146,39 @@ class SqlBroker(Broker):
         Cancellation:
             Each table is either created with its indexes, or not at all.
         """
-        if not isinstance(table, OutboxTable):
+        if not isinstance(table, OutboxTable | InboxTable):
             check_table(table)
-        if table.payload is None:
+        if isinstance(table, Table) and table.payload is None:
             raise ValueError(f"table {table.name!r} has no payload column; add your columns to its ddl() and run that")
         await create_tables(self._database.dialect, table)
+
+    def transaction(self) -> AbstractAsyncContextManager[SqlConnection]:
+        """Run an `async with` block in a transaction, which commits when the block ends. An exception rolls it back.
+
+        For example::
+
+            async with broker.transaction() as connection:
+                await connection.execute("INSERT INTO orders VALUES (%s)", [number])
+                await insert(connection, OUTGOING, b"ordered")
+
+        The broker must be open, except in a handler, whose runtime opens it. The call waits its turn for one of
+        `pool_size` connections, and waits while the database is unavailable. Use a cancel scope to limit the wait.
+        The isolation level is read committed. On SQLite, the block locks the whole database.
+
+        Returns:
+            A context manager that yields the connection. Using that after the block raises `TransactionUsageError`.
+
+        Raises:
+            OperationFailed: The transaction could not commit, and nothing was written.
+            LinkBroken: The connection was lost during the commit, which may or may not have taken effect.
+            TransactionUsageError: The block is nested in other transactions so that it could only deadlock, one of its
+                statements ended the transaction, or an `insert` was not awaited.
+            NotConnected: The broker is not open.
+
+        Cancellation:
+            The transaction is rolled back. A commit that has begun may still take effect.
+        """
+        return own_transaction(self._database)
 
     def queue(
         self,
@@ -261,18 +296,19 @@ class SqlBroker(Broker):
 
     async def purge(
         self,
-        table: Table[Any] | OutboxTable,
+        table: Table[Any] | OutboxTable | InboxTable,
         *,
         older_than: Duration,
         group: str | None = None,
         dead_since: str | None = None,
     ) -> int:
-        """Permanently delete old finished rows, or old dead letters. The broker must be open.
+        """Permanently delete old finished rows, dead letters or inbox records. The broker must be open.
 
         Each transaction deletes up to 1,000 rows. Leased and locked rows are kept.
 
         Args:
-            table: The table to purge. In an `OutboxTable`, each record name counts as a group.
+            table: The table to purge. In an `OutboxTable`, each record name counts as a group, and in an
+                `InboxTable` each consumer.
             older_than: The minimum age by the database's clock, as non-negative seconds or a `timedelta`. It counts
                 from `processed_at` unless `dead_since` is given.
             group: The group to purge. Defaults to all groups, but is required with `dead_since` if the table has a
@@ -286,7 +322,7 @@ class SqlBroker(Broker):
             The number of rows deleted.
 
         Raises:
-            TypeError: `table` is not a `Table` or `OutboxTable`.
+            TypeError: `table` is not a `Table`, `OutboxTable` or `InboxTable`.
             ValueError: An argument is invalid, or there is neither a `processed_at` column nor `dead_since`.
             LinkRefused: The table or a column is missing, or a column has the wrong type.
             OperationFailed: The database rejected a deletion.
@@ -297,10 +333,15 @@ class SqlBroker(Broker):
             Batches that were already committed stay deleted.
         """
         table = table.queue_table if isinstance(table, OutboxTable) else table
-        check_table(table)
-        purge = Purge(self._database.dialect.catalog, table, seconds("older_than", older_than), group, dead_since)
+        catalog, age = self._database.dialect.catalog, seconds("older_than", older_than)
+        purge: Purge | InboxPurge
+        if isinstance(table, InboxTable):
+            purge = InboxPurge(catalog, table, age, group, dead_since)
+        else:
+            check_table(table)
+            purge = Purge(catalog, table, age, group, dead_since)
         total, after = 0, None
-        while True:  # each batch starts beyond the ids of the previous one
+        while True:  # each batch continues after the previous one
             doing = f"purge of table {table.name!r} failed after deleting {total} row(s)"
             deleted, after = await self._database.call(
                 partial(purge.batch, after), doing, idempotent=False, table=table.name

@@ -17,6 +17,7 @@ from links.sql.engine.publish import ApplicationRow, Inserter, Style, When, colu
 from links.sql.engine.runner import BlockScoped, HandlerConnection
 from links.sql.engine.session import Parameters, ProxyCursor, Result, result_of
 from links.sql.table import Table, check_table, dialect_module, split_name
+from links.sql.transaction import SqlConnection
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
 from settlement.outcomes import Duration
 
@@ -215,7 +216,7 @@ def check_style(style: Style) -> None:
 
 @overload
 def insert(
-    connection: Awaited,
+    connection: Awaited | SqlConnection,
     table: Table[Any],
     body: Message,
     headers: Mapping[str, bytes] = ...,

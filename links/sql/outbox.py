@@ -27,6 +27,7 @@ from links.sql.publisher import check_inserted
 from links.sql.republish_backoff import RepublishBackoff
 from links.sql.table import OutboxTable, script, split_name
 from links.sql.tracking import Tracking, check_name
+from links.sql.transaction import SqlConnection
 from settlement.aliases import keyword_aliases
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, check_message
 from settlement.outcomes import Duration, Outcome, seconds
@@ -152,7 +153,7 @@ class Outbox:
     @overload
     def record(
         self,
-        connection: Awaited,
+        connection: Awaited | SqlConnection,
         name: str,
         body: bytes | str,
         headers: Mapping[str, bytes] = ...,

@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from datetime import datetime
 from functools import wraps
 from typing import Any, TypeVar, cast
 
-from links.abc import OPEN_BROKER, Broker, Publisher
+from links.abc import Broker, Publisher, keep_open
 from links.errors import LinkBroken, LinkRefused, OperationFailed, PublishNotAccepted
 from links.sql.engine.database import Database
 from links.sql.engine.executor import Job
+from links.sql.engine.handler_tx import ClaimHandle, handle_of
 from links.sql.engine.publish import Insert, NewMessage, due_time
 from links.sql.engine.tables import EveryRowFails
 from links.sql.table import Table
 from settlement.aliases import keyword_aliases
-from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, check_message
+from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, check_message, publishable
 from settlement.outcomes import Ack, Duration, Outcome
 
 F = TypeVar("F", bound=Callable[..., None])
@@ -209,7 +210,25 @@ def check_inserted(job: Job[Insert], subject: str) -> None:
     raise PublishNotAccepted(f"{subject}{job.operation.culprit}: {job.error}") from job.error.__cause__
 
 
-def forward(publisher: Publisher) -> Callable[[Delivery[Any]], Awaitable[Outcome]]:
+def _stable_id(delivery: Delivery[Any], header: str) -> bytes:
+    """Identify a row. Every table counts from 1, and some reuse ids, so a digest of its queue and payload is added.
+
+    Consumers store the result: do not change how it is computed.
+    """
+    if not isinstance(handle := handle_of(delivery), ClaimHandle):
+        if given := delivery.headers.get(header):
+            return given
+        raise PublishNotAccepted(
+            f"delivery {delivery.id} of {delivery.source!r} is not from a queue table and has no header {header!r}, so "
+            "it has no stable id and was not forwarded; give it that header, or remove id_header"
+        )
+    table = handle.owner.table
+    payload = delivery.body if table.payload else b""  # a whole row changes with every claim
+    digest = hashlib.sha256(f"{table.name}\0{delivery.source}\0".encode(errors="replace") + payload).hexdigest()
+    return f"{delivery.id}-{digest[:16]}".encode(errors="backslashreplace")
+
+
+def forward(publisher: Publisher, *, id_header: str | None = None) -> Callable[[Delivery[Any]], Awaitable[Outcome]]:
     """Return a handler that publishes each delivery with its body, headers and key unchanged.
 
     For example, to relay a queue table to AMQP::
@@ -227,25 +246,36 @@ def forward(publisher: Publisher) -> Callable[[Delivery[Any]], Awaitable[Outcome
 
     Args:
         publisher: The destination. From the first message on, the runtime keeps its broker connected.
+        id_header: The name of a header to set to an id that all copies of a row share, for the consumer's `Inbox`. It
+            consists of the row's id and a digest of its queue's name and its payload. A delivery from another
+            transport must already have this header.
 
     Returns:
         A handler for a `Subscription`.
 
     Raises:
         TypeError: `publisher` is not a `Publisher`.
+        ValueError: `id_header` is empty, or is `message-id`, by which some brokers discard retry copies.
 
     Cancellation:
         If the handler is cancelled, the row stays in the queue. The message may already have been published.
     """
     if not isinstance(publisher, Publisher):
         raise TypeError(f"publisher must be a Publisher, as returned by broker.publisher(…), not {publisher!r}")
+    if id_header is not None and (not isinstance(id_header, str) or id_header.lower() in ("", "message-id")):
+        raise ValueError(
+            f"id_header must be a header name such as 'event-id', not {id_header!r}; it cannot be 'message-id', "
+            "because brokers that deduplicate by that would discard retries"
+        )
 
     async def forwarded(delivery: Delivery[Any]) -> Outcome:
         # Not at start-up, because a program may open the broker itself inside `open_runtime`.
-        if isinstance(broker := getattr(publisher, "broker", None), Broker) and (open_broker := OPEN_BROKER.get()):
-            with suppress(RuntimeError):  # another trio.run has it open, which a custom publisher may allow for
-                open_broker(broker)
-        await publisher.send(OutgoingMessage(delivery.body, delivery.headers, delivery.key, durable=True))
+        if isinstance(broker := getattr(publisher, "broker", None), Broker):
+            keep_open(broker)
+        headers = delivery.headers
+        if id_header is not None:
+            headers = {**publishable(headers), id_header: _stable_id(delivery, id_header)}
+        await publisher.send(OutgoingMessage(delivery.body, headers, delivery.key, durable=True))
         return Ack()
 
     return forwarded

@@ -19,12 +19,13 @@ from links.sql.engine.custom import check_custom
 from links.sql.engine.database import Connections, Database, LinkContext
 from links.sql.engine.dialect import Dialect, Store
 from links.sql.engine.executor import Call, Job
-from links.sql.engine.handler_tx import TransactionPool
+from links.sql.engine.handler_tx import ClaimHandle, LinkPool, handle_of
 from links.sql.engine.lease import LeaseStore
 from links.sql.engine.lease_link import LeaseLink
 from links.sql.engine.lock_holder import DedicatedHolder, LockHolder, SharedHolder
 from links.sql.engine.lock_link import LockLink
 from links.sql.engine.locks import AdvisoryStore
+from links.sql.engine.outages import Losses, uncounted
 from links.sql.engine.polling import PollSchedule
 from links.sql.engine.row_replay import publishable_row
 from links.sql.engine.session import Session, StatementFailed, caused_by
@@ -169,6 +170,9 @@ class SqlQueue(Source[R]):
         self._schedule: PollSchedule | None = None
         self._prepared: PreparedQueue[Any] | None = None
         """The validated table of the latest link."""
+        self._losses = Losses()
+        self._forgives = table.retry_after is not None and not {"retry", "retry_after"} & custom.keys()
+        """Whether a retry can be replaced by a delay that uses no attempt."""
         self._stores = False
         """Whether the rows are another transport's delayed messages."""
         self._facts = sql.Facts(
@@ -220,6 +224,8 @@ class SqlQueue(Source[R]):
         Returns:
             The plan from `settlement.sql.decide`.
         """
+        if type(handle := handle_of(delivery)) is ClaimHandle and handle.forgiven and self._forgives:
+            outcome = uncounted(outcome)
         plan = sql.decide(outcome, delivery, self._facts, policy)
         if plan.before and self.table.payload is None:
             return attrs.evolve(plan, before=tuple(map(self._for_row_mode, plan.before)))
@@ -432,7 +438,7 @@ class SqlQueue(Source[R]):
         await self._refuse_loop(spec, policy)
         await self.broker.until_up()  # last, because the connections may be replaced during any wait
         connections, store = database.connections, dialect.store(spec)
-        pool = TransactionPool(dialect, limit)
+        pool = LinkPool(dialect, limit)
         checking = CHECKING.get() is not None
         schedule = PollSchedule(self._poll_interval, None if checking else self._schedule, handover=self._stores)
         if not checking:
@@ -447,7 +453,7 @@ class SqlQueue(Source[R]):
             self._prepared = store.queue
             link: LeaseLink[R] | LockLink[R]
             if isinstance(store, LeaseStore):
-                link = LeaseLink(context, store, pool)
+                link = LeaseLink(context, store, pool, self._losses)
             else:
                 new_holder: Callable[[], LockHolder] = partial(DedicatedHolder, dialect, store)
                 if dialect.single_writer and isinstance(store, AdvisoryStore):

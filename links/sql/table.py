@@ -1,4 +1,4 @@
-"""The definitions of queue tables and outbox tables."""
+"""The definitions of queue tables, outbox tables and inbox tables."""
 
 from __future__ import annotations
 
@@ -31,6 +31,8 @@ _ROLES = (
 )
 IdType: TypeAlias = Literal["integer", "text", "uuid"]
 _OUTBOX_ROLES = ("id", "name", "payload", "sent_at", "headers", "partition_key", "processed_at")
+MAX_INBOX_ID: Final = 255
+"""The most characters of a consumer's name or a message's id. Together they fit in every database's index."""
 _PACKAGES: Final = {"mariadb": "mysql", "mysql": "mysql", "postgresql": "postgres", "sqlite": "sqlite"}
 
 
@@ -492,3 +494,94 @@ class OutboxTable:
 
     # Released names; see docs/compatibility.md.
     letters = AttributeAlias("queue_table")
+
+
+@attrs.frozen
+class InboxTable:
+    """The definition of an inbox table: its name, and the name of the column for each role.
+
+    `standard` defines a new table, and `SqlBroker.create` or the SQL from `ddl` creates it. A table of your own needs
+    a unique key on `consumer` and `message_id` that compares them exactly, and a default for every other NOT NULL
+    column.
+
+    Raises:
+        ValueError: A name is empty or malformed, one column has two roles, or `times` is invalid.
+
+    Attributes:
+        name: The table's name, as `"table"` or `"schema.table"`. The library quotes it.
+        consumer: The text column for the name that was passed to `Inbox.tracked`.
+        message_id: The text column for the message's id.
+        processed_at: An optional column for the time when the message was handled, of a type that is valid for
+            `Table.retry_after`. `SqlBroker.purge` needs it.
+        times: As for `Table`.
+    """
+
+    name: str
+    consumer: str = attrs.field(kw_only=True)
+    message_id: str = attrs.field(kw_only=True)
+    processed_at: str | None = attrs.field(default=None, kw_only=True)
+    times: str | Mapping[str, str] | None = attrs.field(default=None, kw_only=True, hash=False)
+
+    def __attrs_post_init__(self) -> None:
+        _check_roles(self.name, {**self.key, "processed_at": self.processed_at}, self.key)
+        _ = self.queue_table  # validates the name and the options
+
+    @staticmethod
+    def standard(name: str) -> InboxTable:
+        """Define a table with the columns `consumer`, `message_id` and `processed_at`.
+
+        Args:
+            name: The table's name.
+
+        Returns:
+            The definition.
+
+        Raises:
+            ValueError: The name is empty or malformed.
+        """
+        return InboxTable(name, consumer="consumer", message_id="message_id", processed_at="processed_at")
+
+    def ddl(self, dialect: str) -> str:
+        """Generate the SQL that creates this table and its index, unless they exist.
+
+        Args:
+            dialect: `"sqlite"`, `"postgresql"`, `"mysql"` or `"mariadb"`.
+
+        Returns:
+            A commented script of one or more statements, each ending in a semicolon.
+
+        Raises:
+            ValueError: The dialect is unknown.
+        """
+        return script(self.ddl_statements(dialect))
+
+    def ddl_statements(self, dialect: str) -> list[str]:
+        """Generate the same SQL as `ddl`, for a driver or migration tool that runs one statement at a time.
+
+        Args:
+            dialect: `"sqlite"`, `"postgresql"`, `"mysql"` or `"mariadb"`.
+
+        Returns:
+            The statements, in order.
+
+        Raises:
+            ValueError: The dialect is unknown.
+        """
+        return [*dialect_module(dialect, "ddl").DDL.inbox(self)]
+
+    @property
+    def key(self) -> Mapping[str, str]:
+        """A mapping from the two roles that identify a record to their column names."""
+        return {"consumer": self.consumer, "message_id": self.message_id}
+
+    @property
+    def roles(self) -> Mapping[str, str]:
+        """A mapping from each configured role to its column name."""
+        return {**self.key, **({"processed_at": self.processed_at} if self.processed_at else {})}
+
+    @property
+    def queue_table(self) -> Table[dict[str, Any]]:
+        """This table as a `Table` with one group per consumer, which the library uses to interpret `times`."""
+        return Table(
+            self.name, id=self.message_id, group=self.consumer, processed_at=self.processed_at, times=self.times
+        )

@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from links.abc import log, log_fields
+from links.abc import log, log_fields, resources_of, with_resources
 from links.errors import LinkError, NotConnected, OperationFailed
 from links.sql.engine.codec import name_of
 from links.sql.engine.database import Database
@@ -43,9 +43,11 @@ def check_name(name: object, what: str = "name") -> None:
         raise ValueError(f"{what} must be a non-empty string, not {name!r}")
 
 
-def _is_async(handler: object) -> bool:
+def check_handler(handler: object) -> None:
+    """Raise `TypeError` unless `handler` is an async function."""
     called = getattr(type(handler), "__call__", None)  # noqa: B004 -- of a callable object
-    return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(called)
+    if not (inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(called)):
+        raise TypeError(f"handler must be an async function (async def), not {handler!r}")
 
 
 def _qualified_name(handler: Callable[..., object]) -> str:
@@ -116,8 +118,7 @@ class Tracking:
         self, handler: Callable[[Delivery[T]], Awaitable[Outcome | None]], name: str | None, consumer: str | None
     ) -> Callable[[Delivery[T]], Awaitable[Outcome | None]]:
         """See `Outbox.tracked`."""
-        if not _is_async(handler):
-            raise TypeError(f"handler must be an async function (async def), not {handler!r}")
+        check_handler(handler)
         if consumer is not None:
             check_name(consumer, "consumer")
         if name is not None:
@@ -139,7 +140,7 @@ class Tracking:
                 await copies.until_marked(delivery)
                 return await self._handle(handler, delivery, reference, receipt, copies)
 
-        return tracked
+        return with_resources(tracked, resources_of(handler))
 
     async def _handle(
         self,

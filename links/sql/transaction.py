@@ -1,17 +1,49 @@
-"""Handler transactions, which commit a handler's writes together with its `Ack`."""
+"""The blocks in which the application's statements run: a handler's transaction, or one of its own."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
-from typing import Any
+from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
+from typing import Any, Protocol
 
-from links.abc import log, log_fields
-from links.errors import TransactionUsageError
-from links.sql.engine.handler_tx import ClaimHandle, handle_of
+from links.abc import keep_open, log, log_fields
+from links.errors import LinkBroken, OperationFailed, TransactionUsageError
+from links.sql.engine.database import Database
+from links.sql.engine.handler_tx import transaction_handle
+from links.sql.engine.pool import PooledTransaction
+from links.sql.engine.runner import BlockScoped
+from links.sql.engine.session import SessionError, StatementFailed
 from settlement.delivery import Delivery
 
 _UNAWAITED = "insert(…) or Outbox.record(…) was never awaited and wrote nothing; await it inside the transaction block"
+
+
+class SqlConnection(Protocol):
+    """What the connection from `SqlBroker.transaction` or `transaction` can do on every database.
+
+    Statements have the driver's placeholders: `?` or `:name` on SQLite, and otherwise `%s` or `%(name)s`. A failed
+    statement raises the driver's error. On PostgreSQL the object is also a `psycopg.AsyncConnection`, to which
+    `isinstance` narrows it.
+    """
+
+    async def execute(self, statement: str, parameters: Sequence[Any] | Mapping[str, Any] = ..., /) -> object:
+        """Execute one statement. The result depends on the database, so use `fetch` to read rows.
+
+        Cancellation:
+            The statement is interrupted, which can roll back the transaction.
+        """
+        ...
+
+    async def fetch(
+        self, statement: str, parameters: Sequence[Any] | Mapping[str, Any] = ..., /
+    ) -> list[tuple[Any, ...]]:
+        """Execute one statement, and return its rows as tuples.
+
+        Cancellation:
+            As for `execute`.
+        """
+        ...
 
 
 @asynccontextmanager
@@ -26,13 +58,15 @@ async def transaction(delivery: Delivery[Any]) -> AsyncGenerator[Any, None]:
                 await connection.execute("INSERT INTO shipments (body) VALUES (%s)", [delivery.body])
             return Ack()
 
-    The connection depends on the database:
+    In a handler that `Inbox.tracked` wraps, this is the inbox's transaction, whatever the delivery's transport.
+
+    The connection is a `SqlConnection`. What else it can do depends on the database:
 
     * On PostgreSQL it is a `psycopg.AsyncConnection`. Use `connection.transaction()` for savepoints. `commit`,
       `rollback` and `close` raise `TransactionUsageError`.
-    * On MySQL and MariaDB it has one method, `await execute(statement, parameters)`, which returns a list of rows.
+    * On MySQL and MariaDB `await execute(statement, parameters)` returns a list of rows.
       Avoid DDL, which commits implicitly. A deadlock rolls back all writes, and the message is redelivered.
-    * On SQLite it has the same `execute` method. The whole database is locked from the start of the first block until
+    * On SQLite `execute` does the same. The whole database is locked from the start of the first block until
       settlement, so the subscription must have `concurrency=1`.
 
     With `RowLock`, the handler shares the transaction that locks the row. With `Lease`, the first block begins a
@@ -46,8 +80,8 @@ async def transaction(delivery: Delivery[Any]) -> AsyncGenerator[Any, None]:
         The connection. Using it after the block raises `TransactionUsageError`.
 
     Raises:
-        ValueError: The delivery is not from a SQL queue, is part of a batch claimed with `RowLock` or `AdvisoryLock`,
-            or is from a SQLite subscription that allows several deliveries in flight.
+        ValueError: The delivery has neither a SQL queue nor an inbox, is part of a batch claimed with `RowLock` or
+            `AdvisoryLock`, or is from a SQLite subscription that allows several deliveries in flight.
         TransactionUsageError: The delivery is no longer in flight, or already has an open block. Also raised at the
             end of the block if an `insert` or `Outbox.record` on the connection was not awaited.
         OperationFailed: No connection could be opened, or a SQLite database stayed locked for 10 seconds.
@@ -55,20 +89,68 @@ async def transaction(delivery: Delivery[Any]) -> AsyncGenerator[Any, None]:
     Cancellation:
         If the handler is cancelled, its writes are rolled back and the delivery stays unsettled.
     """
-    handle = handle_of(delivery)
-    if not isinstance(handle, ClaimHandle):
+    handle = transaction_handle(delivery)
+    if handle is None:
         raise ValueError(
-            f"delivery {delivery.id} of {delivery.source!r} has no transaction: it did not come from a SQL queue table"
+            f"delivery {delivery.id} of {delivery.source!r} has no transaction: it did not come from a SQL queue "
+            "table; wrap the handler with Inbox.tracked(…), or use broker.transaction()"
         )
-    connection = await handle.owner.enter_block(delivery, handle)
-    handle.callbacks = handle.callbacks or []
-    try:
+    connection = await handle.enter_block(delivery)
+    with _block(connection, partial(handle.owner.exit_block, handle), delivery):
         yield connection
+
+
+@contextmanager
+def _block(connection: BlockScoped, end: Callable[[], None], delivery: Delivery[Any] | None) -> Generator[None]:
+    """Call `end` after the block, and raise `TransactionUsageError` if an insert was not awaited."""
+    try:
+        yield
     finally:
-        handle.owner.exit_block(handle)
+        end()
         for insert in (forgotten := connection.unawaited()):
             insert.close()
-        if forgotten:  # also logged, because the block may be ending with an exception that the handler catches
+        if forgotten and delivery:  # the block may be ending with an exception that the handler catches
             log.error("%s: delivery %s: %s", delivery.source, delivery.id, _UNAWAITED, extra=log_fields(None, delivery))
     if forgotten:
         raise TransactionUsageError(_UNAWAITED)
+
+
+@asynccontextmanager
+async def own_transaction(database: Database) -> AsyncGenerator[SqlConnection, None]:
+    """See `SqlBroker.transaction`."""
+    current, name = PooledTransaction(database.pool), database.dialect.name
+    keep_open(database.broker)
+    try:
+        try:
+            await database.patiently(current.begin, "broker.transaction()")
+        except SessionError as error:
+            raise OperationFailed(f"{name}: cannot begin a transaction: {error}") from error.__cause__
+        connection = current.connection()
+        try:
+            with current.held(), _block(connection, current.exit, None):
+                yield connection
+        except Exception:
+            await current.rollback()  # noqa: ASYNC120 -- a cancellation rolls back too
+            raise
+        await _commit(current, name)
+    finally:
+        current.abort()
+
+
+async def _commit(current: PooledTransaction, name: str) -> None:
+    if current.is_lost:
+        raise OperationFailed(f"{name}: the connection was lost before COMMIT; nothing was written, so try again")
+    try:
+        intact = await current.commit()
+    except StatementFailed as error:
+        raise OperationFailed(f"{name}: cannot commit: {error}; nothing was written") from error.__cause__
+    except SessionError as error:
+        raise LinkBroken(
+            f"{name}: the connection was lost during COMMIT: {error}; the writes may or may not have been committed, "
+            "so look for them before repeating them"
+        ) from error.__cause__
+    if not intact:
+        raise TransactionUsageError(
+            f"{name}: a statement ended the transaction, so some of its writes may be committed; do not run statements "
+            "that commit or roll back, such as DDL on MySQL, inside broker.transaction()"
+        )

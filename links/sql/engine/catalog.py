@@ -144,6 +144,13 @@ class Catalog(ABC, Generic[N, S]):
     async def id_problem(self, session: N, schema: S, table: Table[Any]) -> str | None:
         """Check that the id identifies exactly one row."""
 
+    @abstractmethod
+    async def inexact_columns(self, session: N, schema: S, key: Sequence[str]) -> Mapping[str, str] | None:
+        """Say why each column of a unique key may take different texts for equal.
+
+        Returns None unless these columns, whole and in any order, are a key that every insert checks at once.
+        """
+
     def generates_integer_id(self, schema: S, column: str) -> bool:
         """Return whether an outbox can use this id column."""
         return bool(schema[column].integer) and schema.fills(column)

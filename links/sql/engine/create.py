@@ -14,15 +14,18 @@ from links.sql.engine.runner import connect, while_busy
 from links.sql.engine.schema import Column, TableSchema
 from links.sql.engine.session import Failure, Session, SessionError, StatementFailed
 from links.sql.engine.timing import TIMING
-from links.sql.table import OutboxTable, Table, split_name
+from links.sql.table import InboxTable, OutboxTable, Table, split_name
 
 _CREATE: Final = "\nCREATE TABLE IF NOT EXISTS "
 
 
-async def create_tables(dialect: Dialect, table: Table[Any] | OutboxTable) -> None:
+async def create_tables(dialect: Dialect, table: Table[Any] | OutboxTable | InboxTable) -> None:
     """See `SqlBroker.create`."""
-    ddl, name = dialect.catalog.ddl, table.name if isinstance(table, Table) else table.table
-    script = ddl.queue(table) if isinstance(table, Table) else ddl.outbox(split_name(name), table.roles)
+    ddl, name = dialect.catalog.ddl, table.table if isinstance(table, OutboxTable) else table.name
+    if isinstance(table, OutboxTable):
+        script = ddl.outbox(split_name(name), table.roles)
+    else:
+        script = ddl.queue(table) if isinstance(table, Table) else ddl.inbox(table)
     dead = ddl.dead_letter_name(table) if isinstance(table, Table) else None
     steps = {name: partial(_create, dialect, name, script[:-1] if dead else script)}
     if dead and isinstance(table, Table):

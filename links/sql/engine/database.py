@@ -4,23 +4,24 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple, NoReturn, TypeAlias, TypeVar
 
 import trio
 
-from links.abc import CHECKING, Broker, Link
-from links.errors import ConnectionBroken, LinkBroken, LinkRefused
+from links.abc import CHECKING, PROBLEMS, Broker, Link, log
+from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFailed
 from links.sql.engine.codec import RowReader
 from links.sql.engine.dialect import Dialect, Wake
 from links.sql.engine.executor import Call, Executor, Job, WriterMutex
-from links.sql.engine.handler_tx import self_deadlock
+from links.sql.engine.outages import is_contention, is_passing
 from links.sql.engine.polling import PollSchedule
+from links.sql.engine.pool import TransactionPool, self_deadlock
 from links.sql.engine.publish import TableWriter
-from links.sql.engine.session import Operation
+from links.sql.engine.session import Operation, Session, SessionError
 from links.sql.engine.statements import QueueSpec
-from links.sql.engine.timing import TIMING
+from links.sql.engine.timing import TIMING, backoff, jitter
 from links.sql.table import Table
 from settlement.sql import Lease
 
@@ -37,6 +38,7 @@ class Connections:
     """A broker's shared connections, from connecting until the first failure that it cannot recover from."""
 
     def __init__(self, dialect: Dialect, wake: Wake) -> None:
+        self.dialect = dialect
         self._name, self._watch = dialect.name, None if dialect.single_writer else dialect.watch
         shared = WriterMutex() if dialect.single_writer else None
         self._executors = self.queues, self.publishing = [
@@ -168,8 +170,10 @@ class Database:
 
     connections: Connections
 
-    def __init__(self, broker: Broker, dialect: Dialect) -> None:
+    def __init__(self, broker: Broker, dialect: Dialect, pool_size: int) -> None:
         self.broker, self.dialect = broker, dialect
+        self.pool = TransactionPool(dialect, 1 if dialect.single_writer else pool_size, durable=True)
+        """For inboxes and `SqlBroker.transaction`."""
         self._attached: _Attached = {}
         self._writers: dict[Table[Any], TableWriter] = {}
         self._next_polls: dict[float, float] = {}
@@ -184,7 +188,8 @@ class Database:
         """See `Connections.run`."""
         self.connections = Connections(self.dialect, self.wake)
         self._writers.clear()  # the database may have been replaced
-        await self.connections.run(self.broker, close_timeout, started)
+        with self.pool.opened():
+            await self.connections.run(self.broker, close_timeout, started)
 
     def writer(self, table: Table[Any]) -> TableWriter:
         """Return the writer of a table."""
@@ -219,6 +224,38 @@ class Database:
         job.check(doing)
         return job.operation.result
 
+    async def patiently(self, begin: Callable[[], Awaitable[None]], doing: str) -> None:
+        """Repeat the beginning of a transaction for as long as the database is at fault, and report why.
+
+        Raises `NotConnected` if the broker is closed, or gives up. Cancellation: as for `begin`.
+        """
+        problems, reporter, pause = PROBLEMS.get(), object(), 0.0
+        started, reported = trio.current_time(), False
+        try:
+            while True:
+                await self.broker.until_up()
+                try:
+                    await begin()
+                    break
+                except (SessionError, LinkRefused) as error:
+                    if isinstance(error, SessionError) and not is_passing(error):
+                        raise
+                    failure = error
+                if not is_contention(failure) or trio.current_time() >= started + TIMING.statement:
+                    if problems is not None:
+                        problems.degrade(doing, failure, reporter)
+                    elif not reported:
+                        log.warning("%s: %s is waiting for the database: %s", self.dialect.name, doing, failure)
+                    reported = True
+                    with suppress(OperationFailed):  # an idle broker would never notice, nor ever give up
+                        await self.call(_ping, doing)
+                await trio.sleep(jitter(pause := backoff(pause, 0.05, TIMING.reconnect_interval)))
+            if problems is not None and reported:
+                problems.recover(doing)
+        finally:
+            if problems is not None and reported:
+                problems.withdraw(doing, reporter)
+
     @contextmanager
     def attached(self, spec: QueueSpec, schedule: PollSchedule) -> Generator[None, None, None]:
         """Register a queue's consumer for the block. Raises `LinkRefused` if this broker already has one."""
@@ -252,6 +289,10 @@ class Database:
         self.wake(table, group)
         if self.connections.notifier is not None:
             self.connections.notifier.notify(self.dialect.canonical(table), group)
+
+
+async def _ping(session: Session) -> None:
+    await session.execute("SELECT 1")
 
 
 def _consumers(attached: _Attached, name: str, group: str | None) -> list[tuple[str, PollSchedule]]:

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
 from links.sql.engine.schema import Column, TableSchema
-from links.sql.table import Table, split_name
+from links.sql.table import InboxTable, Table, split_name
 
 Name: TypeAlias = Sequence[str]
 """The schema, if any, and the table."""
@@ -70,6 +70,10 @@ class Ddl(ABC):
     """The declaration of the id for the other values of `Table.id_type`."""
     fifo_types: ClassVar[Mapping[str, str]] = {}
     """The declarations that differ in a FIFO table."""
+    exact_text: ClassVar[str]
+    """The declaration of an inbox's consumer and message id, which are compared byte for byte."""
+    keyed_options = ""
+    """What follows the column list of a table that is only ever read by its primary key or an index."""
     counter = ""
     """What makes an integer key a generated one."""
     time_unit = ""
@@ -132,6 +136,20 @@ class Ddl(ABC):
         comment = "index for finding the records to republish"
         index = IndexSpec("waiting", comment, (), _end_marks(roles), [roles["id"]])
         return self._table("outbox table", name, self._columns(roles, self.types), [index] if index.tested else [])
+
+    def inbox(self, table: InboxTable) -> list[str]:
+        """Return the statements for an inbox table and its index."""
+        columns = [
+            f"-- the name passed to Inbox.tracked\n    {self.quote(table.consumer)} {self.exact_text}",
+            f"-- the id that all copies of a message share\n    {self.quote(table.message_id)} {self.exact_text}",
+        ]
+        indexes: list[IndexSpec] = []
+        if table.processed_at:
+            declaration = f"{self.quote(table.processed_at)} {self.types['retry_after']}"
+            columns.append(f"-- when the message was handled{self.time_unit}\n    {declaration}")
+            indexes.append(IndexSpec("age", "index for purging old records", (), (), [table.processed_at]))
+        key = f"PRIMARY KEY ({', '.join(map(self.quote, table.key.values()))})"
+        return self._table("inbox table", split_name(table.name), [*columns, key], indexes, self.keyed_options)
 
     def _columns(self, roles: Mapping[str, str], types: Mapping[str, str], *, generated: bool = True) -> list[str]:
         comments = _COMMENTS if generated else {**_COMMENTS, "id": "chosen by the publisher"}

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
@@ -17,10 +17,8 @@ import trio
 
 from links.abc import Settlement, Verdict, log, log_fields
 from links.errors import (
-    ConnectionBroken,
     LeaseLost,
     LinkError,
-    LinkRefused,
     NotApplied,
     OperationFailed,
     SettlementUnknown,
@@ -30,32 +28,56 @@ from links.sql.engine.dialect import Dialect
 from links.sql.engine.lease import RESULT_UNKNOWN
 from links.sql.engine.locks import WRITES_DISCARDED, lock_lost, transaction_ended
 from links.sql.engine.polling import SettleDeadline
-from links.sql.engine.runner import Runner, while_busy
+from links.sql.engine.pool import PooledTransaction, TransactionPool
 from links.sql.engine.session import Disconnected, Failure, Session, SessionError, Statement, StatementFailed, caused_by
-from links.sql.engine.timing import TIMING
+from links.sql.table import Table
 from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
 
 Callback: TypeAlias = Callable[[FinalStatus], Awaitable[None]]
 _ROLLED_BACK: Final = "the handler's writes were rolled back"
 _SAVEPOINT: Final = "SAVEPOINT settling"
-_EXCLUSIVE: ContextVar[HandlerTransaction | None] = ContextVar("exclusive_transaction", default=None)
-"""The latest transaction of this task or its parent that locks a whole database."""
+_INBOX: Final = ContextVar["InboxTransaction | None"]("inbox_transaction", default=None)
 
 
 class ClaimHandle:
     """Connects a delivery to its claim. A later claim of the same row has another handle."""
 
-    __slots__ = ("callbacks", "owner", "row_id")
+    __slots__ = ("callbacks", "forgiven", "owner", "row_id", "unfinished_record")
 
     def __init__(self, owner: TransactionOwner, row_id: Any = None) -> None:
         self.owner, self.row_id = owner, row_id
         self.callbacks: list[tuple[Callback, str]] | None = None
         """See `after_transaction`. None until the handler begins a transaction."""
+        self.forgiven = False
+        """Whether the database has failed the handler's transaction, so that a retry uses no attempt."""
+        self.unfinished_record = False
+        """Whether the transaction has an inbox record whose handler has not returned `Ack`."""
+
+    async def enter_block(self, delivery: Delivery[Any]) -> Any:
+        """See `TransactionOwner.enter_block`."""
+        try:
+            connection = await self.owner.enter_block(delivery, self)
+        except OperationFailed:
+            self.forgiven = self.forgiven or self.callbacks is None  # no statement of the handler can be the cause
+            raise
+        if self.callbacks is None:
+            self.callbacks, self.forgiven = [], False
+        return connection
 
 
 class TransactionOwner(Protocol):
     """Provides the transactions of deliveries."""
+
+    @property
+    def dialect(self) -> Dialect:
+        """The database of the transactions."""
+        ...
+
+    @property
+    def table(self) -> Table[Any]:
+        """The table that has a row for each delivery."""
+        ...
 
     async def enter_block(self, delivery: Delivery[Any], handle: ClaimHandle) -> Any:
         """Return the handler's connection. Raises as `links.sql.transaction`. Cancellation: no block is open."""
@@ -87,112 +109,107 @@ def block_already_open(delivery: Delivery[Any]) -> TransactionUsageError:
     )
 
 
-def self_deadlock(dialect: Dialect) -> OperationFailed | None:
-    """Return an error if this task's own handler transaction has locked the database."""
-    held = _EXCLUSIVE.get()
-    if held is None or not held.is_open or held.pool.dialect.location != dialect.location:
-        return None
-    return OperationFailed(
-        "this handler's transaction has locked the database, so the call would deadlock; write through the connection "
-        "from transaction(delivery), for example with await insert(…), or make the call before the transaction "
-        "begins"
-    )
+def check_one_delivery(dialect: Dialect, limit: int) -> None:
+    """Raise `ValueError` if a handler transaction would keep a link's other deliveries from being settled."""
+    if dialect.single_writer and limit != 1:
+        raise ValueError(
+            f"transaction(delivery) locks the whole {dialect.title} database, so only one delivery may be in "
+            f"flight, but this subscription allows {limit}; use a Subscription with concurrency=1 and a "
+            "queue without limit="
+        )
 
 
-class TransactionPool:
+class LinkPool(TransactionPool):
     """The connections for the handlers of a link that has at most `limit` deliveries in flight."""
 
     def __init__(self, dialect: Dialect, limit: int) -> None:
-        self.dialect, self._limit = dialect, limit
-        self._idle: list[Runner] = []
-        self._closed = False
+        super().__init__(dialect)
+        self.limit = limit
 
-    async def begin(self) -> Runner:
-        """Return a connection in a new transaction. Raises `OperationFailed`. Cancellation: it is closed."""
-        if self.dialect.single_writer and self._limit != 1:
-            raise ValueError(
-                f"transaction(delivery) locks the whole {self.dialect.title} database, so only one delivery may be in "
-                f"flight, but this subscription allows {self._limit}; use a Subscription with concurrency=1 and a "
-                "queue without limit="
-            )
-        # On a single-writer database, `while_busy` gives a more specific error first.
-        timeout = TIMING.locked_database + 1 if self.dialect.single_writer else TIMING.statement
+
+class InboxTransaction(PooledTransaction):
+    """The transaction that an inbox has begun for a delivery. It is its own `TransactionOwner`."""
+
+    def __init__(self, pool: TransactionPool, table: Table[Any], delivery: Delivery[Any]) -> None:
+        super().__init__(pool)
+        self.dialect, self.table, self._delivery = pool.dialect, table, delivery
+        self._handling = False
+        self._callbacks: list[tuple[Callback, str]] = []
+
+    @contextlib.contextmanager
+    def handling(self) -> Generator[None, None, None]:
+        """Make `transaction(delivery)` use this transaction during the block."""
+        token, self._handling = _INBOX.set(self), True
         try:
-            with trio.fail_after(timeout):
-                while self._idle:
-                    if self.dialect.watch.is_outdated(self._idle[-1]):
-                        self._idle.pop().close()
-                        continue
-                    with contextlib.suppress(SessionError):  # the server may have closed it
-                        return await self._begin_on(self._idle.pop(), reused=True)
-                return await self._begin_on(await self.dialect.connect(), reused=False)
-        except (SessionError, ConnectionBroken, LinkRefused, trio.TooSlowError) as error:
-            why = str(error) or f"timed out after {timeout:g} s"
-            raise OperationFailed(f"cannot begin the handler transaction: {why}") from error.__cause__
+            with self.held():
+                yield
+        finally:
+            self._handling = False
+            self.exit()
+            _INBOX.reset(token)
 
-    @staticmethod
-    async def _begin_on(runner: Runner, *, reused: bool) -> Runner:
-        async def begin() -> None:
-            if reused:
-                await runner.session.reset()
-            await runner.session.enter_handler()
+    def handle_for(self, delivery: Delivery[Any]) -> ClaimHandle | None:
+        """Return a handle if this is the delivery's transaction. Middleware may have replaced its message."""
+        ours = self._delivery
+        if (delivery.source, delivery.id) != (ours.source, ours.id) or handle_of(delivery) is not handle_of(ours):
+            return None
+        handle = ClaimHandle(self)
+        handle.callbacks = self._callbacks
+        return handle
 
-        try:
-            await while_busy(partial(runner.run, begin))
-        except BaseException:
-            runner.close()
-            raise
-        return runner
+    async def enter_block(self, delivery: Delivery[Any], handle: ClaimHandle) -> Any:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        if not self._handling:
+            raise not_in_flight(delivery)
+        if self._connection is not None:
+            raise block_already_open(delivery)
+        return self.connection()
 
-    def put(self, runner: Runner) -> None:
-        """Take back a connection whose transaction has ended."""
-        if self._closed or runner.session.closed or not runner.session.reusable:
-            runner.close()
-        else:
-            self._idle.append(runner)
+    def exit_block(self, handle: ClaimHandle) -> None:
+        self.exit()
 
-    def close(self) -> None:
-        """Close the idle connections, and the others when they come back."""
-        self._closed = True
-        while self._idle:
-            self._idle.pop().close()
+    async def ended(self, status: FinalStatus) -> None:
+        """Run the `after_transaction` callbacks. Cancellation: the rest are not run."""
+        while self._callbacks:
+            callback, _ = self._callbacks.pop()
+            await callback(status)
 
 
-class HandlerTransaction:
-    """One delivery's transaction. After a cancellation of `commit` or `rollback`, call `abort`."""
+def transaction_handle(delivery: Delivery[Any]) -> ClaimHandle | None:
+    """Return the handle of the transaction in which a delivery's handler writes: an inbox's, or else its own."""
+    inbox = _INBOX.get()
+    handle = (inbox and inbox.handle_for(delivery)) or handle_of(delivery)
+    return handle if isinstance(handle, ClaimHandle) else None
 
-    def __init__(self, pool: TransactionPool) -> None:
-        self.pool = pool
-        self._runner: Runner | None = None
-        self._connection: Any = None
+
+class HandlerTransaction(PooledTransaction):
+    """A transaction that commits with a row's settlement. If `settle` or `undo` is cancelled, call `abandon`."""
+
+    def __init__(self, pool: LinkPool) -> None:
+        super().__init__(pool)
+        self._limit = pool.limit
         self._committing = False
         self._refused_since: float | None = None
+        self.judged = False
+        """Whether it was `interrupted`, and that has been forgiven or not."""
         self.holds_row = False
         """Whether the latest renewal found the delivery's row locked, and so left the stored lease as it was."""
 
-    @property
-    def is_open(self) -> bool:
-        """Whether the transaction has begun and not ended."""
-        return self._runner is not None
-
     async def enter(self) -> Any:
         """Return a connection for the handler. The first call begins the transaction. Cancellation: no effect."""
-        if self._runner is None:
-            self._runner = await self.pool.begin()
-        else:
+        if self.is_open:
             await trio.lowlevel.checkpoint_if_cancelled()
+        else:
+            check_one_delivery(self.pool.dialect, self._limit)
+            try:
+                await self.begin()
+            except SessionError as error:
+                raise OperationFailed(f"cannot begin the handler transaction: {error}") from error.__cause__
         if self.pool.dialect.single_writer:
-            _EXCLUSIVE.set(self)
-        self._connection = self.pool.dialect.handler_connection(self._runner)
-        return self._connection
+            self.hold()
+        return self.connection()
 
-    def exit(self) -> None:
-        """Invalidate the handler's connection."""
-        connection, self._connection = self._connection, None
-        if connection is not None:
-            connection.end()
-
-    async def commit(self, ack: Callable[[Any], Awaitable[None]], *first: Statement, keep: bool = True) -> Verdict:
+    async def settle(self, ack: Callable[[Any], Awaitable[None]], *first: Statement, keep: bool = True) -> Verdict:
         """Keep or undo the handler's writes and run `first` in the same round trip. Then run `ack` and commit.
 
         Only after `NotApplied` is the transaction still open.
@@ -254,35 +271,13 @@ class HandlerTransaction:
         message = f"{failure}; the handler's writes stay uncommitted while the settlement is retried"
         return caused_by(NotApplied(message), failure)
 
-    async def rollback(self) -> Verdict:
+    async def undo(self) -> Verdict:
         """Discard the writes. Returns a verdict only if the handler has ended the transaction itself."""
-        runner, intact = self._runner, True
-        if runner is None or runner.session.is_lost() or runner.session.statement_running:
-            return self.abort()
+        return None if await self.rollback() else transaction_ended()
 
-        async def undo() -> None:
-            nonlocal intact
-            with contextlib.suppress(SessionError):
-                intact = await runner.session.leave_handler(keep=False)
-            await runner.session.rollback()
-            await runner.session.clean()
-
-        with contextlib.suppress(Disconnected):
-            await runner.run_own(undo)
-        self._release()
-        return None if intact else transaction_ended()
-
-    def _release(self) -> None:
-        runner, self._runner = self._runner, None
-        if runner is not None:
-            self.pool.put(runner)
-
-    def abort(self) -> Verdict:
+    def abandon(self) -> Verdict:
         """Close the connection, which rolls back. Returns a verdict only if COMMIT may have been sent."""
-        self.exit()
-        runner, self._runner = self._runner, None
-        if runner is not None:
-            runner.close()
+        self.abort()
         return SettlementUnknown(f"COMMIT was interrupted; {RESULT_UNKNOWN}") if self._committing else None
 
 
@@ -292,8 +287,8 @@ def after_transaction(delivery: Delivery[Any], callback: Callback, warning: str)
     The callback must not raise; `warning` is logged if it times out. Returns False, and arranges nothing, if the
     handler has begun no transaction.
     """
-    handle = handle_of(delivery)
-    if not isinstance(handle, ClaimHandle) or handle.callbacks is None:
+    handle = transaction_handle(delivery)
+    if handle is None or handle.callbacks is None:
         return False
     handle.callbacks.append((callback, warning))
     return True

@@ -8,6 +8,7 @@ link keeps until `receive` asks for them. Large rows are freed before the next o
 from __future__ import annotations
 
 import math
+import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -24,7 +25,7 @@ from links.sql.engine.executor import Job
 from links.sql.engine.handler_tx import (
     ClaimHandle,
     HandlerTransaction,
-    TransactionPool,
+    LinkPool,
     block_already_open,
     handle_of,
     not_in_flight,
@@ -42,6 +43,7 @@ from links.sql.engine.lease import (
     settle_in_transaction,
 )
 from links.sql.engine.moves import is_refused_dead_letter
+from links.sql.engine.outages import Losses
 from links.sql.engine.polling import SettleDeadline, SkippedRows
 from links.sql.engine.session import Disconnected, Operation, StatementFailed, caused_by, is_read_only
 from links.sql.engine.tables import ClaimFilter
@@ -102,8 +104,9 @@ class LeasedRows:
 class LeaseTransactions:
     """The `TransactionOwner` of a lease link."""
 
-    def __init__(self, pool: TransactionPool, store: LeaseStore[Any, Any], rows: LeasedRows) -> None:
-        self._pool, self._store, self._rows = pool, store, rows
+    def __init__(self, pool: LinkPool, store: LeaseStore[Any, Any], rows: LeasedRows, losses: Losses) -> None:
+        self._pool, self._store, self._rows, self._losses = pool, store, rows, losses
+        self.dialect, self.table = pool.dialect, store.queue.table
         self.active: dict[ClaimHandle, HandlerTransaction] = {}
         self._in_block: dict[ClaimHandle, HandlerTransaction] = {}
         self.deliveries = weakref.WeakSet[Received[Any]]()
@@ -135,6 +138,8 @@ class LeaseTransactions:
     def exit_block(self, handle: ClaimHandle) -> None:
         if (current := self._in_block.pop(handle, None)) is not None:
             current.exit()
+            if current.interrupted and not current.judged:
+                current.judged, handle.forgiven = True, self._losses.forgive(handle.row_id, time.monotonic())
             if self.active.get(handle) is not current:
                 current.abort()
 
@@ -172,12 +177,12 @@ class LeaseTransactions:
             if each not in joined and current.holds_row:
                 # The stored lease may have expired. After a rollback, another consumer could claim the row first.
                 relock = schema.exists(self._store.queue.table.id) + schema.skip_locked, {"id": token.id}
-                verdict = await current.commit(settle, relock, keep=False)
+                verdict = await current.settle(settle, relock, keep=False)
                 if verdict is None or isinstance(verdict, SettlementUnknown):
                     joined.add(each)
                     verdicts[each] = verdict
                     return
-            verdicts[each] = await (current.commit(settle) if each in joined else current.rollback())
+            verdicts[each] = await (current.settle(settle) if each in joined else current.undo())
 
         for each in ending:
             self.exit_block(handle_of(each.received.delivery))
@@ -186,10 +191,12 @@ class LeaseTransactions:
         late = "the link was closed before the handler transaction reached COMMIT; its writes were rolled back"
         for each, current in ending.items():
             if each not in verdicts:
-                verdicts[each] = current.abort() or (LeaseLost(late) if each in joined else None)
+                verdicts[each] = current.abandon() or (LeaseLost(late) if each in joined else None)
             if isinstance(verdicts[each], NotApplied):
                 continue
             self.active.pop(handle_of(each.received.delivery), None)
+            if not current.judged:
+                self._losses.forget(each.received.token.id)
             if verdicts[each] is not None:  # the lease may still be ours
                 self._rows.abandon([each.received])
             elif each in joined:
@@ -221,12 +228,12 @@ class LeaseLink(Link[R]):
 
     spreads = True
 
-    def __init__(self, context: LinkContext, store: LeaseStore[Any, Any], pool: TransactionPool) -> None:
+    def __init__(self, context: LinkContext, store: LeaseStore[Any, Any], pool: LinkPool, losses: Losses) -> None:
         self._context, self._store = context, store
         self._executor, self._schedule = context.connections.queues, context.schedule
         self._name, self._close_timeout = context.spec.subscription, max(context.close_timeout, _MIN_CLOSE_TIMEOUT)
         self._rows = LeasedRows(store.duration)
-        self._transactions = LeaseTransactions(pool, store, self._rows)
+        self._transactions = LeaseTransactions(pool, store, self._rows, losses)
         self.settle_alone = self._transactions.deliveries
         # `degraded` is assigned after construction.
         self._skipped = SkippedRows(context.spec, context.schedule, lambda what, why: self.degraded(what, why))  # noqa: PLW0108

@@ -22,7 +22,7 @@ from links.errors import (
 from links.sql.engine.codec import ClaimedRow
 from links.sql.engine.dialect import Dialect
 from links.sql.engine.executor import Call, Executor, Job
-from links.sql.engine.handler_tx import HandlerTransaction, TransactionPool
+from links.sql.engine.handler_tx import HandlerTransaction, LinkPool
 from links.sql.engine.lease import RESULT_UNKNOWN
 from links.sql.engine.locks import (
     Actions,
@@ -220,7 +220,7 @@ class SharedHolder:
 
     verdicts: Mapping[ClaimedRow, Verdict] = MappingProxyType({})
 
-    def __init__(self, executor: Executor, store: AdvisoryStore[Any, Any], pool: TransactionPool) -> None:
+    def __init__(self, executor: Executor, store: AdvisoryStore[Any, Any], pool: LinkPool) -> None:
         self._executor, self._store, self._pool = executor, store, pool
         self._keys: dict[Any, Any] = {}
         self._job: Job[Any] | None = None
@@ -255,7 +255,7 @@ class SharedHolder:
         self, actions: Actions, rest: Sequence[ClaimedRow], *, keep: bool, then: ClaimFilter | None
     ) -> Settled:
         if keep and self._transaction is not None and self._transaction.is_open:
-            verdicts = dict.fromkeys(actions, await self._transaction.commit(partial(self._store.apply, actions)))
+            verdicts = dict.fromkeys(actions, await self._transaction.settle(partial(self._store.apply, actions)))
             self._transaction = None
         else:
             await self.undo()

@@ -29,6 +29,7 @@ from links.errors import (
 )
 from links.sql.engine.codec import ClaimedRow, UnreadableHeaders, any_large
 from links.sql.engine.database import LinkContext
+from links.sql.engine.dialect import Dialect
 from links.sql.engine.handler_tx import ClaimHandle, block_already_open, not_in_flight, run_callbacks
 from links.sql.engine.lease import RESULT_UNKNOWN
 from links.sql.engine.lock_holder import CONNECTION_CLOSED, LockHolder
@@ -37,6 +38,7 @@ from links.sql.engine.polling import SettleDeadline, SkippedRows
 from links.sql.engine.session import caused_by
 from links.sql.engine.tables import ClaimFilter
 from links.sql.engine.timing import TIMING, backoff
+from links.sql.table import Table
 from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
 from settlement.sql import SettlementAction
@@ -146,6 +148,14 @@ class Slot:
             self._changed.unpark_all()
 
     # --- called by handlers
+
+    @property
+    def dialect(self) -> Dialect:
+        return self._link.context.connections.dialect
+
+    @property
+    def table(self) -> Table[Any]:
+        return self._link.context.spec.table
 
     async def enter_block(self, delivery: Delivery[Any], handle: ClaimHandle) -> Any:
         if self._link.size > 1:
@@ -317,7 +327,7 @@ class LockLink(Link[R]):
     """Consumes a queue with locks, until the broker's connections end. `lost` is told of locks that were lost."""
 
     def __init__(self, context: LinkContext, new_holder: Callable[[], LockHolder], lost: Lost, size: int) -> None:
-        self._context, self._schedule, self._lost = context, context.schedule, lost
+        self.context, self._schedule, self._lost = context, context.schedule, lost
         self.name, self.close_timeout = context.spec.subscription, context.close_timeout
         self.size = min(size, context.limit)
         self._slots = [Slot(self, new_holder()) for _ in range(context.limit // self.size)]
@@ -386,8 +396,8 @@ class LockLink(Link[R]):
         self._ready.clear()
 
     async def until_broken(self) -> NoReturn:
-        await self._context.connections.until_broken(
-            self._context.spec, self, lambda: {slot.busy_with for slot in self._slots} - {None}
+        await self.context.connections.until_broken(
+            self.context.spec, self, lambda: {slot.busy_with for slot in self._slots} - {None}
         )
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
@@ -419,7 +429,7 @@ class LockLink(Link[R]):
         elif verdict is None and self._refusals.pop(received.token.id, None) is not None:
             self._report_refusals()
         if action is not None and (verdict is None or isinstance(verdict, SettlementUnknown)):
-            self._schedule.settled(action, received.token.id, self._context.spec.table.name, self._context.wake)
+            self._schedule.settled(action, received.token.id, self.context.spec.table.name, self.context.wake)
         return copy.copy(verdict) if verdict is _INTERRUPTED else verdict
 
     def _report_refusals(self) -> None:
@@ -525,7 +535,7 @@ class LockLink(Link[R]):
 
     def claimed(self, slot: Slot, rows: Sequence[ClaimedRow], skip: ClaimFilter) -> dict[Received[Any], ClaimedRow]:
         """Turn a slot's new rows into deliveries, and let the next slot claim."""
-        found = {self._context.reader.read(row, None, slot.handle): row for row in rows}
+        found = {self.context.reader.read(row, None, slot.handle): row for row in rows}
         unreadable = self._skipped.update(skip, found)
         if self._reported_refusals:
             self._forget_refusals(skip, rows)

@@ -80,6 +80,8 @@ class Runner:
         """Whether a `Watch` has the connection. A database that is a file needs none."""
         self.bulky = False
         """Whether the running work is not `Operation.monitored`."""
+        self.closed_by_cancellation = False
+        """Whether the connection was closed to stop a statement, so that its loss is no sign of an outage."""
         self._limit, self._limit_end = trio.CancelScope(), 0.0
 
     def _limited(self) -> trio.CancelScope:
@@ -188,6 +190,7 @@ class ThreadRunner(Runner):
                     if running and not abandon:
                         await self._wait_for(lambda: run_blocking(self.session.stop_on_server()))
                 if self.session.closed or not finished.is_set():
+                    self.closed_by_cancellation = True
                     self.close()
                 raise
         return cast("T", outcomes[0].unwrap())
@@ -240,6 +243,8 @@ async def connect(session: Session, name: str, *, identify: bool = False) -> Run
 class BlockScoped:
     """A connection that is valid for one `links.sql.transaction` block."""
 
+    runner: Runner
+    """Used by the library."""
     _ended = False
     _inserts: Sequence[Coroutine[Any, Any, Any]] = ()
 
@@ -267,7 +272,7 @@ class HandlerConnection(BlockScoped):
     """
 
     def __init__(self, runner: Runner, driver: str) -> None:
-        self._runner, self.driver = runner, driver
+        self.runner, self.driver = runner, driver
 
     async def execute(
         self, statement: str, parameters: Sequence[Any] | Mapping[str, Any] = ()
@@ -292,11 +297,15 @@ class HandlerConnection(BlockScoped):
             The statement is interrupted. On MySQL and MariaDB, or if the statement writes, that rolls back the
             transaction.
         """
-        return [*(await self._run(partial(self._runner.session.execute_for_handler, statement, parameters))).rows]
+        return [*(await self._run(partial(self.runner.session.execute_for_handler, statement, parameters))).rows]
+
+    async def fetch(self, statement: str, parameters: Sequence[Any] | Mapping[str, Any] = ()) -> list[tuple[Any, ...]]:
+        """The same as `execute`, under the name that returns rows on PostgreSQL too."""
+        return await self.execute(statement, parameters)
 
     async def with_cursor(self, function: Callable[[ProxyCursor], T]) -> T:
         """Call a function in the worker thread. Called by the library. Cancellation: as for `execute`."""
-        session = self._runner.session
+        session = self.runner.session
 
         async def work() -> T:
             return function(ProxyCursor(session, lambda sql, row: run_blocking(session.execute_for_handler(sql, row))))
@@ -307,9 +316,9 @@ class HandlerConnection(BlockScoped):
         await trio.lowlevel.checkpoint_if_cancelled()
         if self._ended:
             raise used_outside_block()
-        session = self._runner.session
+        session = self.runner.session
         try:
-            return await self._runner.run(work)
+            return await self.runner.run(work)
         except Disconnected as error:
             raise session.driver_error(str(error)) from None
 
@@ -317,5 +326,6 @@ class HandlerConnection(BlockScoped):
 def used_outside_block() -> TransactionUsageError:
     """Return the error for a handler connection that has been invalidated."""
     return TransactionUsageError(
-        "connection used outside its `async with transaction(delivery)` block, or after the delivery ended"
+        "connection used outside its `async with transaction(delivery)` or `broker.transaction()` block, or after the "
+        "delivery ended"
     )

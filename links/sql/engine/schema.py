@@ -38,6 +38,11 @@ class TimeCodec(ABC):
         """The number of decimal places of a second that the column keeps."""
         return 6 - round(math.log10(self.unit))
 
+    @property
+    def stamp(self) -> str:
+        """Like `now`, also in a session that has the application's time zone."""
+        return self.now
+
     def bias(self, duration: float) -> int:
         """Return the microseconds to add so that rounding to the nearest unit rounds a delay up, and all else down."""
         return (self.unit - 1) // 2 if duration > 0 else -(self.unit // 2)
@@ -101,6 +106,7 @@ class Column:
         time: How it stores times.
         json: Whether it is declared as JSON without being `textual`.
         labels: The values of an enum type that cannot be compared with any other text.
+        length: The most characters that it holds, or bytes if it is `binary`, if a limit is declared.
     """
 
     name: str
@@ -119,6 +125,7 @@ class Column:
     time: TimeCodec
     json: bool = False
     labels: tuple[str, ...] = ()
+    length: int | None = None
 
     def time_in(self, stored: TimeFormat) -> TimeCodec | None:
         """Return the codec for a value of `Table.times`, or None if that does not apply to this column's type."""
@@ -156,6 +163,14 @@ class Column:
     def bound(self, name: str) -> str:
         """Return a placeholder for a value of this column."""
         return f"%({name})s"
+
+    def exact(self, name: str) -> str:
+        """Return a placeholder for a result of `TableSchema.exact_text`."""
+        return f"%({name})s"
+
+    def older_than(self, name: str) -> str:
+        """Return a condition that holds for a time before the parameter, which is a result of `TimeCodec.offset`."""
+        return f"{self.sql} < (SELECT {self.time.from_now(f'%({name})s')}) AND NOT ({self.time.malformed(self.sql)})"
 
     def equals(self, name: str) -> str:
         """Return a condition that compares the column with a parameter, as its unique index would."""
@@ -198,6 +213,13 @@ class TableSchema(Generic[C]):
     """Whether a column accepts only values of its type."""
     for_update: ClassVar[str] = " FOR UPDATE"
     skip_locked: ClassVar[str] = " FOR UPDATE SKIP LOCKED"
+    latest: ClassVar[str] = ""
+    """Makes a query see the row that an insert has just collided with, at any isolation level."""
+
+    @staticmethod
+    def exact_text(text: str) -> str | bytes:
+        """Encode text for `Column.exact`, so that it stays unchanged whatever a handler's session is set to."""
+        return text
 
     @staticmethod
     def fold(name: str) -> str:
@@ -280,6 +302,16 @@ class TableSchema(Generic[C]):
     def delete(self, key: str, *conditions: str) -> str:
         """Return a DELETE of the rows whose unique column `key` is in the list `ids`."""
         return f"DELETE FROM {self.sql} WHERE " + " AND ".join((self[key].among("ids"), *conditions))  # noqa: S608 -- built from quoted names
+
+    def delete_some(self, key: Sequence[str], condition: str, limit: int) -> str:
+        """Return a DELETE of at most `limit` rows that are not locked. The columns `key` are unique together."""
+        names = ", ".join(self[name].sql for name in key)
+        chosen = f"SELECT {names} FROM {self.sql} WHERE {condition} LIMIT {limit}{self.skip_locked}"  # noqa: S608 -- built from quoted names
+        return f"DELETE FROM {self.sql} WHERE ({names}) IN ({chosen})"  # noqa: S608 -- built from quoted names
+
+    def unless_duplicate(self, key: Sequence[str]) -> str:
+        """Return a clause for an INSERT whose duplicate `key` would otherwise abort the transaction."""
+        return ""
 
     def insert(self, columns: Iterable[str], source: str, *, returning: str | None = None) -> str:
         """Return an INSERT of a VALUES list or a SELECT. `returning` names a column for `Catalog.inserted_id`."""

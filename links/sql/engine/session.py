@@ -22,7 +22,8 @@ Statement: TypeAlias = str | Query
 NO_PARAMETERS: Final[Parameters] = MappingProxyType({})
 HANDLER_SAVEPOINT: Final = "SAVEPOINT handling"
 EXPLICIT_TRANSACTION: Final = (
-    "a handler connection cannot begin or end a transaction; return Ack() to commit, or another outcome to roll back"
+    "a handler connection cannot begin or end a transaction; return Ack() to commit, or another outcome to roll back. "
+    "A broker.transaction() block commits when it ends, and rolls back on an exception"
 )
 
 
@@ -166,7 +167,7 @@ class Session(ABC):
     savepoints_release_locks: ClassVar[bool] = False
     """Whether rolling back to a savepoint releases the locks taken after it."""
     reusable: ClassVar[bool] = True
-    """Whether the connection can serve another handler after `reset`."""
+    """Whether the connection can serve another handler."""
     driver_error: ClassVar[type[Exception]]
     """What `HandlerConnection` raises if the connection is closed."""
     begin: ClassVar[str]
@@ -188,6 +189,8 @@ class Session(ABC):
     """Whether a handler may have left state that only `clean` discards."""
     read_only = False
     """Whether the server has turned out to be read-only. After a failover, a new connection may reach another."""
+    lent = False
+    """Whether it belongs to a `TransactionPool`, so that the library keeps nothing in it between transactions."""
     _depth = 0
 
     @abstractmethod
@@ -408,12 +411,9 @@ class Session(ABC):
     async def clean(self) -> None:  # noqa: B027 -- optional
         """If the session is `dirty`, make it like a new one, without locks. Never raises: on failure it is closed."""
 
-    async def reset(self) -> None:  # noqa: B027 -- optional
-        """Discard the session state that an earlier handler left on a pooled connection."""
-
     @abstractmethod
-    async def enter_handler(self) -> None:
-        """Begin a transaction unless one is open, and mark the point where a handler's writes start."""
+    async def enter_handler(self, *first: Statement) -> Sequence[Result]:
+        """Begin a transaction unless one is open, run `first`, and mark the point where a handler's writes start."""
 
     @abstractmethod
     async def leave_handler(self, *after: Statement, keep: bool) -> bool:
@@ -421,6 +421,12 @@ class Session(ABC):
 
         Returns False if the handler ended the transaction. Raises `StatementFailed` if an error has aborted it.
         """
+
+    async def commit_handler(self) -> bool:
+        """Commit a handler's writes without a settlement. Returns and raises as `leave_handler` and `commit` do."""
+        if intact := await self.leave_handler(keep=True):
+            await self.commit()
+        return intact
 
     async def undo_handler(self) -> None:
         """Undo the handler's writes so far, on a dedicated connection. The settlement reports any failure."""

@@ -289,7 +289,7 @@ class Purge:
         table, schema = self._table, await self._validate(session)
         key, age, lease = schema[table.id], schema[self._column], schema.get(table.locked_until)
         old = all_of(
-            f"{age.sql} < (SELECT {age.time.from_now('%(age)s')}) AND NOT ({age.time.malformed(age.sql)})",
+            age.older_than("age"),
             f"{schema[table.group].sql} = %(group)s" if table.group and self._group is not None else None,
             null_or_past(lease) if lease else None,
         )

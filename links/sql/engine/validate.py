@@ -1,4 +1,4 @@
-"""Decide whether a table can be a queue, a dead-letter table or an outbox.
+"""Decide whether a table can be a queue, a dead-letter table, an outbox or an inbox.
 
 What would lose or misdeliver messages raises `LinkRefused`. What is only slow or surprising gives a warning.
 """
@@ -18,7 +18,7 @@ from links.sql.engine.ddl import claim_index, lease_index
 from links.sql.engine.schema import Column, ForeignKey, TableSchema
 from links.sql.engine.session import Failure, Parameters, Session, StatementFailed
 from links.sql.engine.statements import QueueSpec, Statements
-from links.sql.table import OutboxTable, Table, fields_of, split_name, time_format
+from links.sql.table import InboxTable, OutboxTable, Table, fields_of, split_name, time_format
 from links.sql.times import parse_format
 from settlement.policy import Policy
 from settlement.sql import AdvisoryLock
@@ -143,6 +143,48 @@ class Validator:
         self._refuse([*problems, *await self._role_problems(schema, table.queue_table, roles, "OutboxTable")])
         return schema
 
+    async def inbox(self, table: InboxTable) -> TableSchema[Column]:
+        """Check an inbox table. A key that takes two ids for equal would make it skip a new message."""
+        catalog, key = self._catalog, [*table.key.values()]
+        schema = (await self.describe(table.name, table.roles.values())).with_times(table.queue_table)
+        self._refuse(
+            f"there is no column {name!r} for the role {role}; {schema.listing}"
+            for role, name in table.roles.items()
+            if name not in schema
+        )
+        inexact, names = await catalog.inexact_columns(self._session, schema, key), f"({', '.join(key)})"
+        problems = [catalog.durability_problem(schema)]
+        if inexact is None:
+            problems.append(
+                f"it has no unique key on {names}, so duplicates would not be detected; add one that is not partial "
+                "or deferrable, and covers both columns in full"
+            )
+        problems += [
+            f"column {name!r} {why}, so different texts can count as equal and a new message would be skipped; "
+            f"declare it {catalog.ddl.exact_text}"
+            for name, why in (inexact or {}).items()
+        ]
+        problems += [
+            f"it is also unique by ({', '.join(sorted(other)) or 'an expression'}), so one record would block others; "
+            f"keep only the key on {names}"
+            for other in schema.unique
+            if other < {*map(schema.fold, key)} and inexact is not None
+        ]
+        problems += [
+            f"column {column.name!r} is NOT NULL without a default, so no record can be inserted; give it a default"
+            for column in schema.writable
+            if column.required and not schema.triggers
+            if schema.fold(column.name) not in map(schema.fold, table.roles.values())
+        ]
+        if (name := table.processed_at) and (problem := await self._time_type_problem(schema, table.queue_table, name)):
+            problems.append(f"column {name!r} (processed_at) {problem}")
+        self._refuse(problems)
+        return schema
+
+    async def permitted(self, sql: str, parameters: Parameters) -> None:
+        """Check a statement without running it."""
+        await self._dry_run(f"its {sql.partition(' ')[0]} statement", sql, parameters, custom=True)
+
     async def _role_problems(
         self, schema: TableSchema[Column], table: Table[Any], roles: Mapping[str, str], definition: str
     ) -> list[str]:
@@ -191,17 +233,27 @@ class Validator:
                 raise
             return False
 
-    async def _time_problem(self, schema: TableSchema[Column], table: Table[Any], role: str, name: str) -> str | None:
+    def _time_remedy(self, role: str, column: Column) -> str:
+        return f"declare it {self._catalog.declaration('processed_at' if role == 'dead_at' else role, column)}"
+
+    async def _time_type_problem(
+        self, schema: TableSchema[Column], table: Table[Any], name: str, role: str = "processed_at"
+    ) -> str | None:
+        """Check that the library can write times to a column."""
         catalog, column, stored = self._catalog, schema[name], time_format(table, name)
-        remedy = f"declare it {catalog.declaration('processed_at' if role == 'dead_at' else role, column)}"
+        remedy = self._time_remedy(role, column)
         if not column.temporal:
             return f"is {column.type}, but must be {catalog.time_types}; {remedy}{times_hint(column)}"
         if stored and stored.zone and not await self._knows_zone(column):
             return f"is in the zone {stored.name!r}, which the server does not know; load its time zone data"
         if column.computed:
             return f"is a generated column, so the library cannot write it; use an ordinary column and {remedy}"
-        if problem := catalog.column_problem(schema, role, column.name):
+        return catalog.column_problem(schema, role, column.name)
+
+    async def _time_problem(self, schema: TableSchema[Column], table: Table[Any], role: str, name: str) -> str | None:
+        if problem := await self._time_type_problem(schema, table, name, role):
             return problem
+        catalog, column, remedy = self._catalog, schema[name], self._time_remedy(role, schema[name])
         if role == "sent_at" and name not in table.defaults:
             remedy += f", or pass defaults={{{name!r}: links.sql.NOW}}"
             if column.default is None:

@@ -31,6 +31,8 @@ _ID_TYPES: Final = {
     "date", "enum",
 }  # fmt: skip
 """The types whose values compare equal after being read and bound again."""
+_EXACT_COLLATIONS: Final = (" utf8mb4_0900_bin", " utf8mb4_nopad_bin")
+"""The others ignore case, accents or trailing spaces, or cannot hold every character."""
 _LOCAL_TIME: Final = re.compile(r"current_timestamp|now\(|localtime|sysdate", re.IGNORECASE)
 
 _COLUMNS = """SELECT COLUMN_NAME, DATA_TYPE, COLUMN_TYPE, IS_NULLABLE, COLUMN_DEFAULT, EXTRA, DATETIME_PRECISION,
@@ -81,6 +83,7 @@ def _column(row: Sequence[Any]) -> MysqlColumn:
         integer=base in _INTEGER_TYPES,
         temporal=base in _TIME_TYPES,
         time=MysqlTime(f"column {name!r} is {declared}, which", decimals or 0, timestamp=base == "timestamp"),
+        length=int(declared.partition("(")[2].partition(")")[0]) if base in ("varchar", "varbinary") else None,
         base_type=base,
         on_update="on update" in extra,
         folds=collation is not None and not collation.endswith(("_bin", "_cs")),
@@ -224,6 +227,19 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
             return f"is {column.type}, which is not supported for ids; use a type such as BIGINT or VARCHAR(190)"
         width = schema.narrowest_key(table.id)
         return NOT_UNIQUE if width is None else None if width == 1 else composite_key_problem(schema, table)
+
+    async def inexact_columns(
+        self, session: MysqlSession, schema: MysqlSchema, key: Sequence[str]
+    ) -> Mapping[str, str] | None:
+        wanted = {*map(schema.fold, key)}
+        if not any(index.unique and index.complete and {*index.columns} == wanted for index in schema.indexes):
+            return None
+        return {
+            name: f"is {column.declared}"
+            for name in key
+            if (column := schema[name]).base_type != "varbinary"
+            and not (column.base_type == "varchar" and column.declared.endswith(_EXACT_COLLATIONS))
+        }
 
     def column_problem(self, schema: MysqlSchema, role: str, column: str, *, fifo: bool = False) -> str | None:
         found, remedy = schema[column], f"declare it {self.advice.get(role)}"

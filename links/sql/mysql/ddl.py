@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import ClassVar, Final
 
 from links.sql.engine.ddl import Ddl, IndexSpec, Name
+from links.sql.table import MAX_INBOX_ID
 
 MAX_NAME: Final = 64
 _CASE_SENSITIVE: Final = "CHARACTER SET utf8mb4 COLLATE utf8mb4_bin"
@@ -33,6 +34,7 @@ class MysqlDdl(Ddl):
         "text": f"VARCHAR(190) {_EXACT} NOT NULL PRIMARY KEY",
         "uuid": "CHAR(36) CHARACTER SET ascii NOT NULL PRIMARY KEY",
     }
+    exact_text = f"VARCHAR({MAX_INBOX_ID}) {_EXACT} NOT NULL"
     counter = " AUTO_INCREMENT"
     time_unit = ", in UTC"
     table_options = " ENGINE=InnoDB"

@@ -509,6 +509,7 @@ class MysqlSession(Session):
             with contextlib.suppress(pymysql.MySQLError):
                 if self._in_transaction and not self._transaction_survived(failure):
                     self._in_transaction, failure = False, failure | Failure.TX_ABORTED
+                    self._deadlocked |= self.in_handler
                 return StatementFailed(describe(error), failure)
         self.close()
         return Disconnected(describe(error))
@@ -585,10 +586,12 @@ class MysqlSession(Session):
         if self.dirty:
             self.close()
 
-    async def enter_handler(self) -> None:
+    async def enter_handler(self, *first: Statement) -> Sequence[Result]:
         self.modified, self._deadlocked = True, False
-        await self.batch(*([] if self.in_transaction else [self.begin]), self._handler_settings, HANDLER_SAVEPOINT)
+        begin = [] if self.in_transaction else [self.begin]
+        results = await self.batch(*begin, *first, self._handler_settings, HANDLER_SAVEPOINT)
         self.in_handler = True
+        return results[len(begin) : -2]
 
     async def leave_handler(self, *after: Statement, keep: bool) -> bool:
         self.in_handler = False
@@ -623,6 +626,7 @@ class MysqlSession(Session):
                 return result_of(cursor)
         except pymysql.MySQLError as error:
             self._deadlocked = code_of(error) in DEADLOCK
+            self.read_only |= Failure.READ_ONLY in classify(error)
             raise
         finally:
             if not connection.open:

@@ -15,7 +15,7 @@ import re
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
-from typing import Any, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple
 
 import attrs
 
@@ -53,6 +53,10 @@ class MysqlTime(TimeCodec):
         self.now = self.convert(NOW)
         if stored and stored.shifts:
             self.now = f"LEAST({self.now}, {self.convert(f'{NOW} + INTERVAL 1 HOUR')} - INTERVAL 1 HOUR)"
+
+    @property
+    def stamp(self) -> str:
+        return "NOW(6)" if self._timestamp else self.now
 
     def convert(self, utc: str) -> str:
         """Convert an expression to the column's zone. The result is NULL if the server does not know the zone."""
@@ -127,6 +131,9 @@ class MysqlColumn(Column):
             return MysqlTime(f"column {self.name!r}", self.time.decimals, stored=stored)
         return None
 
+    def exact(self, name: str) -> str:
+        return f"%({name})s" if self.binary else f"_utf8mb4 %({name})s"
+
     def unchanged(self, name: str) -> str:
         return f"CAST({self.sql} AS CHAR) <=> %({name})s"
 
@@ -161,6 +168,13 @@ class MysqlSchema(TableSchema[MysqlColumn]):
     engine: str
     merges: bool = True
 
+    latest: ClassVar[str] = " LOCK IN SHARE MODE"
+
+    @staticmethod
+    def exact_text(text: str) -> bytes:
+        """Bytes are sent in hexadecimal. Escaped text would be misread under NO_BACKSLASH_ESCAPES."""
+        return text.encode()
+
     def narrowest_key(self, column: str) -> int | None:
         """Return the number of columns of the smallest unique key that includes this one."""
         keys = (index.columns for index in self.indexes if index.unique and index.complete)
@@ -175,6 +189,13 @@ class MysqlSchema(TableSchema[MysqlColumn]):
         """The optimizer would rather scan a small table, and wait for every locked or uncommitted row on the way."""
         names = [DDL.quote(index.name) for index in self.indexes if index.unique and index.columns == (key.lower(),)]
         return f"{self.sql} AS j" + (f" FORCE INDEX ({names[0].replace('%', '%%')})" if names else "")
+
+    def delete_some(self, key: Sequence[str], condition: str, limit: int) -> str:
+        names = [self[name].sql for name in key]
+        index = next(each.name for each in self.indexes if each.unique and {*each.columns} == {*map(self.fold, key)})
+        chosen = f"SELECT {', '.join(names)} FROM {self.sql} WHERE {condition} LIMIT {limit}{self.skip_locked}"
+        table = f"{self.sql} AS j FORCE INDEX ({DDL.quote(index).replace('%', '%%')})"  # see `by_key`
+        return f"DELETE j FROM ({chosen}) AS g STRAIGHT_JOIN {table} ON {all_of(*(f'j.{n} = g.{n}' for n in names))}"
 
     def delete(self, key: str, *conditions: str) -> str:
         # Only the multi-table syntax takes an index hint, and it is ignored if an index has all the columns mentioned.

@@ -83,6 +83,12 @@ _NARROWEST_KEY = """
 SELECT min(i.indnkeyatts) FROM pg_catalog.pg_index i
 JOIN pg_catalog.pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = ANY (i.indkey[0:i.indnkeyatts - 1])
 WHERE i.indrelid = %(oid)s AND i.indisunique AND i.indisvalid AND i.indpred IS NULL AND a.attname = %(name)s"""
+_UNIQUE_KEYS = """
+SELECT array_agg(a.attname::text), i.indimmediate, array_agg(a.attname::text) FILTER (WHERE EXISTS (
+    SELECT FROM pg_catalog.pg_collation c WHERE c.oid IN (k.coll, a.attcollation) AND NOT c.collisdeterministic))
+FROM pg_catalog.pg_index i, unnest(i.indkey::int2[], i.indcollation::oid[]) k(attnum, coll), pg_catalog.pg_attribute a
+WHERE i.indrelid = %(oid)s AND i.indisunique AND i.indisvalid AND i.indpred IS NULL AND i.indexprs IS NULL
+  AND a.attrelid = i.indrelid AND a.attnum = k.attnum AND k.coll IS NOT NULL GROUP BY i.indexrelid, i.indimmediate"""
 _LEASE_INDEX = """
 SELECT 1 FROM pg_catalog.pg_index i
 JOIN pg_catalog.pg_attribute g ON g.attrelid = i.indrelid AND g.attnum = i.indkey[0] AND g.attname = %(group)s
@@ -149,6 +155,7 @@ def _column(row: Sequence[Any]) -> PostgresColumn:
         temporal=temporal,
         time=PostgresTime(10 ** (6 - modifier) if rounds else 1),
         labels=tuple(labels),
+        length=modifier - 4 if base == "varchar" and modifier >= 0 else None,
         base_type=base,
         cast=qualified,
         category=category,
@@ -332,6 +339,16 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
             )
         width = (await session.execute(_NARROWEST_KEY, {"oid": schema.oid, "name": table.id})).value
         return NOT_UNIQUE if width is None else None if width == 1 else composite_key_problem(schema, table)
+
+    async def inexact_columns(
+        self, session: PostgresSession, schema: PostgresSchema, key: Sequence[str]
+    ) -> Mapping[str, str] | None:
+        keys = [row for row in (await session.execute(_UNIQUE_KEYS, {"oid": schema.oid})).rows if {*row[0]} == {*key}]
+        if not keys or not all(immediate for _, immediate, _ in keys):
+            return None
+        folded = {name: "has a nondeterministic collation" for *_, names in keys for name in names or ()}
+        typed = {name: f"is {schema[name].type}" for name in key if schema[name].base_type not in ("text", "varchar")}
+        return folded | typed
 
     def column_problem(self, schema: PostgresSchema, role: str, column: str, *, fifo: bool = False) -> str | None:
         if role != "group" or not fifo or schema[column].base_type in _EXACT_TEXT_TYPES or schema[column].labels:

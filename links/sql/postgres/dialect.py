@@ -85,7 +85,7 @@ class PostgresDialect(Dialect):
                 return locks(PreparedQueue(spec, self.catalog, AdvisoryStatements), self._direct or self.url)
 
     def handler_connection(self, runner: Runner) -> HandlerConnection:
-        return HandlerConnection.of(cast("PostgresSession", runner.session).connection)
+        return HandlerConnection.of(cast("PostgresSession", runner.session).connection, runner)
 
     def notifier(self, publishing: Executor, wake: Wake) -> Listener | None:
         return Listener(self.url, self._direct, publishing, wake, self.watch) if self._listen_notify else None

@@ -10,8 +10,9 @@ import contextlib
 import functools
 import math
 import re
-from collections.abc import AsyncGenerator, Awaitable, Generator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any, Final, cast
 
 import psycopg
@@ -86,6 +87,7 @@ _MAKE_DURABLE: Final = {
     "pooler run ALTER ROLE … SET synchronous_commit = on",
 }
 _RESET_USER: Final = ("RESET SESSION AUTHORIZATION", "RESET ROLE")
+_RELEASE: Final = f"RELEASE {HANDLER_SAVEPOINT}"
 _PREPARED_CLAIMS: Final = "SELECT name FROM pg_catalog.pg_prepared_statements WHERE name ~ '^claim_[0-9]+$'"
 _SERVER: Final = "SELECT extract(epoch FROM pg_catalog.pg_postmaster_start_time())::text"
 _SESSIONS: Final = "FROM pg_catalog.pg_stat_activity WHERE datname = current_database() AND"
@@ -485,24 +487,33 @@ class PostgresSession(Session):
 
     def _restore_settings(self) -> Sequence[str]:
         discard = ["RESET ALL", "CLOSE ALL", "UNLISTEN *", "DISCARD TEMP"]
+        if self.lent:  # otherwise the claim is a prepared statement
+            discard += ["DEALLOCATE ALL", "DISCARD SEQUENCES"]
         if not self._exclusive:  # otherwise the claim is one of these locks
             discard.append("SELECT pg_catalog.pg_advisory_unlock_all()")
         # In a transaction of their own, or they would become part of a claim that follows and may be rolled back.
         return ["BEGIN READ WRITE", *_RESET_USER, *discard, _UTF8 if self.pooled else self._settings, "END"]
 
-    async def reset(self) -> None:
-        await self.batch("DISCARD ALL")
-        if not self.pooled:
-            await self.batch(self._settings)
-        elif self.connection.info.parameter_status("client_encoding") != "UTF8":
-            await self.batch(_UTF8)
-
-    async def enter_handler(self) -> None:
+    async def enter_handler(self, *first: Statement) -> Sequence[Result]:
         self.connection.prepare_threshold = None  # the handler may deallocate what psycopg has prepared
-        await self.batch(*([] if self.in_transaction else [self.begin]), HANDLER_SAVEPOINT)
+        begin = [] if self.in_transaction else [self.begin]
+        results = await self.batch(*begin, *first, HANDLER_SAVEPOINT)
         self.in_handler = self.modified = True
+        return results[len(begin) : -1]
 
     async def leave_handler(self, *after: Statement, keep: bool) -> bool:
+        # Other settings stay until after COMMIT, where deferred triggers may read them.
+        undo = (
+            [*_RESET_USER, "RESET search_path", "RESET statement_timeout", "SET LOCAL array_nulls = on", _UTF8]
+            if keep
+            else [f"ROLLBACK TO {HANDLER_SAVEPOINT}"]
+        )
+        return await self._leave_handler(partial(self.batch, *undo, _RELEASE, *after), keep=keep)
+
+    async def commit_handler(self) -> bool:
+        return await self._leave_handler(partial(self.commit, [_RELEASE]), keep=True)
+
+    async def _leave_handler(self, release: Callable[[], Awaitable[object]], *, keep: bool) -> bool:
         self.in_handler = False
         if not self.in_transaction:
             return False
@@ -511,14 +522,8 @@ class PostgresSession(Session):
                 "a statement failed in the handler transaction, so the handler's writes were rolled back; wrap "
                 "statements that may fail in connection.transaction()"
             )
-        # Other settings stay until after COMMIT, where deferred triggers may read them.
-        undo = (
-            [*_RESET_USER, "RESET search_path", "RESET statement_timeout", "SET LOCAL array_nulls = on", _UTF8]
-            if keep
-            else [f"ROLLBACK TO {HANDLER_SAVEPOINT}"]
-        )
         try:
-            await self.batch(*undo, f"RELEASE {HANDLER_SAVEPOINT}", *after)
+            await release()
         except StatementFailed as error:
             if isinstance(error.__cause__, psycopg.errors.InvalidSavepointSpecification):
                 return False

@@ -183,6 +183,9 @@ class PostgresSchema(TableSchema[PostgresColumn]):
     def online_index(self) -> str:
         return "" if self.partitioned else "CONCURRENTLY "  # PostgreSQL does not support both together
 
+    def unless_duplicate(self, key: Sequence[str]) -> str:
+        return f" ON CONFLICT ({', '.join(self[name].sql for name in key)}) DO NOTHING"
+
     def insert(self, columns: Iterable[str], source: str, *, returning: str | None = None) -> str:
         names = ", ".join(self[name].sql for name in columns)
         rows = f"({names}) OVERRIDING SYSTEM VALUE {source}" if names else "DEFAULT VALUES"

@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import AsyncGenerator, Generator
+from collections.abc import AsyncGenerator, Generator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final, Generic, Self, TypeVar, cast
 
@@ -19,11 +19,12 @@ import trio
 from psycopg import AsyncConnection, AsyncPipeline, AsyncTransaction, OperationalError, errors
 from psycopg.pq import ExecStatus, PipelineStatus, PollingStatus, TransactionStatus
 from psycopg.pq.abc import PGconn, PGresult
-from psycopg.rows import TupleRow
+from psycopg.rows import TupleRow, tuple_row
 
 from links.abc import log
 from links.errors import TransactionUsageError
-from links.sql.engine.runner import BlockScoped, Mutex, used_outside_block
+from links.sql.engine.runner import BlockScoped, Mutex, Runner, used_outside_block
+from links.sql.engine.session import EXPLICIT_TRANSACTION
 from links.sql.engine.sockets import readable
 from links.sql.engine.timing import TIMING
 from links.sql.postgres.dial import dial
@@ -414,9 +415,10 @@ class HandlerConnection(TrioConnection, BlockScoped):
     """
 
     @classmethod
-    def of(cls, connection: TrioConnection) -> HandlerConnection:
+    def of(cls, connection: TrioConnection, runner: Runner) -> HandlerConnection:
         """Wrap the session of `connection` in a new object that can be invalidated. Called by the library."""
         wrapper = cls(connection.pgconn)
+        wrapper.runner = runner
         wrapper.lock = connection.lock  # so that the settlement waits for a statement that is still running
         force_autocommit(wrapper)  # a transaction is already open
         wrapper.prepare_threshold = None  # the names would collide with the other object's
@@ -434,17 +436,25 @@ class HandlerConnection(TrioConnection, BlockScoped):
         if self._ended:
             gen.close()
             raise used_outside_block()
-        return await super().wait(gen, interval, timeout)
+        try:
+            return await super().wait(gen, interval, timeout)
+        except errors.ReadOnlySqlTransaction:
+            self.runner.session.read_only = True
+            raise
+
+    async def fetch(self, statement: str, parameters: Sequence[Any] | Mapping[str, Any] = ()) -> list[tuple[Any, ...]]:
+        """Execute one statement, and return its rows as tuples. Cancellation: as for `wait`."""
+        async with self.cursor(row_factory=tuple_row) as cursor:
+            await cursor.execute(statement.encode(self.info.encoding), parameters or None)
+            return await cursor.fetchall() if cursor.description else []
 
     async def commit(self) -> None:
         """Raise `TransactionUsageError`. Return `Ack` from the handler to commit."""
-        raise TransactionUsageError("commit() is not allowed on a handler connection; return Ack() to commit")
+        raise TransactionUsageError(f"commit() is not allowed: {EXPLICIT_TRANSACTION}")
 
     async def rollback(self) -> None:
         """Raise `TransactionUsageError`. Return an outcome other than `Ack` to roll back."""
-        raise TransactionUsageError(
-            "rollback() is not allowed on a handler connection; return an outcome other than Ack() to roll back"
-        )
+        raise TransactionUsageError(f"rollback() is not allowed: {EXPLICIT_TRANSACTION}")
 
     async def close(self) -> None:
         """Raise `TransactionUsageError`. The library closes the connection."""

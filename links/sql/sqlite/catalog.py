@@ -80,6 +80,15 @@ def _indexes(session: SqliteSession, table: str) -> list[_Index]:
     return [_Index._make(row) for row in session.query(f"PRAGMA {quote(database)}.index_list({quote(name)})")]
 
 
+def _unique_keys(session: SqliteSession, table: str, columns: Sequence[str]) -> Iterator[dict[str, str]]:
+    """For each complete unique index on just these columns, yield the collation of each."""
+    for index in _indexes(session, table):
+        parts = session.query(f"PRAGMA {quote(locate(table)[0])}.index_xinfo({quote(index.name)})")
+        keys = [(str(name).lower(), str(used).upper()) for _, _, name, _, used, is_key in parts if is_key]
+        if index.unique and not index.partial and sorted(name for name, _ in keys) == sorted(map(str.lower, columns)):
+            yield dict(keys)
+
+
 def _definition(session: SqliteSession, database: str, kind: str, name: str) -> str | None:
     """Return the CREATE statement of an object."""
     if database.lower() not in {str(each).lower() for _, each, _ in session.query("PRAGMA database_list")}:
@@ -230,12 +239,7 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
         program = await _explain(session, f"SELECT 1 FROM {schema.sql} WHERE +{column.equals('id')}", {"id": 0})
         operands = (p4 for _, opcode, _, _, _, p4, *_ in program.rows if opcode in ("Eq", "Ne") and p4)
         collation = next(operands, "").rsplit("-", 1)[0].strip("()").upper()  # NOCASE-8 or (NOCASE)
-        unique_under: list[str] = []
-        for index in _indexes(session, schema.name):
-            parts = session.query(f"PRAGMA {quote(locate(schema.name)[0])}.index_xinfo({quote(index.name)})")
-            keys = [(str(name).lower(), str(used).upper()) for _, _, name, _, used, is_key in parts if is_key]
-            if index.unique and not index.partial and len(keys) == 1:
-                unique_under += [used for name, used in keys if name == table.id.lower()]
+        unique_under = [used for key in _unique_keys(session, schema.name, [table.id]) for used in key.values()]
         if not unique_under:
             return NOT_UNIQUE
         if collation not in unique_under:
@@ -251,6 +255,16 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
                 "remove it from generated=(…)"
             )
         return None
+
+    async def inexact_columns(
+        self, session: SqliteSession, schema: SqliteSchema, key: Sequence[str]
+    ) -> Mapping[str, str] | None:
+        if not (keys := [*_unique_keys(session, schema.name, key)]):
+            return None
+        collations = ((name, each[name.lower()]) for each in keys for name in key)
+        folded = {name: f"is unique under the collation {used}" for name, used in collations if used != "BINARY"}
+        converted = (name for name in key if not (schema[name].textual or schema[name].binary))
+        return folded | {name: f"is {schema[name].type}" for name in converted}
 
     def generates_integer_id(self, schema: SqliteSchema, column: str) -> bool:
         return schema[column].rowid

@@ -42,6 +42,8 @@ class SqliteDdl(Ddl):
         "payload": "BLOB NOT NULL",
     }
     id_types: ClassVar[Mapping[str, str]] = dict.fromkeys(("text", "uuid"), "TEXT NOT NULL PRIMARY KEY")
+    exact_text = "TEXT NOT NULL"
+    keyed_options = " WITHOUT ROWID"
     time_unit = ", in Unix seconds"
 
     @staticmethod

@@ -325,9 +325,10 @@ class SqliteSession(Session):
         """Zero, because the transaction locks the whole database."""
         return 0.0
 
-    async def enter_handler(self) -> None:
-        self._control(self.begin)
+    async def enter_handler(self, *first: Statement) -> Sequence[Result]:
+        _, *results = await self.batch(self.begin, *first)
         self.in_handler = True
+        return results
 
     async def leave_handler(self, *after: Statement, keep: bool) -> bool:
         self.in_handler = False

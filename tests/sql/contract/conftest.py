@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.inbox_fixtures import Shop
 from tests.support.postgres_tables import reusing_connections
 from tests.support.sql_variants import Backend
 
@@ -22,3 +23,9 @@ def backend(
     """The backend that the parameter `variant` names, with empty tables."""
     with reusing_connections():
         yield Backend.of(variant, 1, request, **table_options).create()
+
+
+@pytest.fixture
+def shop(backend: Backend) -> Shop:
+    """The backend, with an inbox table."""
+    return Shop(backend)

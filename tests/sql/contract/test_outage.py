@@ -26,6 +26,7 @@ from settlement import Delivery
 from tests.faults.schedule import sized
 from tests.servers.postgres import running_server
 from tests.support.faulty_network import reset
+from tests.support.inbox_fixtures import Shop
 from tests.support.mysql_fixtures import own_server
 from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
@@ -59,19 +60,19 @@ class PrivateServer:
             tables = attrs.evolve(self._admin, url=url, leased=strategy == "lease")
             self.backends[name] = Backend(f"{kind} {strategy}", 1, tables).create()
 
-    def _service_url(self, name: str) -> str:
+    def service_url(self, name: str) -> str:
         url = urlsplit(url_of(self.backends[name]))
         return url._replace(netloc=f"service:service@{url.hostname}:{url.port}").geturl()
 
     def queue(self, name: str) -> SqlQueue[bytes]:
         backend = self.backends[name]
-        return SqlBroker(self._service_url(name), poll_interval=0.05).queue(backend.table(), claim=backend.claim)
+        return SqlBroker(self.service_url(name), poll_interval=0.05).queue(backend.table(), claim=backend.claim)
 
     async def set_read_only(self, value: str) -> None:
         if self.postgres:
             self._admin.run(f"ALTER SYSTEM SET default_transaction_read_only = {value}")
             self._admin.run("SELECT pg_reload_conf()")
-            service = PostgresTables(self._service_url("lease"))
+            service = PostgresTables(self.service_url("lease"))
             await until(lambda: service.run("SHOW default_transaction_read_only") == [(value,)])
         else:
             await trio.to_thread.run_sync(self._admin.run, f"SET GLOBAL read_only = {value}")  # waits for writes
@@ -205,3 +206,33 @@ async def test_a_service_recovers_after_the_server_was_read_only(
         assert "Traceback" not in caplog.text
         if server.postgres and not disconnect:  # a transaction that began earlier can still commit
             assert service.started.count(("row_lock", b"held")) == 1
+
+
+async def test_an_inbox_waits_while_the_server_is_down_or_read_only(server: PrivateServer) -> None:
+    """Each message has one attempt, and is published twice. The fault comes in the middle of a transaction."""
+    shop, release = Shop(server.backends["lease"]), trio.Event()
+
+    async def handler(delivery: Delivery[bytes]) -> None:
+        await shop.write(delivery)
+        if delivery.body == b"held":
+            await release.wait()
+
+    tracked = shop.tracked(handler, SqlBroker(server.service_url("lease")))
+    async with open_runtime(shop.subscription(tracked, b"before", b"held", concurrency=3)) as runtime:
+        await until(lambda: len(shop.calls) == 2 and runtime.ledger("orders").acked, RECOVERY_TIMEOUT)
+        server.process.stop(crash=True)
+        release.set()
+        shop.memory.fill("orders", [b"before", b"held", b"down", b"down"])
+        await until(lambda: "not connected" in str(runtime.health().problems), RECOVERY_TIMEOUT)
+        server.process.start()
+        await shop.until_empty()
+        await server.set_read_only("on")
+        if server.postgres:  # an open session notices the setting only after its next statement has begun
+            terminate(shop.backend, *sessions(shop.backend))
+        shop.memory.fill("orders", [b"read-only", b"read-only"])
+        await until(lambda: re.search("read-only|not connected", str(runtime.health().problems)), RECOVERY_TIMEOUT)
+        await server.set_read_only("off")
+        await shop.until_empty()
+        await until(lambda: not runtime.health().degraded, RECOVERY_TIMEOUT)
+    ledger = runtime.ledger("orders")
+    assert (shop.notes(), ledger.received, ledger.acked) == (["before", "down", "held", "read-only"], 8, 8)

@@ -1,0 +1,71 @@
+"""Decide what a database outage costs a message: nothing, unless the message may be its cause.
+
+A lost connection does not tell whose fault it was, and a handler can even crash the server. So each attempt of a
+message is forgiven a few lost connections, and the next one counts as its failure.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Hashable
+from typing import Final
+
+from links.sql.engine.session import Failure, SessionError, StatementFailed
+from settlement.outcomes import Retry, RetryAfter
+from settlement.policy import Ending
+
+FORGIVEN: Final = 2
+"""How many connections one attempt of a message may lose."""
+PAUSE: Final = 1.0
+"""The seconds before a message that has met an outage is delivered again."""
+_REMEMBERED: Final = 10_000
+_MEMORY: Final = 3600.0
+"""The seconds after which a loss may be forgotten to make room."""
+
+
+def is_passing(error: SessionError) -> bool:
+    """Return whether one of the library's statements failed for a reason that lies in the server or the network."""
+    return not isinstance(error, StatementFailed) or (
+        Failure.TRANSIENT in error.failure and Failure.BAD_ROW not in error.failure
+    )
+
+
+def is_contention(error: BaseException) -> bool:
+    """Return whether a statement has only met another transaction's locks."""
+    return isinstance(error, StatementFailed) and Failure.CONFLICT in error.failure
+
+
+def wait_until(now: float, deadline: float) -> float:
+    """Return how long to wait for the database, so that a handler keeps half of the time before its `deadline`."""
+    return now + (deadline - now) / 2 if math.isfinite(deadline) else math.inf
+
+
+def uncounted(outcome: Ending) -> Ending:
+    """Make a retry use no attempt. Any other outcome is the application's decision."""
+    if isinstance(outcome, RetryAfter):
+        return RetryAfter(max(outcome.delay, PAUSE), counted=False)
+    return RetryAfter(PAUSE, counted=False) if isinstance(outcome, Retry) else outcome
+
+
+class Losses:
+    """Counts the connections that each row of a queue has lost in its current attempt, across deliveries."""
+
+    def __init__(self) -> None:
+        self._losses: dict[Hashable, tuple[int, float]] = {}
+        """The count and the time of the latest, oldest first."""
+
+    def forgive(self, row: Hashable, now: float) -> bool:
+        """Note a lost connection, and return whether it is free. It never is if it cannot be remembered."""
+        count, _ = self._losses.pop(row, (0, now))
+        if len(self._losses) >= _REMEMBERED:
+            oldest, (_, when) = next(iter(self._losses.items()))
+            if now - when < _MEMORY:
+                return False
+            del self._losses[oldest]
+        if count < FORGIVEN:
+            self._losses[row] = count + 1, now
+        return count < FORGIVEN
+
+    def forget(self, row: Hashable) -> None:
+        """Note that a row's transaction has kept its connection."""
+        self._losses.pop(row, None)

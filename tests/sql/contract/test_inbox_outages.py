@@ -1,0 +1,181 @@
+"""A database outage costs a message no attempt, unless the message keeps causing it."""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import Any
+
+import pytest
+import trio
+
+from actors import LinkGaveUp, Subscription, open_runtime
+from links.errors import LinkRefused
+from links.sql import SqlBroker, transaction
+from links.sql.engine.timing import TIMING
+from settlement import Ack, Delivery, Outcome, Policy, Retry
+from tests.support.inbox_fixtures import ONE_ATTEMPT, PATIENCE, Shop, every_server
+from tests.support.sql_databases import sessions, terminate, uncommitted
+from tests.support.sql_variants import backends
+from tests.support.sqlite_fixtures import until
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(TIMING, "reconnect", 0.5)
+    monkeypatch.setattr(TIMING, "reconnect_interval", 0.05)
+    monkeypatch.setattr("links.sql.engine.outages.PAUSE", 0.01)
+
+
+@every_server
+@pytest.mark.parametrize("lose", ["request", "reply"])
+async def test_a_cut_at_each_round_trip_has_one_effect_and_uses_no_attempt(shop: Shop, lose: str) -> None:
+    """The last reply is that of COMMIT, after which the handler is not called again."""
+    repeated = []
+    async with shop.behind_proxy() as (network, broker):
+        direction = network.to_server if lose == "request" else network.to_client
+        async with open_runtime(shop.subscription(shop.tracked(broker=broker), b"warm")):
+            await shop.until_empty()
+            for number in range(100):
+                body, remaining = b"%d" % number, count(-number)
+                direction.on_data = lambda remaining=remaining: next(remaining) or network.cut()
+                shop.memory.fill("orders", [body])
+                await shop.until_empty()
+                direction.on_data = lambda: None
+                assert (shop.notes().count(str(number)), shop.dead()) == (1, [])
+                if next(remaining) <= 0:
+                    break
+                repeated.append(shop.calls.count((body, 1)) == 2)
+    assert (repeated[0], repeated[-1]) == (False, lose == "request")
+    assert True in repeated
+
+
+@every_server
+@pytest.mark.parametrize("moment", ["begin", "statement", "caught", "commit"])
+async def test_an_outage_waits_and_health_says_why(shop: Shop, moment: str) -> None:
+    def fail() -> None:
+        if not network.refused:
+            network.refuse()
+            network.cut()
+
+    async def handler(delivery: Delivery[bytes]) -> Outcome:
+        if moment in ("statement", "caught"):
+            fail()
+        try:
+            await shop.write(delivery)
+        except shop.backend.driver.Error:
+            if moment == "caught":
+                return Retry()
+            raise
+        if moment == "commit":
+            fail()
+        return Ack()
+
+    async with shop.behind_proxy() as (network, broker):
+        async with open_runtime(shop.subscription(shop.tracked(handler, broker))) as runtime:
+            if moment == "begin":
+                fail()
+            shop.memory.fill("orders", [b"a"])
+            expected = {("orders", "inbox 'seen'"), (broker.name, "the connection")}
+            await until(lambda: {(each.name, each.operation) for each in runtime.health().problems} == expected, 60)
+            network.admit()
+            await shop.until_empty()
+            assert not runtime.health().degraded
+    ledger = runtime.ledger("orders")
+    assert (shop.notes(), ledger.received, ledger.acked) == (["a"], 1, 1)
+
+
+@every_server
+async def test_an_outage_longer_than_the_time_limit_uses_no_attempt(shop: Shop) -> None:
+    async with shop.behind_proxy() as (network, broker):
+        async with open_runtime(shop.subscription(shop.tracked(broker=broker), within=1.0)) as runtime:
+            network.refuse()
+            network.cut()
+            shop.memory.fill("orders", [b"a"])
+            await runtime.wait_for("orders", delayed=2, within=PATIENCE)
+            network.admit()
+            await shop.until_empty()
+    assert (shop.calls, shop.notes(), shop.dead()) == ([(b"a", 1)], ["a"], [])
+
+
+@backends("postgres lease")
+async def test_an_endless_outage_stops_the_runtime_and_keeps_the_message(shop: Shop) -> None:
+    async with shop.behind_proxy() as (network, broker):
+        with pytest.RaisesGroup(LinkGaveUp):
+            async with open_runtime(shop.subscription(shop.tracked(broker=broker)), outage_timeout=0.5):
+                network.refuse()
+                network.cut()
+                shop.memory.fill("orders", [b"a"])
+                await trio.sleep(PATIENCE)
+    assert ([each.body for each in shop.memory.ready("orders")], shop.dead()) == ([b"a"], [])
+
+
+@backends("sqlite lease")
+async def test_a_missing_database_is_refused_at_start_up(shop: Shop, tmp_path: Any) -> None:
+    with pytest.raises(LinkRefused, match="create the database"):
+        await shop.consume(shop.tracked(broker=SqlBroker(tmp_path / "missing.db")), b"a")
+
+
+@backends("sqlite lease")
+async def test_a_locked_file_waits(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_runtime(shop.subscription(shop.tracked())) as runtime:
+        monkeypatch.setattr(TIMING, "locked_database", 0.1)
+        with uncommitted(shop.backend, "BEGIN IMMEDIATE"):
+            shop.memory.fill("orders", [b"a"])
+            await until(lambda: "locked" in str(runtime.health().problems), PATIENCE)
+        await shop.until_empty()
+    assert (shop.calls, shop.notes()) == ([(b"a", 1)], ["a"])
+
+
+@every_server
+@pytest.mark.parametrize("source", ["inbox", "lease", "inbox and lease"])
+async def test_a_handler_that_always_kills_its_connection_is_dead_lettered(shop: Shop, source: str) -> None:
+    async def handler(delivery: Delivery[bytes]) -> None:
+        await shop.write(delivery)
+        if delivery.body == b"poison":
+            async with transaction(delivery) as connection:
+                await shop.kill_own_connection(connection)
+
+    policy = Policy(max_attempts=2, dead_letter="dead", on_error=Retry())
+    if source == "inbox":
+        subscription = shop.subscription(shop.tracked(handler), b"poison", b"good", policy=policy)
+    else:
+        shop.backend.add(b"poison", b"good")
+        tracked = handler if source == "lease" else shop.tracked(handler)
+        subscription = Subscription(shop.backend.queue(), tracked, policy=policy)
+    async with open_runtime(subscription) as runtime:
+        await runtime.wait_for(subscription.name, acked=1, dead_lettered=1, within=PATIENCE)
+    assert [attempt for body, attempt in shop.calls if body == b"poison"] == [1, 1, 1, 2, 2, 2]
+    assert shop.notes() == ["good"]
+
+
+@every_server
+async def test_a_handlers_own_timeout_is_no_outage(shop: Shop) -> None:
+    """On MySQL, cancelling a statement closes the connection."""
+
+    async def handler(delivery: Delivery[bytes]) -> None:
+        await shop.write(delivery)
+        async with transaction(delivery) as connection:
+            with trio.fail_after(0.05):
+                await connection.execute(shop.backend.choose(postgres="SELECT pg_sleep(60)", mysql="SELECT SLEEP(60)"))
+
+    await shop.consume(shop.tracked(handler), b"a")
+    assert (shop.calls, shop.dead(), shop.notes()) == ([(b"a", 1)], [b"a"], [])
+
+
+@every_server
+async def test_a_failover_during_a_leased_rows_statement_uses_no_attempt(shop: Shop) -> None:
+    backend = shop.backend
+    backend.add(b"a")
+    others = sessions(backend)
+
+    async def handler(delivery: Delivery[bytes]) -> None:
+        await shop.write(delivery)
+        if len(shop.calls) == 1:
+            terminate(backend, *(ours := sessions(backend) - others))
+            await until(lambda: not sessions(backend) & ours, PATIENCE)
+            async with transaction(delivery) as connection:
+                await connection.execute("SELECT 1")
+
+    async with open_runtime(Subscription(backend.queue(), handler, policy=ONE_ATTEMPT)) as runtime:
+        await runtime.wait_for("jobs", acked=1, within=PATIENCE)
+    assert (shop.calls, shop.notes(), backend.rows("dead")) == ([(b"a", 1)] * 2, ["a"], [])
