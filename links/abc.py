@@ -1012,7 +1012,7 @@ PROBLEMS: ContextVar[Problems | None] = ContextVar("problems", default=None)
 """Internal. In a handler, lets the library say why it is waiting."""
 
 
-class Resource(Protocol):
+class Resource(Hashable, Protocol):
     """Internal. A table that a handler needs, such as an inbox. Start-up opens its broker and checks it."""
 
     @property

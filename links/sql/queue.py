@@ -173,8 +173,6 @@ class SqlQueue(Source[R]):
         self._prepared: PreparedQueue[Any] | None = None
         """The validated table of the latest link."""
         self._losses = Losses()
-        self._forgives = table.retry_after is not None and not {"retry", "retry_after"} & custom.keys()
-        """Whether a retry can be replaced by a delay that uses no attempt."""
         self._stores = False
         """Whether the rows are another transport's delayed messages."""
         self._facts = sql.Facts(
@@ -226,8 +224,8 @@ class SqlQueue(Source[R]):
         Returns:
             The plan from `settlement.sql.decide`.
         """
-        if type(handle := handle_of(delivery)) is ClaimHandle and handle.forgiven and self._forgives:
-            outcome = uncounted(outcome)
+        if type(handle := handle_of(delivery)) is ClaimHandle and handle.forgiven:
+            outcome = uncounted(outcome, self._facts)
         plan = sql.decide(outcome, delivery, self._facts, policy)
         if plan.before and self.table.payload is None:
             return attrs.evolve(plan, before=tuple(map(self._for_row_mode, plan.before)))

@@ -44,6 +44,8 @@ SOURCES = {
     "SQL: Locked dead-letter table": timing("locked_destination"),
     "SQL: Cancelled statement": timing("cancellation"),
     "SQL: Outbox mark": timing("locked_database"),
+    "SQL: Inbox or `broker.transaction()`": default("actors:Subscription", "within"),
+    "SQL: Retry after an outage": constant("links.sql.engine.outages:PAUSE"),
     "SQLite: Locked file": timing("locked_database"),
     "SQL servers: Heartbeat": timing("heartbeat"),
     "SQL servers: Silent shared connection": timing("silence"),

@@ -6,7 +6,7 @@ import json
 import sqlite3
 from collections.abc import Sequence
 from datetime import timedelta
-from typing import Any
+from typing import Any, assert_type
 
 import attrs
 import psycopg
@@ -20,7 +20,7 @@ from actors.testing import make_delivery, run_once
 from links.abc import Publisher
 from links.amqp import AT_MOST_ONCE, AmqpBroker, Raw
 from links.memory import MemoryBroker
-from links.sql import Lease, Outbox, OutboxTable, SqlBroker, Table, forward
+from links.sql import Inbox, InboxTable, Lease, Outbox, OutboxTable, SqlBroker, SqlConnection, Table, forward, insert
 from settlement import (
     Ack,
     Copies,
@@ -229,3 +229,24 @@ async def main() -> None:
         await elsewhere.publish(b"")
     outcome: Outcome = await run_once(charge, make_delivery(Order(1), attempt=2))
     assert outcome == Ack()
+
+
+# --- the inbox and transactions
+
+inbox = Inbox(InboxTable.standard("seen"), sql)
+Subscription(queue, inbox.tracked(charge, consumer="billing", id=lambda delivery: delivery.message.id), decode=order)
+Subscription(queue, inbox.tracked(raw, consumer="audit", id=lambda delivery: delivery.headers.get("event-id")))
+
+
+async def in_a_transaction() -> None:
+    async with sql.transaction() as connection:
+        assert_type(connection, SqlConnection)
+        await connection.execute("DELETE FROM notes WHERE id = %s", [1])
+        assert_type(await connection.fetch("SELECT :n", {"n": 1}), list[tuple[Any, ...]])
+        assert_type(await insert(connection, Table.standard("jobs"), b""), bool)
+        assert_type(await outbox.record(connection, "orders", b""), int)
+        if isinstance(connection, psycopg.AsyncConnection):
+            async with connection.transaction():
+                pass
+    await sql.create(inbox.table)
+    await sql.purge(inbox.table, older_than=timedelta(days=30))

@@ -14,7 +14,7 @@ from actors import BatchSubscription, Runtime, Subscription, open_runtime
 from actors.testing import make_delivery, run_once
 from links.amqp import AmqpBroker
 from links.memory import MemoryBroker
-from links.sql import Outbox, OutboxTable, SqlBroker, Table, forward
+from links.sql import Inbox, InboxTable, Outbox, OutboxTable, SqlBroker, Table, forward
 from settlement import Ack, Delivery, Drop, FailFast, Outcome, Policy, Retry, RetryAfter, Stored
 
 
@@ -194,3 +194,18 @@ outbox.register("orders", "orders")  # wrong
 forward("orders")  # wrong
 outbox.tracked(not_async)  # wrong
 outbox.record(object(), "orders", b"")  # wrong
+
+
+# --- the inbox and transactions
+
+inbox = Inbox(InboxTable.standard("seen"), sql)
+Inbox(Table.standard("seen"), sql)  # wrong
+inbox.tracked(charge, consumer="billing")  # wrong
+inbox.tracked(charge, consumer="billing", id=lambda delivery: delivery.message.missing)  # wrong
+inbox.tracked(charge, consumer="billing", id=lambda delivery: delivery.message)  # wrong
+
+
+async def in_a_transaction() -> None:
+    async with sql.transaction() as connection:
+        await connection.commit()  # wrong
+        await connection.execute("SELECT %s", 1)  # wrong

@@ -13,6 +13,7 @@ from typing import Final
 from links.sql.engine.session import Failure, SessionError, StatementFailed
 from settlement.outcomes import Retry, RetryAfter
 from settlement.policy import Ending
+from settlement.sql import Facts
 
 FORGIVEN: Final = 2
 """How many connections one attempt of a message may lose."""
@@ -40,8 +41,10 @@ def wait_until(now: float, deadline: float) -> float:
     return now + (deadline - now) / 2 if math.isfinite(deadline) else math.inf
 
 
-def uncounted(outcome: Ending) -> Ending:
-    """Make a retry use no attempt. Any other outcome is the application's decision."""
+def uncounted(outcome: Ending, facts: Facts) -> Ending:
+    """Make a retry use no attempt, if the queue can. Any other outcome, or statement, is the application's decision."""
+    if not facts.refunds or "retry" in facts.custom:
+        return outcome
     if isinstance(outcome, RetryAfter):
         return RetryAfter(max(outcome.delay, PAUSE), counted=False)
     return RetryAfter(PAUSE, counted=False) if isinstance(outcome, Retry) else outcome

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Callable, Coroutine, Generator
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, TypeAlias
@@ -17,7 +17,7 @@ from links.sql.engine.runner import Runner, while_busy
 from links.sql.engine.session import Disconnected, Session, SessionError, StatementFailed
 from links.sql.engine.timing import TIMING
 
-Begin: TypeAlias = Callable[[Session], Awaitable[object]]
+Begin: TypeAlias = Callable[[Session], Coroutine[Any, Any, object]]
 """Calls `Session.enter_handler`. If it leaves the session outside a handler, no transaction has begun."""
 _HELD: Final = ContextVar[tuple["PooledTransaction", ...]]("held_transactions", default=())
 """The transactions of this task and its parents that another request could have to wait for. Some may have ended."""

@@ -70,30 +70,34 @@ async def test_an_outage_waits_and_health_says_why(shop: Shop, moment: str) -> N
             fail()
         return Ack()
 
-    async with shop.behind_proxy() as (network, broker):
-        async with open_runtime(shop.subscription(shop.tracked(handler, broker))) as runtime:
-            if moment == "begin":
-                fail()
-            shop.memory.fill("orders", [b"a"])
-            expected = {("orders", "inbox 'seen'"), (broker.name, "the connection")}
-            await until(lambda: {(each.name, each.operation) for each in runtime.health().problems} == expected, 60)
-            network.admit()
-            await shop.until_empty()
-            assert not runtime.health().degraded
+    async with (
+        shop.behind_proxy() as (network, broker),
+        open_runtime(shop.subscription(shop.tracked(handler, broker))) as runtime,
+    ):
+        if moment == "begin":
+            fail()
+        shop.memory.fill("orders", [b"a"])
+        expected = {("orders", "inbox 'seen'"), (broker.name, "the connection")}
+        await until(lambda: {(each.name, each.operation) for each in runtime.health().problems} == expected, 60)
+        network.admit()
+        await shop.until_empty()
+        assert not runtime.health().degraded
     ledger = runtime.ledger("orders")
     assert (shop.notes(), ledger.received, ledger.acked) == (["a"], 1, 1)
 
 
 @every_server
 async def test_an_outage_longer_than_the_time_limit_uses_no_attempt(shop: Shop) -> None:
-    async with shop.behind_proxy() as (network, broker):
-        async with open_runtime(shop.subscription(shop.tracked(broker=broker), within=1.0)) as runtime:
-            network.refuse()
-            network.cut()
-            shop.memory.fill("orders", [b"a"])
-            await runtime.wait_for("orders", delayed=2, within=PATIENCE)
-            network.admit()
-            await shop.until_empty()
+    async with (
+        shop.behind_proxy() as (network, broker),
+        open_runtime(shop.subscription(shop.tracked(broker=broker), within=1.0)) as runtime,
+    ):
+        network.refuse()
+        network.cut()
+        shop.memory.fill("orders", [b"a"])
+        await runtime.wait_for("orders", delayed=2, within=PATIENCE)
+        network.admit()
+        await shop.until_empty()
     assert (shop.calls, shop.notes(), shop.dead()) == ([(b"a", 1)], ["a"], [])
 
 

@@ -74,10 +74,10 @@ async def test_an_unsuitable_table_is_refused_at_start_up(shop: Shop) -> None:
 
 @backends("postgres lease")
 async def test_a_nondeterministic_collation_is_refused(shop: Shop) -> None:
-    if not shop.backend.run("SELECT 1 FROM pg_collation WHERE collprovider = 'i'"):
-        pytest.skip("the server was built without ICU")
-    shop.backend.run("CREATE COLLATION folded (provider = icu, locale = 'und-u-ks-level2', deterministic = false)")
+    """The test server has no ICU, which such a collation needs, so one is marked as such in the catalog."""
+    shop.backend.run("CREATE COLLATION folded (locale = 'C')")
     shop.backend.run("CREATE TABLE own (c text, m text); CREATE UNIQUE INDEX ON own (c, m COLLATE folded)")
+    shop.backend.run("UPDATE pg_collation SET collisdeterministic = false WHERE collname = 'folded'")
     (finding,) = await check(shop.subscription(shop.tracked(table=OWN)))
     assert "column 'm' has a nondeterministic collation" in finding.text
 

@@ -375,7 +375,7 @@ async def test_the_transaction_ignores_the_default_isolation_level(tables: Postg
 async def test_reaching_the_connection_limit_raises_in_the_handler(
     tables: PostgresTables, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The policy retries the delivery, which succeeds once a connection is available."""
+    """The delivery is retried without using an attempt, and succeeds once a connection is available."""
     tables.run("DO $$ BEGIN CREATE ROLE few LOGIN PASSWORD 'few'; EXCEPTION WHEN duplicate_object THEN NULL; END $$")
     tables.run("GRANT ALL ON ALL TABLES IN SCHEMA public TO few")
     tables.run("ALTER ROLE few CONNECTION LIMIT 2")
@@ -392,11 +392,11 @@ async def test_reaching_the_connection_limit_raises_in_the_handler(
             raise
 
     queue = SqlBroker(url, poll_interval=0.05).queue(tables.table())
-    policy = Policy(on_error=Retry())
+    policy = Policy(max_attempts=1, dead_letter="dead", on_error=Retry())
     with caplog.at_level(logging.ERROR):
         async with open_runtime(Subscription(queue, handler, policy=policy), grace=0.3) as runtime:
             await until(lambda: runtime.ledger("jobs").acked, 15)
-            assert runtime.ledger("jobs").retried == 1
+            assert runtime.ledger("jobs").delayed == 1
     assert "cannot begin the handler transaction" in str(errors[0])
     assert "too many connections for role" in str(errors[0])
     assert "few:few" not in caplog.text
