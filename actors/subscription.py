@@ -13,7 +13,7 @@ from typing import Any, Generic, TypeAlias, TypeVar, overload
 
 import attrs
 
-from links.abc import Publisher, Source
+from links.abc import Publisher, Source, resources_of
 from settlement.breaker import Breaker
 from settlement.callables import argument_problem, sync_call_problem
 from settlement.delivery import Delivery
@@ -136,7 +136,9 @@ class Subscription(Generic[T]):
             None if stuck_after is None else seconds("stuck_after", stuck_after, zero=False),
             _check_breaker(source.name, breaker),
         )
-        source.limit(concurrency)  # raises if the source cannot serve this concurrency
+        limit = source.limit(concurrency)  # raises if the source cannot serve this concurrency
+        for resource in resources_of(handler):
+            resource.review(source, limit, batches=False)
 
 
 @attrs.frozen(init=False, eq=False)
@@ -260,7 +262,9 @@ class BatchSubscription(Generic[T]):
         )
         if not isinstance(isolate_failures, bool):
             raise ValueError(f"isolate_failures must be True or False, not {isolate_failures!r}")
-        source.limit(concurrency, size)  # raises if the source cannot serve this concurrency
+        limit = source.limit(concurrency, size)  # raises if the source cannot serve this concurrency
+        for resource in resources_of(handler):
+            resource.review(source, limit, batches=True)
 
 
 AnySubscription: TypeAlias = Subscription[Any] | BatchSubscription[Any]
