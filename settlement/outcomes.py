@@ -71,6 +71,10 @@ class Ack:
     """Acknowledge the message, which removes it from the queue. Returning None has the same effect."""
 
 
+SKIPPED = Ack()
+"""The outcome for a duplicate whose handler is not called. By its identity, a breaker knows that it shows nothing."""
+
+
 @attrs.frozen
 class Retry:
     """Deliver the message again without a delay. The retry counts towards `Policy.max_attempts`."""

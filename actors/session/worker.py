@@ -38,7 +38,7 @@ from settlement.delivery import Delivery, decoded
 from settlement.failures import failure_of
 from settlement.groups import raise_bare
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter, is_outcome, no_outcome
+from settlement.outcomes import SKIPPED, Ack, DeadLetter, Drop, Retry, RetryAfter, is_outcome, no_outcome
 from settlement.plans import DelayIgnored, Plan, Wait, counted_anyway
 from settlement.policy import DEFAULT_FAIL_FAST, DEFAULT_RETRY, Answer, Ending, FailFast
 
@@ -416,8 +416,8 @@ class Worker:
         return reported
 
     def _acked(self, batch: Sequence[Received[Any]], result: object) -> Sequence[Received[Any]]:
-        """Return the deliveries that a handler's result acknowledges."""
-        return batch if result is None or type(result) is Ack else ()
+        """Return the deliveries that a handler's result shows to have succeeded."""
+        return batch if result is None or (type(result) is Ack and result is not SKIPPED) else ()
 
     def _isolates(self, batch: Sequence[Received[Any]]) -> bool:  # noqa: ARG002 -- for overrides
         """Return whether an exception makes the worker call the handler again for each of these deliveries."""

@@ -27,7 +27,7 @@ from links.sql.tracking import check_handler, check_name
 from settlement.callables import sync_call_problem
 from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Ack, Drop, Outcome, Retry, RetryAfter
+from settlement.outcomes import SKIPPED, Ack, Drop, Outcome, Retry, RetryAfter
 
 T = TypeVar("T")
 MessageId: TypeAlias = str | bytes | int | UUID | None
@@ -223,7 +223,7 @@ class _Consumer(Generic[T]):
                     await self._database.patiently(partial(self._begin, current, delivery, message_id), self._name)
                 if waiting.cancelled_caught:
                     return self._postponed(delivery, "its transaction did not begin within half of the time limit")
-                return await self._call(current, delivery, message_id) if current.is_open else Ack()
+                return await self._call(current, delivery, message_id) if current.is_open else SKIPPED
             except _Interrupted as error:
                 if losses >= FORGIVEN:
                     raise OperationFailed(
@@ -332,7 +332,7 @@ class _Consumer(Generic[T]):
             handle.owner.exit_block(handle)
         if problems is not None:
             problems.recover(self._name)
-        outcome = await self._handler(delivery) if handle.unfinished_record else Ack()
+        outcome = await self._handler(delivery) if handle.unfinished_record else SKIPPED
         if outcome is None or isinstance(outcome, Ack):
             handle.unfinished_record = False
         return outcome

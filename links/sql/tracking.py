@@ -25,7 +25,7 @@ from links.sql.engine.timing import TIMING
 from links.sql.table import OutboxTable
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import Ended, FinalStatus
-from settlement.outcomes import Ack, Drop, Outcome, Retry, RetryAfter
+from settlement.outcomes import SKIPPED, Ack, Drop, Outcome, Retry, RetryAfter
 
 T = TypeVar("T")
 _REMEMBERED: Final = 10_000
@@ -169,7 +169,7 @@ class Tracking:
         unchanged = content.has_body(delivery.body)
         if unchanged and self._completed(content, receipt):
             self._note_marked(delivery, reference)
-            return Ack()
+            return SKIPPED
         outcome = await handler(delivery)
         await trio.lowlevel.checkpoint_if_cancelled()  # a handler that swallowed `Cancelled` has no outcome
         if (delay := _retry_delay(outcome)) is not None:
