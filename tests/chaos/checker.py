@@ -6,9 +6,16 @@ from itertools import pairwise
 
 import attrs
 
-from tests.chaos.configurations import Configuration
-from tests.chaos.history import CONCLUSIVE, Episode, History
-from tests.chaos.messages import DELAY, POISON
+from tests.chaos.configurations import (
+    BREAKER_AFTER,
+    BREAKER_MAX_WAIT,
+    BREAKER_WAIT,
+    CONCURRENCY,
+    MAX_ATTEMPTS,
+    Configuration,
+)
+from tests.chaos.history import CONCLUSIVE, FAILED, Episode, History
+from tests.chaos.messages import BAD, DELAY, UNHEALTHY, original
 
 NOTICE = 30.0
 """The seconds within which health must show that a worker cannot use its server."""
@@ -16,6 +23,8 @@ SETTLING = 1.0
 """The seconds after a handler's return in which its settlement may still be on its way."""
 CLOCK_ERROR = 0.05
 """How much a server's clock and its rounding may shorten a delay."""
+RESUMING = 3.0
+"""The seconds after a breaker's wait in which its link must attach, and a delivery must arrive and succeed."""
 
 
 @attrs.frozen
@@ -46,6 +55,8 @@ class Cell:
     """From the fault until a worker was unready or degraded, or None if none was."""
     held: bool
     misses: tuple
+    exercised: dict = attrs.field(factory=dict)
+    """How often each feature came into play, which shows that its checks had something to judge."""
 
 
 def check(history):
@@ -85,7 +96,20 @@ class Case:
             seconds_to_show=round(min(shown), 1) if shown else None,
             held=self.configuration.name in self.episode.held,
             misses=tuple(misses.values()),
+            exercised=self.exercised(),
         )
+
+    def exercised(self):
+        calls = self.calls(*self.publishes)
+        counts = {
+            "uncounted": sum(not call.counted for call in calls),
+            "uncounted_on_last_attempt": sum(not call.counted and call.attempt == MAX_ATTEMPTS for call in calls),
+            "in_failed_batches": sum(call.outcome == FAILED and call.size > 1 for call in calls),
+            "bad_dead_lettered": sum(e.kind == BAD and e.message in self.leftovers.dead for e in self.publishes),
+            "calls_in_outage": round(sum(1 / call.size for call in calls if self.met_outage(call))),
+            "skipped": sum(call.skipped for call in calls),
+        }
+        return {name: count for name, count in counts.items() if count}
 
     @property
     def publishes(self):
@@ -103,6 +127,21 @@ class Case:
         calls = (call for each in publishes for call in self.history.calls.get(each.message, ()))
         return sorted(calls, key=lambda call: call.start)
 
+    def next_call(self, call):
+        """Return the first call for the same message that started after this one had ended, or None."""
+        later = (each for each in self.history.calls[call.message] if each.start >= call.end and each is not call)
+        return min(later, key=lambda each: each.start, default=None)
+
+    def met_outage(self, call):
+        episode = self.episode
+        during = episode.service_down and episode.injected <= call.end <= episode.healed
+        return bool(self.configuration.breaker) and during and call.outcome == FAILED
+
+    def sharing(self):
+        """Return the cases of all configurations that have this one's breaker."""
+        configurations = self.history.configurations.values()
+        return [attrs.evolve(self, configuration=e) for e in configurations if e.breaker == self.configuration.breaker]
+
     def samples(self, start, end=math.inf):
         name, end = self.configuration.name, min(end, self.episode.ended)
         return [each for each in self.history.samples if each.configuration == name and start <= each.time <= end]
@@ -111,10 +150,10 @@ class Case:
         """Return the confirmed messages that are gone, although their work was not done."""
 
         def is_done(publish):
-            if publish.kind == POISON:
+            if publish.kind in UNHEALTHY:
                 return False
-            if self.configuration.transaction:
-                return publish.message in self.leftovers.effects
+            if self.configuration.transaction and original(publish.message) not in self.leftovers.effects:
+                return False
             return bool(self.history.conclusions(publish.message))
 
         kept = {*self.leftovers.waiting, *self.leftovers.dead}
@@ -138,7 +177,7 @@ class Case:
 
     def healthy_dead_letters(self):
         dead = set(self.leftovers.dead) - set(self.leftovers.damaged)
-        return [each for each in self.publishes if each.kind != POISON and each.message in dead]
+        return [each for each in self.publishes if each.kind not in UNHEALTHY and each.message in dead]
 
     def seconds_to_recover(self):
         """Return the time from the end of the fault until publishing worked and all messages were dealt with."""
@@ -206,18 +245,116 @@ def attempts_are_for_failures(case):
     if not case.episode.interrupts and not case.configuration.relay:
         for publish in case.publishes:
             outcomes = [call.outcome for call in case.calls(publish)]
-            if len([outcome for outcome in outcomes if outcome not in ("Retry", "RetryAfter")]) > 1:
+            if len([outcome for outcome in outcomes if outcome not in ("Retry", "RetryAfter", FAILED)]) > 1:
                 reason = "A message was handled again, although no process or connection had failed."
                 yield Miss("attempts", reason, f"{publish.message}: {outcomes}")
 
 
-def effects_once(case):
-    effects = Counter(case.leftovers.effects)
+def free_returns_use_no_attempt(case):
+    """After an uncounted delay or a failed batch, a message has the same attempt, unless the fault has cost it one."""
+    configuration, episode = case.configuration, case.episode
+    for call in case.calls(*case.publishes):
+        if not call.counted and configuration.refunds:
+            reason = "An uncounted delay changed the attempt."
+        elif call.outcome == FAILED and call.size > 1:
+            reason = "A failed batch changed the attempt of one of its messages."
+        else:
+            continue
+        following = case.next_call(call)
+        if not following or following.attempt == call.attempt:
+            continue
+        if configuration.relay and (episode.interrupts or following.attempt < call.attempt):
+            continue  # it may be another copy
+        # A delivery that a fault cuts short counts, even if no handler saw it. A row then waits for its lease to end.
+        leased = configuration.claim and following.start < call.start + configuration.lease / 2
+        if not episode.interrupts or following.start < episode.injected or leased:
+            yield Miss("attempts", reason, f"{call.message}: {call.attempt}, then {following.attempt}")
+
+
+def bad_messages_reach_their_limit(case):
+    """That they end as dead letters follows from the other rules. Only a fault can take a call away or add one."""
     for publish in case.publishes:
-        if effects[publish.message] > 1:
+        if publish.kind == BAD and publish.message in case.leftovers.dead and not case.episode.interrupts:
+            last = max((call.attempt for call in case.calls(publish)), default=0)
+            if last != MAX_ATTEMPTS:
+                reason = "A bad message was not dead-lettered at its retry limit."
+                yield Miss("attempts", reason, f"{publish.message} after attempt {last}")
+
+
+def an_inbox_waits(case):
+    """While only the inbox's database is out of reach, no call ends with an error of that database."""
+    if case.configuration.queue_is_aside and case.episode.isolates:
+        for call in case.calls(*case.publishes):
+            if call.outcome not in (*CONCLUSIVE, "Retry", "RetryAfter", FAILED, "Cancelled", None):
+                reason = "An outage of an inbox's database cost a message an attempt."
+                yield Miss("attempts", reason, f"{call.message}: {call.outcome}")
+
+
+def effects_once(case):
+    effects, records = Counter(case.leftovers.effects), set(case.leftovers.records)
+    for publish in case.publishes:
+        committed = effects[original(publish.message)]
+        if committed > 1:
             yield Miss("effects once", "A handler's writes were committed twice.", publish.message)
-        if effects[publish.message] and publish.message in (*case.leftovers.dead, *case.leftovers.waiting):
+        if committed and publish.message in (*case.leftovers.dead, *case.leftovers.waiting):
             yield Miss("effects once", "A handler's writes were committed without its Ack.", publish.message)
+        if case.configuration.inbox and bool(committed) != (original(publish.message) in records):
+            yield Miss("effects once", "An inbox's record and the handler's writes disagree.", publish.message)
+
+
+def _surely_open(calls):
+    """Return when the failures among one process's calls must have opened its breaker, or infinity.
+
+    Only new messages that fail alone are sure to count, and only if no success follows.
+    """
+    succeeded = max((call.end for call in calls if call.outcome == "Ack" and not call.skipped), default=-math.inf)
+    known = {call.message for call in calls if call.outcome == FAILED and call.size == 1 and call.end <= succeeded}
+    ends = sorted(c.end for c in calls if c.outcome == FAILED and c.size == 1 and c.message not in known)
+    return ends[BREAKER_AFTER - 1] if len(ends) >= BREAKER_AFTER else math.inf
+
+
+def a_breaker_stops_the_calls(case):
+    """Each process has a breaker of its own, and the calls of all configurations that share it count together."""
+    episode = case.episode
+    if not (episode.service_down and case.configuration.breaker):
+        return
+    sharing, samples = case.sharing(), case.samples(episode.injected, episode.healed)
+    calls = [call for each in sharing for call in each.calls(*each.publishes) if call.end <= episode.healed]
+    # Each running batch may fail and start on its first message. The first probes come sooner than the later ones.
+    allowed = (
+        BREAKER_AFTER + 2 * CONCURRENCY * len(sharing) + 2 + (episode.healed - episode.injected) / BREAKER_MAX_WAIT
+    )
+    for process in sorted({call.process for call in calls}):
+        own = sorted((call for call in calls if call.process == process), key=lambda call: call.start)
+        failed, opened = list(filter(case.met_outage, own)), _surely_open(own)
+        if (count := sum(1 / call.size for call in failed)) > allowed:
+            yield Miss("breaker", "A service that was down got too many calls.", f"{count:.0f} from {process}")
+        for earlier, later in pairwise(call for call in failed if call.start > opened):
+            if later.start < earlier.end + BREAKER_WAIT - CLOCK_ERROR:
+                yield Miss(
+                    "breaker", "An open breaker did not wait between two calls.", f"{later.message} in {process}"
+                )
+        if any(each.process == process and each.time > opened + SETTLING and not each.degraded for each in samples):
+            yield Miss("reports", "Health did not show an outage of the service.", process)
+    if not any(each.degraded for each in samples):
+        yield Miss("reports", "Health did not show an outage of the service.")
+    for each in samples:
+        if not each.ready:
+            yield Miss("reports", "A worker was unready during an outage of the service.", each.process)
+
+
+def work_resumes(case):
+    """A probe with a bad message fails, and so adds a wait."""
+    episode = case.episode
+    if not (episode.service_down and case.configuration.breaker):
+        return
+    calls = [call for call in case.calls(*case.publishes) if call.outcome == "Ack" and not call.skipped]
+    resumed = min((call.end for call in calls if call.end > episode.healed - CLOCK_ERROR), default=math.inf)
+    bad = [call for each in case.sharing() for call in each.calls(*(e for e in each.publishes if e.kind == BAD))]
+    wasted = Counter(call.process for call in bad if episode.healed < call.end < resumed)
+    if resumed > episode.healed + BREAKER_MAX_WAIT * (1 + max(wasted.values(), default=0)) + RESUMING:
+        reason = "Work did not resume within the breaker's longest wait."
+        yield Miss("time to recover", reason, f"{resumed - episode.healed:.1f} s")
 
 
 def reports_are_true(case):
@@ -227,7 +364,7 @@ def reports_are_true(case):
         if any(each.clean for each in overdue):
             reason = f"Health was clean after {NOTICE:.0f} s without a server."
             yield Miss("reports", reason, f"worker {worker}")
-        elif episode.server_down and any(each.ready for each in overdue):
+        elif episode.server_down and not case.configuration.queue_is_aside and any(each.ready for each in overdue):
             yield Miss("reports", f"A worker was ready after {NOTICE:.0f} s without a server.", f"worker {worker}")
     for each in case.samples(episode.healed + case.configuration.recovery_limit):
         if not each.clean and case.seconds_to_recover() is not None:
@@ -266,8 +403,12 @@ def one_holder(case):
     expiry = episode.injected + configuration.lease * (0.5 if configuration.claim else 0.3)
     groups = [case.publishes] if configuration.ordered and configuration.claim else [[e] for e in case.publishes]
     for group in groups:
-        running = []
+        running, copied = [], math.inf
         for call in case.calls(*group):
+            if configuration.delays and not call.counted and call.worker in episode.interrupts:
+                copied = min(copied, call.end)
+            if call.start >= copied:
+                break  # the fault may have come between publishing the copy and accepting the original
             running = [each for each in running if each.end > call.start]
             for holder in running:
                 if holder.worker not in episode.interrupts or call.start < expiry:
@@ -283,8 +424,11 @@ def no_early_retry(case):
     for publish in case.publishes:
         calls = case.calls(publish)
         delayed = next((call for call in calls if call.outcome == "RetryAfter"), None)
-        retry = delayed and next((call for call in calls if call.attempt > delayed.attempt), None)
-        if not retry or retry.start >= delayed.end + DELAY - CLOCK_ERROR:
+        if not delayed or (not delayed.counted and case.configuration.relay and episode.interrupts):
+            continue  # the return of a relayed message cannot be told from another copy with the same attempt
+        counted = next((call for call in calls if call.attempt > delayed.attempt), None)
+        retry = counted if delayed.counted else case.next_call(delayed)
+        if not retry or retry.start >= delayed.end + delayed.delay - CLOCK_ERROR:
             continue
         during_fault = episode.injected - exposed <= delayed.end <= episode.healed + SETTLING
         if during_fault and delayed.worker in episode.interrupts:
@@ -300,7 +444,12 @@ RULES = (
     progress_or_a_reason,
     processes_end_properly,
     attempts_are_for_failures,
+    free_returns_use_no_attempt,
+    bad_messages_reach_their_limit,
+    an_inbox_waits,
     effects_once,
+    a_breaker_stops_the_calls,
+    work_resumes,
     reports_are_true,
     order,
     one_holder,

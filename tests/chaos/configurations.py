@@ -5,12 +5,19 @@ To add one, list it here. If it needs more than these fields say, build it in it
 
 import attrs
 
+from tests.chaos.messages import BAD, LAST, PLAIN, RETRY, THROTTLED
+
+MAX_ATTEMPTS = 8
+CONCURRENCY = 4
 LEASE = 10.0
 """The length of a SQL lease and of a Pub/Sub lease, in seconds."""
 SQL_RECOVERY = 30.0
 """How long a queue table may take to recover, beyond its lease."""
 BROKER_RECOVERY = 75.0
 """How long a broker's queue may take. Artemis needs a minute to notice that a consumer has vanished."""
+BREAKER_AFTER, BREAKER_WAIT, BREAKER_MAX_WAIT = 3, 0.5, 2.0
+SERVICE_RETRY = 0.5
+"""The delay after a `ServiceError` under a breaker. Without the breaker, an outage of 4 s would use up all attempts."""
 
 SQL_SERVERS = ("postgres", "mysql", "mariadb")
 SQL = (*SQL_SERVERS, "sqlite")
@@ -32,6 +39,11 @@ class Configuration:
     ordered: bool = False
     """Whether the messages must be handled in order, one at a time."""
     batch: bool = False
+    """Whether it is a `BatchSubscription`, which always has `isolate_failures`."""
+    breaker: str = ""
+    """The name of its breaker, if its handler needs the downstream service. Equal names mean a shared breaker."""
+    inbox: str = ""
+    """Where an inbox writes: in the `queue`'s own transaction, or through its `pool` to another database."""
     relay: str = ""
     """`outbox` or `forward`, if the message reaches its queue that way. Either may publish it twice."""
     classic: bool = False
@@ -56,6 +68,24 @@ class Configuration:
         return self.lease + SQL_RECOVERY if self.claim else BROKER_RECOVERY
 
     @property
+    def queue_is_aside(self):
+        """Whether the queue is in a SQLite file, so that the server's faults hit only the inbox."""
+        return bool(self.claim) and self.inbox == "pool"
+
+    @property
+    def refunds(self):
+        """Whether a delay can leave the attempt uncounted, which it cannot on Pub/Sub."""
+        return bool(self.claim or self.delays)
+
+    def kind_for(self, kind):
+        """Return the kind of message to publish here in place of this one."""
+        if kind == BAD and not (self.batch or self.breaker):
+            return PLAIN
+        if kind in (THROTTLED, LAST) and not self.refunds:
+            return RETRY if self.ordered else THROTTLED
+        return kind
+
+    @property
     def stores_delays(self):
         """Whether a delayed retry waits on a server, so that it outlasts its worker."""
         return bool(self.claim) or self.delays in ("Native", "Scheduled", "Stored")
@@ -77,6 +107,10 @@ CONFIGURATIONS = (
     Configuration("advisory-tx", ("sqlite",), claim="advisory lock", transaction=True, workers=("a",)),
     Configuration("outbox", SQL, claim="lease", relay="outbox"),
     Configuration("forward", SQL, claim="lease", relay="forward"),
+    Configuration("inbox", SQL, claim="lease", transaction=True, inbox="queue", breaker="shared"),
+    Configuration("inbox-pool", SQL, claim="lease", transaction=True, inbox="pool", breaker="own"),
+    Configuration("breaker-batch", SQL_SERVERS, claim="row lock", batch=True, breaker="shared"),
+    Configuration("breaker-batch", ("sqlite",), claim="lease", batch=True, breaker="shared"),
     Configuration("hold", AMQP, delays="Hold"),
     Configuration("hold-batch", AMQP, delays="Hold", batch=True),
     Configuration("hold-classic", ("rabbitmq",), delays="Hold", classic=True),
@@ -84,9 +118,14 @@ CONFIGURATIONS = (
     Configuration("scheduled", ("artemis",), delays="Scheduled"),
     Configuration("stored", AMQP, delays="Stored"),
     Configuration("copies", AMQP, delays="Copies"),
+    Configuration("inbox", ("rabbitmq",), delays="Native", transaction=True, inbox="pool", breaker="shared"),
+    Configuration("inbox", ("artemis",), delays="Scheduled", transaction=True, inbox="pool", breaker="shared"),
+    Configuration("breaker-batch", AMQP, delays="Hold", batch=True, breaker="shared"),
     Configuration("plain", PUBSUB),
     Configuration("batch", PUBSUB, batch=True),
     Configuration("ordered", PUBSUB, ordered=True),
+    Configuration("inbox", PUBSUB, transaction=True, inbox="pool", breaker="shared"),
+    Configuration("breaker-batch", PUBSUB, batch=True, breaker="shared"),
 )
 
 

@@ -33,6 +33,8 @@ class Fault:
     """What the backend must be able to do; see `Backend.lacks`."""
     effects: dict = attrs.field(factory=dict)
     """Fields of the fault's `Episode`, which tell the checker what may follow from it."""
+    gentle: bool = False
+    """Whether it must spare even a message on its last attempt. Some are then brought there first."""
 
 
 def nothing(lab):
@@ -151,6 +153,17 @@ def reset(lab):
     _under_held_handlers(lab, partial(lab.network.apply, EVERYONE, Proxy.cut))
 
 
+def reset_after_commit(lab):
+    """Withhold the reply to an inbox's commit, or to a settlement, so that a worker that lives on is left in doubt."""
+    lab.hold("done", PLAIN)
+    lab.inject()
+    lab.network.apply(A, Proxy.freeze_to_client)
+    lab.release()
+    lab.wait(ROUND_TRIP)
+    lab.network.apply(A, Proxy.cut)
+    lab.network.apply(A, Proxy.heal)
+
+
 def delay(lab):
     _under_held_handlers(lab, partial(lab.network.apply, EVERYONE, Proxy.delay, 0.15), SHORT)
     lab.network.apply(EVERYONE, Proxy.heal)
@@ -200,16 +213,36 @@ def slow_commits(lab):
         lab.wait(0.2)
 
 
-def _fault(name, apply, needs="", **effects):
-    return name, Fault(name, apply, needs, effects)
+# --- the handlers' downstream service
+
+
+def service_down(lab):
+    _under_held_handlers(lab, partial(lab.set_service, down=True), SHORT)
+    lab.set_service(down=False)
+
+
+def service_down_with_restarts(lab):
+    """Kill one worker and drain the other while their breakers are open. Their successors know of no outage."""
+    _under_held_handlers(lab, partial(lab.set_service, down=True), SHORT / 2)
+    _replace(lab)
+    lab.drain("b")
+    lab.start("b")
+    lab.wait(START_TIMEOUT, lab.have_started)
+    lab.wait(SHORT / 2)
+    lab.set_service(down=False)
+
+
+def _fault(name, apply, needs="", *, gentle=False, **effects):
+    return name, Fault(name, apply, needs, effects, gentle)
 
 
 FAULTS = dict(
     [
-        _fault("none", nothing),
+        _fault("none", nothing, gentle=True),
         _fault("kill-received", kill_when_received, interrupts=A),
         _fault("kill-handler-running", partial(kill_in_handler, "running"), interrupts=A),
         _fault("kill-handler-done", partial(kill_in_handler, "done"), interrupts=A),
+        _fault("kill-after-inbox-commit", partial(kill_in_handler, "committed"), interrupts=A),
         _fault("kill-dead-letter-unconfirmed", partial(kill_while_settling, POISON, 1, "given up"), interrupts=A),
         _fault("kill-dead-letter-confirmed", partial(kill_while_settling, POISON, 2, "settled"), interrupts=A),
         _fault("kill-before-settlement", partial(kill_while_settling, PLAIN, 0, "returned"), interrupts=A),
@@ -217,10 +250,11 @@ FAULTS = dict(
         _fault("kill-during-delay", kill_during_delay, interrupts=A),
         _fault("kill-during-drain", kill_during_drain, interrupts=A),
         _fault("freeze", freeze, interrupts=A),
-        _fault("rolling-update", rolling_update, interrupts=WORKERS),
+        _fault("rolling-update", rolling_update, gentle=True, interrupts=WORKERS),
         _fault("machine-lost", lose_machine, "network", interrupts=A, invisible=True),
         _fault("reset", reset, "network", interrupts=WORKERS),
-        _fault("delay", delay, "network"),
+        _fault("reset-after-commit", reset_after_commit, "network", interrupts=A),
+        _fault("delay", delay, "network", gentle=True),
         _fault("black-hole-to-server", partial(black_hole, "server"), "network", interrupts=A, isolates=A),
         _fault("black-hole-to-client", partial(black_hole, "client"), "network", interrupts=A, isolates=A),
         _fault("failover", failover, "network", interrupts=WORKERS),
@@ -228,6 +262,8 @@ FAULTS = dict(
         _fault("server-restart", restart_server, "restart", interrupts=WORKERS),
         _fault("read-only", read_only, "read-only", interrupts=WORKERS),
         _fault("full-disk", full_disk, "disk", interrupts=WORKERS),
-        _fault("slow-commits", slow_commits, "slow commits"),
+        _fault("slow-commits", slow_commits, "slow commits", gentle=True),
+        _fault("service-down", service_down, gentle=True, service_down=True),
+        _fault("service-down-restarts", service_down_with_restarts, interrupts=WORKERS, service_down=True),
     ]
 )

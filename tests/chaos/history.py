@@ -5,7 +5,11 @@ from collections import defaultdict
 
 import attrs
 
+from tests.chaos.messages import DELAY, ServiceError
+
 CONCLUSIVE = ("Ack", "DeadLetter")
+FAILED = ServiceError.__name__
+"""The outcome of a call that met a bad message, or an outage of the downstream service."""
 
 
 @attrs.define
@@ -37,6 +41,13 @@ class Call:
     """The name of the outcome or of the exception, or None if the process ended first."""
     intact: bool = True
     """Whether the header and the key were those that were published."""
+    size: int = 1
+    """The number of messages in its batch."""
+    delay: float = DELAY
+    counted: bool = True
+    """Like `delay`, a field of the outcome if that is `RetryAfter`."""
+    skipped: bool = False
+    """Whether an inbox acknowledged it as a duplicate."""
 
     @property
     def worker(self):
@@ -84,6 +95,8 @@ class Episode:
     isolates: tuple = ()
     """The workers that cannot use the server at all between `injected` and `healed`."""
     server_down: bool = False
+    service_down: bool = False
+    """Whether the handlers' downstream service is down between `injected` and `healed`."""
     invisible: bool = False
     """Whether no surviving process can see the fault."""
     held: set = attrs.field(factory=set)
@@ -102,15 +115,18 @@ class Leftovers:
     """The dead letters that lack their body or their header."""
     effects: list = attrs.field(factory=list)
     """In the order in which they were written."""
+    records: list = attrs.field(factory=list)
+    """Those in the inbox's table."""
 
     @classmethod
-    def of(cls, waiting, dead, effects=()):
+    def of(cls, waiting, dead, effects=(), records=()):
         """Sort messages that were read from a server, each as the id in its body and the id in its header, or None."""
         return cls(
             [body or header for body, header in waiting],
             [body or header for body, header in dead],
             [body or header for body, header in dead if body != header],
             list(effects),
+            list(records),
         )
 
 
@@ -139,12 +155,14 @@ class History:
             case {"event": "published", "message": message}:
                 self.publishes[message].end, self.publishes[message].result = time, record["result"]
             case {"event": "called", "message": message}:
-                call = Call(message, process, record["attempt"], time, intact=record["intact"])
+                call = Call(message, process, record["attempt"], time, intact=record["intact"], size=record["size"])
                 self.calls[message].append(call)
                 self._running[process, record["call"]] = call
             case {"event": "returned"}:
                 call = self._running.pop((process, record["call"]))
                 call.end, call.outcome = time, record["outcome"]
+                call.delay, call.counted = record.get("delay", DELAY), record.get("counted", True)
+                call.skipped = record["skipped"]
             case {"event": "health", "health": health}:
                 self.samples += [Sample(process, name, time, *state) for name, state in health.items()]
 

@@ -10,7 +10,7 @@ from tests.chaos.children import GAVE_UP, STOP_TIMEOUT, Child
 from tests.chaos.configurations import LEASE
 from tests.chaos.history import Episode, Exit, History
 from tests.chaos.journal import Reader
-from tests.chaos.messages import DELAY, MIX
+from tests.chaos.messages import BAD, DELAY, LAST, MIX, outage_file
 from tests.chaos.network import NoNetwork, Proxy, proxied
 
 WORKERS = ("a", "b")
@@ -20,6 +20,8 @@ TICK = 0.05
 START_TIMEOUT = 180.0
 LEAD_IN = 1.5
 """The seconds of undisturbed traffic before a fault."""
+ONE_EACH = 0.6
+"""The seconds in which every stream publishes a message."""
 HOLD_TIMEOUT = 6.0
 """How long worker a gets to receive a message of every configuration."""
 REATTACH = 0.5
@@ -142,6 +144,11 @@ class Lab:
     def release(self):
         self.children["a"].tell("open")
 
+    def set_service(self, *, down):
+        """Begin or end an outage of the handlers' downstream service."""
+        file = outage_file(self._folder)
+        file.touch() if down else file.unlink()
+
     def inject(self):
         """Note that the fault begins now."""
         self.episode.injected = time.monotonic()
@@ -157,6 +164,10 @@ class Lab:
             return False
         self.episode = episode = Episode(fault.name, time.monotonic(), **fault.effects)
         self.publish("begin", fault=fault.name)
+        if fault.gentle:
+            self.publish("use", kinds=[LAST])
+            self.wait(ONE_EACH)
+            self.publish("use", kinds=MIX)
         self.wait(LEAD_IN)
         fault.apply(self)
         episode.healed = time.monotonic()
@@ -177,8 +188,9 @@ class Lab:
     def _wait_for_recovery(self, seconds, emptied):
         def recovered():
             time.sleep(4 * TICK)  # counting is work for the server
+            self._feed_probes()
             finished = [name for name in self.history.configurations if (self.episode.fault, name) in self._finished]
-            empty = self.backend.empty(finished)
+            empty = {name for name in self.backend.empty(finished) if not self._has_bad_messages(name)}
             for name in self.history.configurations:
                 if name in empty:
                     emptied.setdefault(name, time.monotonic())
@@ -188,13 +200,29 @@ class Lab:
 
         return self.wait(seconds, recovered)
 
+    def _feed_probes(self):
+        """Go on publishing while a breaker is open, because only a message that succeeds can close it."""
+        for name in {
+            name for role in WORKERS for name in self.latest.get(self.children[role].name, {}).get("tripped", ())
+        }:
+            if (self.episode.fault, name) in self._finished:
+                self._finished.remove((self.episode.fault, name))
+                self.children["publisher"].tell("prolong", name=name)
+
+    def _confirmed(self, name):
+        return [each for each in self.history.published(name, self.episode.fault) if each.confirmed]
+
+    def _has_bad_messages(self, name):
+        """No handler concludes a bad message, so only the dead letters show its end if the server cannot count."""
+        bad = set() if self.backend.counts else {each.message for each in self._confirmed(name) if each.kind == BAD}
+        return bool(bad) and not self.backend.has_dead_lettered(self.history.configurations[name], bad)
+
     def _is_over(self, name, emptied):
         now, episode = time.monotonic(), self.episode
         reports = [self.latest.get(self.children[role].name) for role in self.history.configurations[name].workers]
         if emptied > now or not all(each and each["health"][name] == [True, False] for each in reports):
             return False
-        confirmed = [each for each in self.history.published(name, episode.fault) if each.confirmed]
-        concluded = all(self.history.conclusions(each.message) for each in confirmed)
+        concluded = all(self.history.conclusions(each.message) for each in self._confirmed(name) if each.kind != BAD)
         if not self.backend.counts:  # give the leases time to expire, so that duplicates fall into this episode
             return concluded and (not episode.interrupts or now > episode.healed + LEASE + 2)
         return concluded or now > emptied + 2 * DELAY  # the rest is lost or dead-lettered

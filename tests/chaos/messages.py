@@ -9,14 +9,37 @@ PLAIN = "plain"
 """Acknowledged."""
 RETRY = "retry"
 """Retried on its first attempt, and then acknowledged."""
+THROTTLED = "throttled"
+"""Delayed without using an attempt, and then acknowledged."""
+LAST = "last"
+"""Retried at once until its last attempt, and then treated as `THROTTLED`."""
 POISON = "poison"
 """Dead-lettered by its handler."""
+BAD = "bad"
+"""Makes every call that has it raise `ServiceError`, so the policy dead-letters it."""
 
-MIX = (PLAIN,) * 7 + (RETRY,) * 2 + (POISON,)
+UNHEALTHY = (POISON, BAD)
+MIX = (PLAIN,) * 13 + (RETRY, THROTTLED, POISON) * 2 + (BAD,)
 DELAY = 4.0
 """The seconds for which a retry is delayed."""
 HEADER = "lab-message"
 """Repeats the message's id, to show that headers survive."""
+TWIN = "+"
+"""Ends the id of a message that repeats another, so that the checker can follow each and an inbox sees only one."""
+
+
+class ServiceError(Exception):
+    """The handlers' downstream service is down, or has refused a bad message."""
+
+
+def original(message):
+    """Return the id that a message shares with its twin."""
+    return message.removesuffix(TWIN)
+
+
+def outage_file(folder):
+    """Return the file that exists while the downstream service is down."""
+    return folder / "service-down"
 
 
 def encode(message, kind, padding=0):

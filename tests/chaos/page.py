@@ -22,12 +22,20 @@ TITLES = {
 
 _BLOCK = re.compile(r"(<!-- generated: (\S+) -->\n).*?(<!-- end generated -->)", re.DOTALL)
 _FIGURES = ("Messages", "Lost", "Duplicates", "Healthy dead-lettered", "Seconds to recover")
+_EXERCISED = {
+    "uncounted": "Uncounted delays",
+    "uncounted_on_last_attempt": "Of those, on the last attempt",
+    "in_failed_batches": "Deliveries in failed batches",
+    "bad_dead_lettered": "Bad messages dead-lettered",
+    "calls_in_outage": "Calls to a service that was down",
+    "skipped": "Duplicates that an inbox skipped",
+}
 
 
 def render(page, rows):
     """Return the page with its generated blocks replaced."""
     servers = "\n\n".join(_server(name, _where(rows, server=name)) for name in TITLES)
-    blocks = {"faults": servers, "soak": _soak(rows), "misses": _misses(rows)}
+    blocks = {"faults": servers, "exercised": _exercised(rows), "soak": _soak(rows), "misses": _misses(rows)}
     return _BLOCK.sub(lambda match: f"{match[1]}\n{blocks[match[2]]}\n\n{match[3]}", page)
 
 
@@ -39,7 +47,7 @@ def summary(rows):
         for row in rows
         for miss in row.get("misses", ())
     ]
-    return "\n".join(["", table, "", *(misses or ["No check missed."])])
+    return "\n".join(["", table, "", _exercised(rows), "", *(misses or ["No check missed."])])
 
 
 def _where(rows, **fields):
@@ -91,6 +99,17 @@ def _faults(rows, faults):
         verdict = f"**{missed} of {len(cells)} miss**" if missed else f"{len(cells)} of {len(cells)} pass"
         lines.append([f"`{fault}`", *_figures(cells), shown, verdict])
     return _table(["Fault", *_FIGURES, "Shown by health", "Configurations"], lines, ("Fault", "Configurations"))
+
+
+def _exercised(rows):
+    lines = []
+    for server, title in TITLES.items():
+        counts = [
+            row["exercised"] for row in _where(rows, server=server) if "exercised" in row and row["fault"] != "soak"
+        ]
+        if counts:
+            lines.append([title, *(f"{sum(each.get(name, 0) for each in counts):,}" for name in _EXERCISED)])
+    return _table(["Server", *_EXERCISED.values()], lines, ("Server",)) if lines else "No counts are recorded."
 
 
 def _soak(rows):

@@ -5,11 +5,11 @@ import pytest
 
 from tests.chaos import soak
 from tests.chaos.checker import check
-from tests.chaos.configurations import of_server
-from tests.chaos.history import Call, Episode, Exit, History, Leftovers, Publish, Sample
-from tests.chaos.messages import DELAY, PLAIN, POISON, RETRY
+from tests.chaos.configurations import BREAKER_MAX_WAIT, MAX_ATTEMPTS, of_server
+from tests.chaos.history import FAILED, Call, Episode, Exit, History, Leftovers, Publish, Sample
+from tests.chaos.messages import BAD, DELAY, PLAIN, POISON, RETRY, THROTTLED, TWIN
 
-CONFIGURATIONS = of_server("postgres") | of_server("rabbitmq")
+CONFIGURATIONS = of_server("pubsub") | of_server("rabbitmq") | of_server("postgres")
 INJECTED, HEALED, ENDED = 10.0, 50.0, 200.0
 
 
@@ -25,14 +25,16 @@ class Story:
     def publish(self, message, time=1.0, kind=PLAIN, result="confirmed"):
         self.history.publishes[message] = Publish(message, self.name, "fault", kind, time, time + 0.01, result)
 
-    def call(self, message, start, outcome="Ack", *, seconds=0.1, process="a-1", attempt=1):
-        self.history.calls[message].append(Call(message, process, attempt, start, start + seconds, outcome))
+    def call(self, message, start, outcome="Ack", *, seconds=0.1, process="a-1", attempt=1, **fields):
+        self.history.calls[message].append(Call(message, process, attempt, start, start + seconds, outcome, **fields))
 
     def handled(self, message, time=1.0):
         self.publish(message, time)
         self.call(message, time + 0.5)
         if CONFIGURATIONS[self.name].transaction:
             self.server.effects.append(message)
+        if CONFIGURATIONS[self.name].inbox:
+            self.server.records.append(message)
 
     def health(self, start, end, *, ready=True, degraded=False):
         self.history.samples += [Sample("a-1", self.name, t, ready, degraded) for t in range(int(start), int(end))]
@@ -260,10 +262,217 @@ def test_an_early_retry_needs_a_documented_cause(name, before_fault, after, earl
     assert story.missed() == ["no early retry"] * early
 
 
+# --- uncounted delays and failed batches
+
+
+@pytest.mark.parametrize(
+    ("name", "attempts", "after", "missed"),
+    [
+        ("lease", (1, 1), DELAY, []),
+        ("lease", (1, 2), DELAY, ["attempts"]),
+        ("hold", (MAX_ATTEMPTS, MAX_ATTEMPTS + 1), DELAY, ["attempts"]),
+        ("hold", (3, 2), DELAY, ["attempts"]),
+        ("lease", (1, 1), DELAY - 1, ["no early retry"]),
+        ("plain", (1, 2), DELAY, []),  # Pub/Sub counts every nack
+        ("plain", (1, 2), DELAY - 1, ["no early retry"]),
+    ],
+)
+def test_an_uncounted_delay_keeps_its_attempt_and_its_length(name, attempts, after, missed):
+    story = Story(name)
+    story.publish("m", kind=THROTTLED)
+    story.call("m", 2, "RetryAfter", attempt=attempts[0], counted=False)
+    story.call("m", 2.1 + after, attempt=attempts[1])
+    assert story.missed() == missed
+
+
+@pytest.mark.parametrize(
+    ("name", "delayed", "returned", "missed"),
+    [("hold", 2, 7, True), ("hold", 8, 12.5, False), ("lease", 8, 12.5, True), ("lease", 8, 22, False)],
+)
+def test_only_a_delivery_that_a_fault_may_have_cut_short_explains_a_higher_attempt(name, delayed, returned, missed):
+    story = Story(name, interrupts=("a",))
+    story.publish("m", kind=THROTTLED)
+    story.call("m", delayed, "RetryAfter", counted=False)
+    story.call("m", returned, attempt=2)
+    assert story.missed() == ["attempts"] * missed
+
+
+def test_a_message_that_is_dead_lettered_instead_of_delayed_is_found():
+    story = Story()
+    story.publish("m", kind=THROTTLED)
+    story.call("m", 2, "RetryAfter", attempt=MAX_ATTEMPTS, counted=False)
+    story.server.dead.append("m")
+    cell = story.judge()
+    assert [miss.check for miss in cell.misses] == ["attempts"]
+    assert cell.exercised == {"uncounted": 1, "uncounted_on_last_attempt": 1}
+
+
+@pytest.mark.parametrize(("name", "missed"), [("hold", []), ("lease", ["one holder"])])
+def test_only_on_amqp_can_an_interrupted_delay_leave_two_copies(name, missed):
+    story = Story(name, interrupts=("a",))
+    story.publish("m", kind=THROTTLED)
+    story.call("m", INJECTED - DELAY, "RetryAfter", counted=False)
+    story.call("m", INJECTED + 1, process="b-1")
+    story.call("m", INJECTED + 1, process="b-1")
+    assert story.missed() == missed
+
+
+@pytest.mark.parametrize(("attempt", "dead", "misses"), [(1, False, 0), (2, False, 1), (None, True, 1)])
+def test_the_neighbour_of_a_bad_message_pays_nothing(attempt, dead, misses):
+    story = Story("lease-batch")
+    story.publish("m")
+    story.call("m", 2, FAILED, size=2)
+    if attempt:
+        story.call("m", 3, attempt=attempt)
+    story.server.dead += ["m"] * dead
+    assert story.missed() == ["attempts"] * misses
+
+
+@pytest.mark.parametrize(
+    ("attempts", "place", "missed"),
+    [
+        (MAX_ATTEMPTS, "dead", set()),
+        (MAX_ATTEMPTS - 1, "dead", {"attempts"}),
+        (MAX_ATTEMPTS + 1, "dead", {"attempts"}),
+        (1, "waiting", {"progress", "time to recover"}),
+        (MAX_ATTEMPTS, None, {"nothing lost"}),
+    ],
+)
+def test_a_bad_message_is_dead_lettered_at_its_limit(attempts, place, missed):
+    story = Story("breaker-batch")
+    story.publish("m", kind=BAD)
+    for attempt in range(1, attempts + 1):
+        story.call("m", 1 + attempt, FAILED, attempt=attempt)
+    if place:
+        getattr(story.server, place).append("m")
+    assert set(story.missed()) == missed
+
+
+# --- the inboxes
+
+
+@pytest.mark.parametrize(
+    ("effects", "records", "missed"),
+    [
+        (1, 1, []),
+        (2, 1, ["effects once"]),
+        (1, 0, ["effects once"]),
+        (0, 1, ["nothing lost", "effects once"]),
+        (0, 0, ["nothing lost"]),
+    ],
+)
+def test_twins_have_one_effect_and_one_record(effects, records, missed):
+    story = Story("inbox-pool")
+    for message in ("m", "m" + TWIN):
+        story.publish(message)
+        story.call(message, 2, skipped=message != "m")
+    story.server.effects += ["m"] * effects
+    story.server.records += ["m"] * records
+    assert story.missed() == missed
+
+
+def test_an_effect_does_not_hide_the_loss_of_a_twin():
+    story = Story("inbox-pool")
+    story.handled("m")
+    story.publish("m" + TWIN)
+    assert story.missed() == ["nothing lost"]
+
+
+@pytest.mark.parametrize(("outcome", "missed"), [("Cancelled", []), ("OperationFailed", ["attempts"])])
+def test_an_inbox_waits_for_its_database(outcome, missed):
+    story = Story("inbox-pool", interrupts=("a",), isolates=("a",))
+    story.handled("m", HEALED)
+    story.call("m", INJECTED, outcome)
+    assert story.missed() == missed
+
+
+@pytest.mark.parametrize("degraded", [False, True])
+def test_a_worker_that_has_lost_only_its_inbox_may_be_ready_but_not_clean(degraded):
+    story = Story("inbox-pool", isolates=("a",), server_down=True)
+    story.health(INJECTED, HEALED, degraded=degraded)
+    assert story.missed() == ["reports"] * (not degraded)
+
+
+# --- the breakers
+
+
+def outage(*, interval=BREAKER_MAX_WAIT, name="breaker-batch", **health):
+    """Return a story in which three failures open the breaker, and probes follow at this interval."""
+    story = Story(name, service_down=True)
+    probes = [INJECTED + 1 + number * interval for number in range(int((HEALED - INJECTED - 2) / interval))]
+    for number, time in enumerate([INJECTED + 0.1, INJECTED + 0.2, INJECTED + 0.3, *probes]):
+        story.publish(f"m{number}", time)
+        story.call(f"m{number}", time, FAILED)
+        story.call(f"m{number}", HEALED + 1)
+    story.health(INJECTED + 1, HEALED, **{"degraded": True} | health)
+    return story
+
+
+def reasons(story):
+    return [miss.reason for miss in story.judge().misses]
+
+
+def test_a_sound_outage_passes():
+    cell = outage().judge()
+    assert (cell.misses, cell.exercised) == ((), {"calls_in_outage": 22})
+
+
+def test_too_many_calls_in_an_outage_are_found():
+    assert reasons(outage(interval=1)) == ["A service that was down got too many calls."]
+
+
+@pytest.mark.parametrize(
+    ("name", "process", "found"), [("inbox", "a-1", 1), ("inbox", "b-1", 0), ("inbox-pool", "a-1", 0)]
+)
+def test_a_call_that_ignores_a_shared_breaker_is_found(name, process, found):
+    story = outage()
+    story.history.configurations[name] = CONFIGURATIONS[name]
+    story.history.publishes["other"] = Publish("other", name, "fault", PLAIN, INJECTED)
+    story.call("other", INJECTED + 5.2, FAILED, process=process)
+    story.handled("probe", HEALED)
+    cell, _ = check(story.history)
+    assert [miss.reason for miss in cell.misses] == ["An open breaker did not wait between two calls."] * found
+
+
+def test_an_outage_that_health_hides_is_found():
+    assert reasons(outage(degraded=False)) == ["Health did not show an outage of the service."]
+
+
+def test_an_outage_that_health_forgets_is_found():
+    story = outage()
+    story.health(HEALED - 5, HEALED)
+    assert reasons(story) == ["Health did not show an outage of the service."]
+
+
+def test_a_worker_that_an_outage_makes_unready_is_found():
+    assert reasons(outage(ready=False)) == ["A worker was unready during an outage of the service."]
+
+
+def test_a_dead_letter_from_an_outage_is_found():
+    story = outage()
+    story.history.calls["m0"].pop()
+    story.server.dead.append("m0")
+    assert reasons(story) == ["A healthy message was dead-lettered."]
+
+
+@pytest.mark.parametrize(("seconds", "bad_probe", "late"), [(4, False, False), (6, False, True), (6, True, False)])
+def test_work_resumes_within_the_longest_wait(seconds, bad_probe, late):
+    story = outage()
+    story.handled("probe", HEALED)
+    for calls in story.history.calls.values():
+        calls[-1].start, calls[-1].end = HEALED + seconds, HEALED + seconds + 0.1
+    if bad_probe:
+        story.publish("bad", kind=BAD)
+        story.call("bad", HEALED + 1, FAILED, attempt=MAX_ATTEMPTS)
+        story.server.dead.append("bad")
+    (cell,) = check(story.history)
+    assert [miss.check for miss in cell.misses] == ["time to recover"] * late
+
+
 def test_a_call_ends_with_its_process():
     history = History({})
     record = {"event": "called", "time": 1, "process": "a-1", "call": 0, "message": "m", "attempt": 1, "intact": True}
-    history.add(record)
+    history.add(record | {"size": 1})
     history.add_exit(Exit("a-1", 5))
     assert history.calls["m"] == [Call("m", "a-1", 1, 1, 5, None)]
 

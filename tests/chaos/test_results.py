@@ -4,6 +4,7 @@ import attrs
 
 from tests.chaos import page, results
 from tests.chaos.checker import Cell, Miss
+from tests.chaos.configurations import of_server
 
 TEXT = page.PAGE.read_text(encoding="utf-8")
 RUN = {"server": "postgres", "version": "18", "seed": 1, "commit": "abc", "date": "2030-01-01", "load": 0.5}
@@ -35,6 +36,25 @@ def test_a_fault_that_was_not_made_has_no_figures():
     text = page.render(TEXT, [SKIPPED])
     assert "| `reset` |  |  |  |  |  |  | Not run. No time. |" in text
     assert "| `freeze` |  |  |  |  |  |  | Not run. No result is recorded. |" in text
+
+
+def test_the_page_shows_every_fault_and_configuration_of_a_full_run():
+    counts = {"uncounted": 2, "skipped": 30}
+    rows = [
+        row(fault=fault, configuration=name, exercised=counts) | {"server": server}
+        for server in page.TITLES
+        for fault in page.FAULTS
+        for name in of_server(server)
+    ]
+    text, cells = page.render(TEXT, rows), len(page.FAULTS) * len(of_server("postgres"))
+    assert "No result is recorded." not in text
+    assert "`forward`, `inbox`, `inbox-pool`, `breaker-batch`." in text
+    assert f"| PostgreSQL | {2 * cells:,} | 0 | 0 | 0 | 0 | {30 * cells:,} |" in text
+
+
+def test_a_row_need_not_say_what_it_exercised():
+    bare = {name: value for name, value in row().items() if name != "exercised"}
+    assert "No counts are recorded." in page.render(TEXT, [bare])
 
 
 def test_a_run_replaces_only_its_own_cells(tmp_path):

@@ -17,7 +17,7 @@ class Gate:
         self._opened = trio.Event()
 
     def close(self, point, kind):
-        """Hold the next message of this kind that reaches the point: `received`, `running` or `done`."""
+        """Hold the next message of this kind at the point: `received`, `running`, `done` or `committed`."""
         self._point, self._kind, self._held, self._opened = point, kind, {}, trio.Event()
 
     def open(self):

@@ -2,6 +2,7 @@
 
 import time
 from contextlib import contextmanager
+from functools import wraps
 from itertools import count
 
 import attrs
@@ -9,8 +10,10 @@ import trio
 
 from links.sql import transaction
 from settlement import Ack, DeadLetter, Retry, RetryAfter
+from settlement.outcomes import SKIPPED
 from tests.chaos.app.sql import effects_table
-from tests.chaos.messages import DELAY, HEADER, POISON, RETRY
+from tests.chaos.configurations import MAX_ATTEMPTS
+from tests.chaos.messages import BAD, DELAY, HEADER, LAST, POISON, RETRY, THROTTLED, ServiceError, original
 
 WORK = 0.02
 """The seconds that a call takes."""
@@ -27,6 +30,8 @@ class Handlers:
     journal: object
     gate: object
     placeholder: str
+    outage: object
+    """The file that exists while the downstream service is down."""
 
     async def one(self, delivery):
         (outcome,) = await self.batch([delivery])
@@ -34,24 +39,53 @@ class Handlers:
 
     async def batch(self, deliveries):
         await self._reach("received", deliveries)
+        with self._recorded(deliveries) as outcomes:
+            outcomes.extend(await self._handle(deliveries))
+            await self._reach("committed", deliveries)  # without an inbox, this is the same as `done`
+        return outcomes
+
+    def behind(self, inbox):
+        """Return a handler that uses the inbox. Its calls include the inbox's work, and the messages that it skips."""
+
+        async def handle(delivery):
+            (outcome,) = await self._handle([delivery])
+            return outcome
+
+        tracked = inbox.tracked(handle, consumer="lab", id=lambda delivery: original(delivery.message["message"]))
+
+        @wraps(tracked)
+        async def recorded(delivery):
+            await self._reach("received", [delivery])
+            with self._recorded([delivery]) as outcomes:
+                outcomes.append(await tracked(delivery))
+                if outcomes[0] is not SKIPPED:
+                    await self._reach("committed", [delivery])
+            return outcomes[0]
+
+        return recorded
+
+    async def _handle(self, deliveries):
         outcomes = [self._outcome(each) for each in deliveries]
-        with self._recorded(deliveries, outcomes):
-            if self.configuration.transaction:
-                await self._work_in_transaction(*deliveries)
-            else:
-                await self._work(deliveries)
-            await self._reach("done", deliveries)
+        if self.configuration.transaction:
+            await self._work_in_transaction(*deliveries)
+        else:
+            await self._work(deliveries)
+        await self._reach("done", deliveries)
         return outcomes
 
     async def _work(self, deliveries):
         await self._reach("running", deliveries)
         await trio.sleep(WORK)
+        if self.configuration.breaker and self.outage.exists():
+            raise ServiceError("down")
+        if any(each.message["kind"] == BAD for each in deliveries):
+            raise ServiceError("bad message")
 
     async def _work_in_transaction(self, delivery):
         table, mark = effects_table(self.configuration), self.placeholder
         insert = f"INSERT INTO {table} (message, padding) VALUES ({mark}, {mark})"  # noqa: S608
         async with transaction(delivery) as connection:
-            await connection.execute(insert, [delivery.message["message"], PADDING])
+            await connection.execute(insert, [original(delivery.message["message"]), PADDING])
             await self._work([delivery])
             await connection.execute("SELECT 1")  # meets a fault that began while the handler was held
 
@@ -60,27 +94,37 @@ class Handlers:
             await self.gate.reach(point, self.configuration, each)
 
     def _outcome(self, delivery):
-        if delivery.message["kind"] == POISON:
+        kind = delivery.message["kind"]
+        if kind == POISON:
             return DeadLetter("poison")
         # A message that a fault has already held up is not delayed, because that would count as time to recover.
         fresh = time.monotonic() < delivery.message["sent"] + DELAY
-        if delivery.message["kind"] == RETRY and delivery.attempt == 1 and fresh:
+        if kind == RETRY and delivery.attempt == 1 and fresh:
             return Retry() if self.configuration.ordered else RetryAfter(DELAY)  # a delayed row loses its place
+        if kind == LAST and delivery.attempt < MAX_ATTEMPTS and fresh:
+            return Retry()
+        if kind in (THROTTLED, LAST) and delivery.attempt <= MAX_ATTEMPTS and fresh:
+            return RetryAfter(DELAY, counted=False)
         return Ack()
 
     @contextmanager
-    def _recorded(self, deliveries, outcomes):
-        calls = [next(_numbers) for _ in deliveries]
+    def _recorded(self, deliveries):
+        """Yield a list, to which the block adds the outcome of each delivery."""
+        calls, outcomes = [next(_numbers) for _ in deliveries], []
         for call, each in zip(calls, deliveries, strict=True):
             message = each.message["message"]
             intact = each.headers.get(HEADER) == message.encode() and (each.key or None) == self.key
-            self.journal.write("called", call=call, message=message, attempt=each.attempt, intact=intact)
+            self.journal.write(
+                "called", call=call, message=message, attempt=each.attempt, intact=intact, size=len(calls)
+            )
         try:
-            yield
+            yield outcomes
         except BaseException as error:
             outcomes = [error] * len(deliveries)
             raise
         finally:
             for call, each, outcome in zip(calls, deliveries, outcomes, strict=True):
-                self.journal.write("returned", call=call, outcome=type(outcome).__name__)
+                delay = {"delay": outcome.delay, "counted": outcome.counted} if type(outcome) is RetryAfter else {}
+                name, skipped = type(outcome).__name__, outcome is SKIPPED
+                self.journal.write("returned", call=call, outcome=name, skipped=skipped, **delay)
                 self.gate.returned(each)

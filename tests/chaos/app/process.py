@@ -31,6 +31,8 @@ class Route:
     outbox: object = None
     relays: tuple = ()
     """Further subscriptions that each worker runs."""
+    database: object = None
+    """The `SqlBroker` of the handler's effects. By default, they go to the configuration's `side_file`."""
 
 
 class Process:

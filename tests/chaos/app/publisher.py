@@ -12,6 +12,8 @@ from tests.chaos.app.process import Process
 
 INTERVAL = 1 / 3
 TIMEOUT = 10.0
+TWINS = 0.5
+"""The share of an inbox's messages that are published twice."""
 
 
 class Streams:
@@ -33,6 +35,10 @@ class Streams:
         self._finishing = True
         self.use([messages.PLAIN])
 
+    def prolong(self, name):
+        """Let a stream that has finished publish one more plain message."""
+        self._flowing |= {each for each in self._process.routes if each.name == name}
+
     async def flow(self, configuration, route):
         chance = random.Random(f"{self._process.seed} {configuration.name}")  # noqa: S311
         async with connected(route.source.broker):
@@ -41,15 +47,19 @@ class Streams:
                 await trio.sleep(INTERVAL * chance.uniform(0.5, 1.5))
                 if configuration in self._flowing:
                     fault, last = self._fault, self._finishing
-                    kind, padding = chance.choice(self._kinds), chance.choice([0, self._padding])
-                    confirmed = await self._publish(configuration, route, kind, padding)
+                    kind = configuration.kind_for(chance.choice(self._kinds))
+                    padding = chance.choice([0, self._padding])
+                    message = f"{configuration.name}/{self._process.name}/{next(self._numbers)}"
+                    confirmed = await self._publish(configuration, route, message, kind, padding)
+                    if configuration.inbox and chance.random() < TWINS and fault == self._fault:
+                        await self._publish(configuration, route, message + messages.TWIN, kind, padding)
                     if confirmed and last and fault == self._fault:
                         self._flowing.remove(configuration)
                         self._process.journal.write("finished", configuration=configuration.name, fault=fault)
 
-    async def _publish(self, configuration, route, kind, padding):
-        """Publish a message once, so that a duplicate is never the lab's own doing."""
-        message, journal = f"{configuration.name}/{self._process.name}/{next(self._numbers)}", self._process.journal
+    async def _publish(self, configuration, route, message, kind, padding):
+        """Publish a message once, so that a duplicate of its id is never the lab's own doing."""
+        journal = self._process.journal
         body, result, error = messages.encode(message, kind, padding), "confirmed", None
         journal.write("publishing", message=message, configuration=configuration.name, fault=self._fault, kind=kind)
         try:

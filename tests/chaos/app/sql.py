@@ -1,7 +1,7 @@
 """The queue tables of a configuration, and its route through them."""
 
 from actors import Subscription
-from links.sql import AdvisoryLock, Lease, Outbox, OutboxTable, RowLock, SqlBroker, Table, forward
+from links.sql import AdvisoryLock, InboxTable, Lease, Outbox, OutboxTable, RowLock, SqlBroker, Table, forward
 from settlement import Backoff, FailFast, Policy
 from tests.chaos.app.process import Route
 from tests.chaos.configurations import LEASE
@@ -37,8 +37,18 @@ def effects_table(configuration):
     return f"{configuration.queue}_effects"
 
 
-def route(configuration, url, _folder):
-    broker, table, first = SqlBroker(url), queue_table(configuration), relay_table(configuration)
+def inbox_table(configuration):
+    return InboxTable.standard(f"{configuration.queue}_seen")
+
+
+def side_file(configuration, folder):
+    """Return the SQLite file that holds whichever of a configuration's queue and inbox is not on the server."""
+    return folder / f"{configuration.queue}-aside.db"
+
+
+def route(configuration, url, folder):
+    database, table, first = SqlBroker(url), queue_table(configuration), relay_table(configuration)
+    broker = SqlBroker(side_file(configuration, folder)) if configuration.queue_is_aside else database
     claims = {"lease": Lease(LEASE), "row lock": RowLock(), "advisory lock": AdvisoryLock(table.name + "-{id}")}
     group = GROUP if configuration.ordered else None
     source = broker.queue(table, group=group, claim=claims[configuration.claim])
@@ -50,4 +60,4 @@ def route(configuration, url, _folder):
         policy = Policy(on_error=Backoff(), on_undecodable=FailFast())
         relay = Subscription(broker.queue(first, claim=Lease(LEASE)), forward(publisher), policy=policy, concurrency=4)
         return Route(source, broker.publisher(first), relays=(relay,))
-    return Route(source, publisher)
+    return Route(source, publisher, database=database)

@@ -2,30 +2,59 @@
 
 import json
 import signal
-from functools import partial
+from functools import cache, partial
 
 import trio
 
 from actors import BatchSubscription, Runtime, Subscription
-from settlement import Backoff, Policy
+from links.sql import Inbox, SqlBroker
+from settlement import Backoff, Breaker, Policy, Retry, RetryAfter
 from tests.chaos.app.gate import Gate
 from tests.chaos.app.handlers import Handlers
 from tests.chaos.app.process import Process
+from tests.chaos.app.sql import inbox_table, side_file
 from tests.chaos.children import GRACE
+from tests.chaos.configurations import (
+    BREAKER_AFTER,
+    BREAKER_MAX_WAIT,
+    BREAKER_WAIT,
+    CONCURRENCY,
+    MAX_ATTEMPTS,
+    SERVICE_RETRY,
+)
+from tests.chaos.messages import ServiceError, outage_file
 
-CONCURRENCY = 4
 SAMPLE_INTERVAL = 0.5
 REPUBLISH_INTERVAL = 2.0
 
 
+@cache
+def breaker_named(name):
+    return Breaker(ServiceError, after=BREAKER_AFTER, wait=BREAKER_WAIT, max_wait=BREAKER_MAX_WAIT) if name else None
+
+
 def make_runtime(process, gate, configuration, route):
     on_sqlite = process.server == "sqlite"
-    handlers = Handlers(configuration, route.key, process.journal, gate, "?" if on_sqlite else "%s")
-    alone = (configuration.ordered and configuration.claim) or (configuration.transaction and on_sqlite)
-    policy = Policy(max_attempts=8, dead_letter=configuration.dead_letters, on_error=Backoff())
+    placeholder = "?" if on_sqlite or not route.database else "%s"
+    handlers = Handlers(configuration, route.key, process.journal, gate, placeholder, outage_file(process.folder))
+    locks_its_queue = configuration.transaction and on_sqlite and not configuration.queue_is_aside
+    alone = (configuration.ordered and configuration.claim) or locks_its_queue
+    # An immediate retry keeps a batch together, so that its neighbours would share all of a bad message's attempts.
+    failures = {ServiceError: RetryAfter(SERVICE_RETRY) if configuration.breaker else Retry()}
+    policy = Policy(
+        max_attempts=MAX_ATTEMPTS, dead_letter=configuration.dead_letters, on_error=Backoff(), failures=failures
+    )
     options = {"decode": json.loads, "policy": policy, "concurrency": 1 if alone else CONCURRENCY}
+    options["breaker"] = breaker_named(configuration.breaker)
     if configuration.batch:
-        subscription = BatchSubscription(route.source, handlers.batch, size=5, wait=0.4, **options)
+        subscription = BatchSubscription(
+            route.source, handlers.batch, size=5, wait=0.4, isolate_failures=True, **options
+        )
+    elif configuration.inbox:
+        database = route.database or SqlBroker(side_file(configuration, process.folder))
+        subscription = Subscription(
+            route.source, handlers.behind(Inbox(inbox_table(configuration), database)), **options
+        )
     else:
         handler = route.outbox.tracked(handlers.one) if route.outbox else handlers.one
         subscription = Subscription(route.source, handler, **options)
@@ -51,6 +80,7 @@ async def report(journal, runtimes):
                 "health",
                 health={name: (each.ready, each.degraded) for name, each in health.items()},
                 problems=[f"{name}: {problem}"[:300] for name, each in health.items() for problem in each.problems],
+                tripped=[name for name, each in health.items() if any("breaker" in p.operation for p in each.problems)],
             )
         await trio.sleep(SAMPLE_INTERVAL)
 

@@ -78,7 +78,7 @@ class Amqp(Backend):
 
     def leftovers(self, configuration):
         waiting = self.take_all(configuration.queue) + self.stored(configuration)
-        return Leftovers.of(waiting, self.dead_letters(configuration))
+        return Leftovers.of(waiting, self.dead_letters(configuration), *self.read_inbox(configuration))
 
     def is_up(self):
         with suppress(OSError):
@@ -103,6 +103,7 @@ class RabbitMq(Amqp):
             self.url = self.server.url
             self.version = self._manage("GET", "overview")["rabbitmq_version"]
             self.create_delays_table()
+            self.create_inboxes()
             for each in self.configurations.values():
                 arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": each.dead_letters}
                 if each.delays == "Copies":  # an exchange would receive the rejected originals
@@ -139,6 +140,7 @@ class Artemis(Amqp):
         with activemq.running_server("artemis") as self.server:
             self.url, self.version, self._given_up = self.server.url, activemq.VERSIONS["artemis"], []
             self.create_delays_table()
+            self.create_inboxes()
             for each in self.configurations.values():
                 self.take_all(each.queue)  # creates it
             yield

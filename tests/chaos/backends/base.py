@@ -3,6 +3,8 @@
 from contextlib import contextmanager
 from types import MappingProxyType
 
+from tests.chaos.backends.tables import create_effects, read_effects, side_session
+
 NOT_APPLICABLE, NOT_RUN = "not applicable", "not run"
 
 
@@ -37,6 +39,24 @@ class Backend:
     def empty(self, names):
         """Return those of these configurations of which the server is known to hold no unfinished message."""
         raise NotImplementedError
+
+    def has_dead_lettered(self, configuration, messages):
+        """Return whether all of these messages are dead letters. Only a backend that cannot count is asked."""
+        raise NotImplementedError
+
+    def create_inboxes(self):
+        """Create the SQLite databases of a broker's inboxes."""
+        for each in self.configurations.values():
+            if each.inbox:
+                with side_session(each, self.folder) as execute:
+                    create_effects(execute, each, "sqlite")
+
+    def read_inbox(self, configuration):
+        """Return the effects and the records in one of these databases."""
+        if not configuration.inbox:
+            return (), ()
+        with side_session(configuration, self.folder) as execute:
+            return read_effects(execute, configuration)
 
     def leftovers(self, configuration):
         """Return the configuration's `Leftovers`. No worker is running."""

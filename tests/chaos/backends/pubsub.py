@@ -3,6 +3,7 @@
 import re
 import sys
 import time
+from collections import defaultdict
 from contextlib import contextmanager
 from functools import partial
 from types import MappingProxyType
@@ -44,6 +45,8 @@ class PubSub(Backend):
             self.url, self._leases_end = f"grpc://{address}", None
             self._publisher = PublisherClient(transport=PublisherGrpcTransport(channel=channel))
             self._subscriber = SubscriberClient(transport=SubscriberGrpcTransport(channel=channel))
+            self._taken = defaultdict(dict)
+            self.create_inboxes()
             for each in self.configurations.values():
                 self._create(each.dead_letters)
                 self._create(each.queue, enable_message_ordering=each.ordered)
@@ -58,12 +61,19 @@ class PubSub(Backend):
     def empty(self, names):
         return set(names)
 
-    def _take_all(self, name):
-        taken, subscription = {}, _subscription(name)
+    def has_dead_lettered(self, configuration, messages):
+        name = configuration.dead_letters
+        if messages <= {id_in(each.data) for each in self._taken[name].values()}:
+            return True
+        return messages <= {body for body, _ in self._take_all(name, timeout=0.2)}
+
+    def _take_all(self, name, timeout=1.5):
+        """Empty a subscription, and return the id and the header of each message that was ever taken from it."""
+        taken, subscription = self._taken[name], _subscription(name)
         for _ in range(MAX_PULLS):
             try:
                 request = {"subscription": subscription, "max_messages": 1000}
-                received = self._subscriber.pull(request, retry=None, timeout=1.5).received_messages
+                received = self._subscriber.pull(request, retry=None, timeout=timeout).received_messages
             except DeadlineExceeded:
                 received = []
             if not received:
@@ -76,7 +86,8 @@ class PubSub(Backend):
     def leftovers(self, configuration):
         self._leases_end = self._leases_end or time.monotonic() + LEASE + 1  # a leased message cannot be pulled
         time.sleep(max(self._leases_end - time.monotonic(), 0))
-        return Leftovers.of(self._take_all(configuration.queue), self._take_all(configuration.dead_letters))
+        waiting, dead = self._take_all(configuration.queue), self._take_all(configuration.dead_letters)
+        return Leftovers.of(waiting, dead, *self.read_inbox(configuration))
 
 
 class Emulator(PubSub):

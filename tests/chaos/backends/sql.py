@@ -13,12 +13,11 @@ import pymysql
 from links.sql import Outbox, SqlBroker
 from tests.chaos.app.sql import GROUP, effects_table, queue_table, relay_table
 from tests.chaos.backends.base import Backend
+from tests.chaos.backends.tables import TIMEOUT, create_effects, read_effects, session_of, side_session
 from tests.chaos.history import Leftovers
 from tests.chaos.messages import HEADER, id_in
 from tests.servers import mysql, postgres
 from tests.servers.folders import temporary_folder
-
-TIMEOUT = 30
 
 
 def _header(column):
@@ -28,22 +27,19 @@ def _header(column):
 
 class Sql(Backend):
     transport = "sql"
-    dialect = serial = ""
+    dialect = ""
 
     def connect(self, configuration=None):
         """Return a new connection that commits each statement."""
         raise NotImplementedError
 
-    @contextmanager
     def session(self, configuration=None):
-        """Yield a function that runs a statement and returns its rows."""
-        with closing(self.connect(configuration)) as connection, closing(connection.cursor()) as cursor:
+        """Return a context manager that yields a function which runs a statement and returns its rows."""
+        return session_of(self.connect(configuration))
 
-            def execute(statement):
-                cursor.execute(statement)
-                return list(cursor.fetchall()) if cursor.description else []
-
-            yield execute
+    def queue_session(self, configuration):
+        """Return a session in the database that has the configuration's queue."""
+        return side_session(configuration, self.folder) if configuration.queue_is_aside else self.session(configuration)
 
     def execute(self, *statements):
         """Run statements in a new session, and return the rows of the last."""
@@ -52,15 +48,16 @@ class Sql(Backend):
 
     def create_tables(self):
         for each in self.configurations.values():
-            statements = queue_table(each).ddl_statements(self.dialect)
-            statements.append(f"CREATE TABLE {effects_table(each)} (id {self.serial}, message text, padding text)")
+            statements = queue_table(each).ddl_statements("sqlite" if each.queue_is_aside else self.dialect)
             if each.relay == "outbox":
                 statements += Outbox(relay_table(each), SqlBroker(self.address(each))).ddl_statements()
             elif each.relay:
                 statements += relay_table(each).ddl_statements(self.dialect)
-            with self.session(each) as execute:
+            with self.queue_session(each) as execute:
                 for statement in statements:
                     execute(statement)
+            with self.session(each) as execute:
+                create_effects(execute, each, self.dialect)
 
     def _unfinished(self, configuration):
         """Return a query for the bodies of the unfinished messages."""
@@ -71,19 +68,29 @@ class Sql(Backend):
             query += f" UNION ALL SELECT body FROM {configuration.queue}_relay"
         return query + (" WHERE done_at IS NULL" if configuration.relay == "outbox" else "")
 
+    def _is_empty(self, name):
+        with self.queue_session(self.configurations[name]) as execute:
+            return not execute(self._unfinished(self.configurations[name]))
+
     def empty(self, names):
-        queries = [f"SELECT '{n}' WHERE NOT EXISTS ({self._unfinished(self.configurations[n])})" for n in names]
-        return {name for (name,) in self.execute(" UNION ALL ".join(queries))} if names else set()
+        aside = [name for name in names if self.configurations[name].queue_is_aside]
+        others = [self.configurations[name] for name in names if name not in aside]
+        queries = [f"SELECT '{each.name}' WHERE NOT EXISTS ({self._unfinished(each)})" for each in others]
+        rows = self.execute(" UNION ALL ".join(queries)) if others else []
+        return {name for (name,) in rows} | set(filter(self._is_empty, aside))
 
     def leftovers(self, configuration):
         place = configuration.dead_letters
         if configuration.ordered:
             place = f"{configuration.queue} WHERE queue = '{place}'"
         with self.session(configuration) as execute:
+            effects, records = read_effects(execute, configuration)
+        with self.queue_session(configuration) as execute:
             return Leftovers.of(
                 [(id_in(body), None) for (body,) in execute(self._unfinished(configuration))],
                 [(id_in(body), _header(headers)) for body, headers in execute(f"SELECT body, headers FROM {place}")],
-                [row[0] for row in execute(f"SELECT message FROM {effects_table(configuration)} ORDER BY id")],
+                effects,
+                records,
             )
 
     def is_up(self):
@@ -106,7 +113,7 @@ END $$
 
 
 class Postgres(Sql):
-    dialect, serial = "postgresql", "bigserial PRIMARY KEY"
+    dialect = "postgresql"
 
     @contextmanager
     def running(self):
@@ -116,8 +123,9 @@ class Postgres(Sql):
             self.create_tables()
             self.execute(_SLOW_COMMIT)
             for each in self.configurations.values():
+                table = effects_table(each) if each.queue_is_aside else each.queue
                 self.execute(
-                    f"CREATE CONSTRAINT TRIGGER slow AFTER INSERT OR UPDATE OR DELETE ON {each.queue} "
+                    f"CREATE CONSTRAINT TRIGGER slow AFTER INSERT OR UPDATE OR DELETE ON {table} "
                     "INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION commit_slowly()"
                 )
             yield
@@ -134,15 +142,13 @@ class Postgres(Sql):
 
     @contextmanager
     def slow_commits(self, seconds):
-        """Make a deferred trigger sleep once in each commit that changes a queue table."""
+        """Make a deferred trigger sleep once in each commit that changes a queue table, or that an inbox makes."""
         self.execute(f"UPDATE slowness SET seconds = {seconds}")
         yield
         self.execute("UPDATE slowness SET seconds = 0")
 
 
 class MySql(Sql):
-    serial = "bigint AUTO_INCREMENT PRIMARY KEY"
-
     @contextmanager
     def running(self):
         self.dialect = self.name
@@ -178,7 +184,7 @@ class MySql(Sql):
 class Sqlite(Sql):
     """Each configuration has its own file, because a handler transaction locks all of it."""
 
-    dialect, serial = "sqlite", "INTEGER PRIMARY KEY"
+    dialect = "sqlite"
     impossible = MappingProxyType(
         {
             "network": "SQLite has no network.",
@@ -204,11 +210,7 @@ class Sqlite(Sql):
         return sqlite3.connect(self._files / f"{configuration.queue}.db", isolation_level=None, timeout=TIMEOUT)
 
     def empty(self, names):
-        def is_empty(configuration):
-            with self.session(configuration) as execute:
-                return not execute(self._unfinished(configuration))
-
-        return {name for name in names if is_empty(self.configurations[name])}
+        return set(filter(self._is_empty, names))
 
     def is_up(self):
         return True
