@@ -128,8 +128,8 @@ class Case:
         return sorted(calls, key=lambda call: call.start)
 
     def next_call(self, call):
-        """Return the first call for the same message that started after this one had ended, or None."""
-        later = (each for each in self.history.calls[call.message] if each.start >= call.end and each is not call)
+        """Return the first call for the same copy of a message that started after this one had ended, or None."""
+        later = (each for each in self.history.calls[call.message] if each.copy == call.copy and each.start > call.end)
         return min(later, key=lambda each: each.start, default=None)
 
     def met_outage(self, call):
@@ -263,8 +263,6 @@ def free_returns_use_no_attempt(case):
         following = case.next_call(call)
         if not following or following.attempt == call.attempt:
             continue
-        if configuration.relay and (episode.interrupts or following.attempt < call.attempt):
-            continue  # it may be another copy
         # A delivery that a fault cuts short counts, even if no handler saw it. A row then waits for its lease to end.
         leased = configuration.claim and following.start < call.start + configuration.lease / 2
         if not episode.interrupts or following.start < episode.injected or leased:
@@ -411,6 +409,8 @@ def one_holder(case):
                 break  # the fault may have come between publishing the copy and accepting the original
             running = [each for each in running if each.end > call.start]
             for holder in running:
+                if not configuration.claim and holder.copy != call.copy:
+                    continue  # Pub/Sub has stored a repeated publish as another message
                 if holder.worker not in episode.interrupts or call.start < expiry:
                     example = f"{call.message} in {call.process}, {holder.message} in {holder.process}"
                     yield Miss("one holder", "Two handlers held a message at once under a valid claim.", example)
@@ -424,9 +424,9 @@ def no_early_retry(case):
     for publish in case.publishes:
         calls = case.calls(publish)
         delayed = next((call for call in calls if call.outcome == "RetryAfter"), None)
-        if not delayed or (not delayed.counted and case.configuration.relay and episode.interrupts):
-            continue  # the return of a relayed message cannot be told from another copy with the same attempt
-        counted = next((call for call in calls if call.attempt > delayed.attempt), None)
+        if not delayed:
+            continue
+        counted = next((call for call in calls if call.copy == delayed.copy and call.attempt > delayed.attempt), None)
         retry = counted if delayed.counted else case.next_call(delayed)
         if not retry or retry.start >= delayed.end + delayed.delay - CLOCK_ERROR:
             continue

@@ -43,6 +43,8 @@ class Call:
     """Whether the header and the key were those that were published."""
     size: int = 1
     """The number of messages in its batch."""
+    copy: str = ""
+    """The server's id, which tells apart the copies that a relay or a repeated publish has made. AMQP has none."""
     delay: float = DELAY
     counted: bool = True
     """Like `delay`, a field of the outcome if that is `RetryAfter`."""
@@ -155,7 +157,9 @@ class History:
             case {"event": "published", "message": message}:
                 self.publishes[message].end, self.publishes[message].result = time, record["result"]
             case {"event": "called", "message": message}:
-                call = Call(message, process, record["attempt"], time, intact=record["intact"], size=record["size"])
+                call = Call(
+                    message, process, record["attempt"], time, **{e: record[e] for e in ("intact", "size", "copy")}
+                )
                 self.calls[message].append(call)
                 self._running[process, record["call"]] = call
             case {"event": "returned"}:

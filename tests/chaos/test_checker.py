@@ -317,6 +317,16 @@ def test_only_on_amqp_can_an_interrupted_delay_leave_two_copies(name, missed):
     assert story.missed() == missed
 
 
+@pytest.mark.parametrize(("copy", "missed"), [("1", ["one holder", "no early retry"]), ("2", [])])
+def test_a_publish_that_pubsub_stored_twice_is_two_messages(copy, missed):
+    story = Story("plain", interrupts=("b",))
+    story.publish("m", INJECTED, THROTTLED)
+    story.call("m", INJECTED + 1, "RetryAfter", counted=False, copy="1")
+    story.call("m", INJECTED + 1, "Cancelled", copy=copy)
+    story.call("m", INJECTED + 2, copy=copy)
+    assert story.missed() == missed
+
+
 @pytest.mark.parametrize(("attempt", "dead", "misses"), [(1, False, 0), (2, False, 1), (None, True, 1)])
 def test_the_neighbour_of_a_bad_message_pays_nothing(attempt, dead, misses):
     story = Story("lease-batch")
@@ -472,7 +482,7 @@ def test_work_resumes_within_the_longest_wait(seconds, bad_probe, late):
 def test_a_call_ends_with_its_process():
     history = History({})
     record = {"event": "called", "time": 1, "process": "a-1", "call": 0, "message": "m", "attempt": 1, "intact": True}
-    history.add(record | {"size": 1})
+    history.add(record | {"size": 1, "copy": ""})
     history.add_exit(Exit("a-1", 5))
     assert history.calls["m"] == [Call("m", "a-1", 1, 1, 5, None)]
 

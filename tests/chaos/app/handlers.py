@@ -114,9 +114,8 @@ class Handlers:
         for call, each in zip(calls, deliveries, strict=True):
             message = each.message["message"]
             intact = each.headers.get(HEADER) == message.encode() and (each.key or None) == self.key
-            self.journal.write(
-                "called", call=call, message=message, attempt=each.attempt, intact=intact, size=len(calls)
-            )
+            fields = {"intact": intact, "size": len(calls), "copy": "" if self.configuration.delays else each.id}
+            self.journal.write("called", call=call, message=message, attempt=each.attempt, **fields)
         try:
             yield outcomes
         except BaseException as error:
