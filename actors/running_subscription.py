@@ -83,9 +83,9 @@ class RunningSubscription:
         publishers = Publishers(self.source.broker)
         self._timer = DelayTimer(self.source.copies, publishers, self.recorder, drain)
         isolation = Isolation(self.recorder, subscription.policy)
-        self._breaker = subscription.breaker and BreakerMember(
-            subscription.breaker, subscription, self._throttle, self.recorder, self._breaker_changed
-        )
+        self._breaker: BreakerMember | None = None
+        if (breaker := subscription.breaker) is not None:
+            self._breaker = BreakerMember(breaker, subscription, self._throttle, self.recorder, self._breaker_changed)
         self._services = Services(
             subscription,
             self.recorder,
@@ -304,5 +304,5 @@ class RunningSubscription:
             state=state_after(cause),
             reason=cause.value,
             oldest_handler=None if session is None else session.oldest_handler,
-            breaker=self._breaker and self._throttle.phase.value,
+            breaker=None if self._breaker is None else self._throttle.phase.value,
         )

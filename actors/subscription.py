@@ -167,8 +167,8 @@ class BatchSubscription(Generic[T]):
         middleware: As for `Subscription`, but called with the list of deliveries.
         stuck_after: As for `Subscription`.
         breaker: As for `Subscription`. A call that acknowledges any delivery is a success, and a probe has only one.
-        isolate_failures: If True and the handler raises for several deliveries, it is called again at once for each
-            alone, in order and with the same `attempt`. The policy then applies only to those that fail alone.
+        isolate_failures: If True and the handler raises for several deliveries, it is next called for each of them
+            alone, with the same `attempt`. The policy then applies only to those that fail alone.
     """
 
     source: Source[Any]

@@ -58,13 +58,8 @@ class Backlog:
         """Whether a pause or the breaker keeps the deliveries here."""
         return self._throttle.stopped
 
-    @property
-    def next_start(self) -> float:
-        """When the rate limit allows the next delivery."""
-        return self._throttle.next_start
-
     def count_start(self) -> None:
-        """Count a delivery against the rate limit. Only one that did not come from `take` needs this."""
+        """Count a delivery against the rate limit. Only a probe needs this, since `take` does it."""
 
     def put_first(self, batch: Sequence[Received[Any]]) -> None:
         """Insert deliveries ahead of the others."""

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, cast
 
-import trio
-
 from actors.session.collector import BatchCollector
 from actors.session.task_context import TaskContext
 from actors.session.worker import ACK, Handled, Worker, WorkerContext, describe
@@ -38,10 +36,6 @@ class BatchWorker(Worker):
                 await self._handle([received for received in batch if self._may_start(received)])
 
     async def _handle(self, batch: list[Received[Any]]) -> None:
-        await self._apply_outcomes(await self._call_for(batch))
-
-    async def _call_for(self, batch: list[Received[Any]]) -> list[Handled]:
-        """Decode and handle the deliveries, and return the outcomes that have yet to be applied."""
         readable: list[tuple[Received[Any], Delivery[Any]]] = []
         undecodable: list[Handled] = []
         for received in batch:
@@ -53,37 +47,32 @@ class BatchWorker(Worker):
         if undecodable and not (readable and undecodable[0].received.claim is not None):  # a claim settles as a whole
             await self._apply_outcomes(undecodable)
             undecodable = []
-            if await self._put_off([received for received, _ in readable]):
-                return []
+            if self._drain.requested.is_set() or self._backlog.stopped:  # that began during the settlement
+                self._in_flight.restart(unstarted := [received for received, _ in readable])
+                self._backlog.put_first(unstarted)
+                return
             readable = [(received, delivery) for received, delivery in readable if self._may_start(received)]
         if not readable:
-            return []
+            return
         held = [received for received, _ in readable]
         called = await self._call(self._subscription.handler, [delivery for _, delivery in readable], held)
         if called is None:
             await self._release(held)  # one lost lease cancels the batch, so release the others now
-            return undecodable
+            await self._apply_outcomes(undecodable)
+            return
         result, failure = called
         if failure is not None and self._isolates(held):
-            return [*undecodable, *await self._call_for_each(held, failure)]
-        return [*undecodable, *self._outcomes(held, result, failure)]
-
-    async def _put_off(self, unstarted: Sequence[Received[Any]]) -> bool:
-        """If a drain, a pause or the breaker has come since they left the backlog, return them and return True."""
-        if self._drain.requested.is_set():
-            await self._release(unstarted)
-        elif self._backlog.stopped:
-            self._backlog.put_first(unstarted)
+            self._split(held, failure)
+            await self._apply_outcomes(undecodable)
         else:
-            return False
-        return True
+            await self._apply_outcomes([*undecodable, *self._outcomes(held, result, failure)])
 
     def _isolates(self, batch: Sequence[Received[Any]]) -> bool:
         return self._subscription.isolate_failures and len(batch) > 1
 
-    async def _call_for_each(self, batch: list[Received[Any]], failure: Exception) -> list[Handled]:
-        """Handle the deliveries of a failed batch one by one. Cancellation: the rest count as not started."""
-        name, backlog = self._subscription.name, self._backlog
+    def _split(self, batch: list[Received[Any]], failure: Exception) -> None:
+        """Return the deliveries of a failed batch to the backlog, each to be handled alone."""
+        name = self._subscription.name
         log.warning(
             "%s: the handler failed for %s; each is now handled alone, without using an attempt",
             *(name, describe(batch)),
@@ -91,20 +80,7 @@ class BatchWorker(Worker):
             extra=log_fields(name),
         )
         self._in_flight.restart(batch)
-        outcomes: list[Handled] = []
-        for index, received in enumerate(batch):
-            while (wait := backlog.next_start - trio.current_time()) > 0 and not backlog.stopped:
-                if not await self._drain.unless_requested(wait):
-                    break
-            if await self._put_off(batch[index:]):
-                break
-            if self._may_start(received):
-                backlog.count_start()
-                outcomes += await self._call_for([received])
-            if received.claim is None:
-                await self._apply_outcomes(outcomes)
-                outcomes = []
-        return outcomes
+        self._collector.split(batch)
 
     def _acked(self, batch: Sequence[Received[Any]], result: object) -> Sequence[Received[Any]]:
         if not isinstance(result, Sequence):

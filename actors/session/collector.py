@@ -7,7 +7,9 @@ finds every unstarted delivery in one place.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Any
+from weakref import WeakSet
 
 import trio
 
@@ -26,6 +28,12 @@ class BatchCollector:
         self._wait = wait
         self._due = math.inf
         """When the batch that is being filled starts even if it is not full."""
+        self._alone = WeakSet[Received[Any]]()
+
+    def split(self, batch: Sequence[Received[Any]]) -> None:
+        """Hand out these deliveries again, before all others, and each in a batch of its own."""
+        self._alone.update(batch)
+        self._backlog.put_first(batch)
 
     async def next_batch(self) -> list[Received[Any]]:
         """Wait for a batch, which is empty once the backlog has ended. Cancellation: no delivery is taken."""
@@ -48,12 +56,18 @@ class BatchCollector:
             return False
         if len(backlog) >= self._size or backlog.first.claim is not None or backlog.closed:
             return False
+        if backlog.first in self._alone:
+            return False
         now = trio.current_time()
         self._due = min(self._due, now + self._wait)
         return now < self._due
 
     def _complete(self, batch: list[Received[Any]]) -> list[Received[Any]]:
-        claim = batch[0].claim
-        while len(batch) < self._size and (received := self._backlog.take_from_claim(claim)) is not None:
+        backlog, claim, alone = self._backlog, batch[0].claim, self._alone or None
+        if alone is not None and batch[0] in alone:
+            return batch
+        while len(batch) < self._size and not (alone is not None and backlog.first in alone):
+            if (received := backlog.take_from_claim(claim)) is None:
+                break
             batch.append(received)
         return batch

@@ -155,11 +155,12 @@ class InFlight:
         received.started = True
 
     def restart(self, batch: Sequence[Received[Any]]) -> None:
-        """Undo `start`, for deliveries whose failed call is not to count. Those that were revoked are unaffected."""
+        """Undo `start`, for deliveries that are about to return to the backlog. Those that were revoked are unaffected."""
         for received in batch:
             if received in self._states:
                 self._states[received], received.started = None, False
                 self._will_handle_again(received)
+        self._wake()  # a pause may be waiting for them
 
     def hand_over(self, received: Received[Any], holder: Holder) -> bool:
         """Give a delivery to another holder. Return False if it has been revoked."""

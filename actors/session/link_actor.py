@@ -217,11 +217,13 @@ class LinkActor:
         return self.in_flight.taken - len(backlog) - len(self.in_flight.aside) - len(self._suspects)
 
     def _load(self, backlog: Backlog) -> Load | None:
-        if self._drain.requested.is_set() or (backlog.stopped and backlog.idle_workers):
+        probing = len(self._workers) > self._subscription.concurrency  # the others wait for it
+        idle_workers = 0 if probing else backlog.idle_workers
+        if self._drain.requested.is_set() or (backlog.stopped and idle_workers):
             return None
         in_flight, now = self.in_flight, self.in_flight.now()
         return Load(
-            idle_workers=backlog.idle_workers,
+            idle_workers=idle_workers,
             running=self._running_handlers,
             waiting=len(backlog),
             may_receive=self._ending is None and in_flight.free_slots > 0,

@@ -41,7 +41,7 @@ async def probe(
         first, now, start = backlog.first, trio.current_time(), math.inf
         if first is not None and circuit.wants_probe and not (throttle.paused or drain.requested.is_set()):
             key = breaker.key(first)
-            start = max(circuit.offer_at(key), backlog.next_start, now + BUSY_CHECK if is_full() else now)
+            start = max(circuit.offer_at(key), throttle.next_start, now + BUSY_CHECK if is_full() else now)
             if start <= now:
                 backlog.remove_first()
                 if circuit.choose(key, now):

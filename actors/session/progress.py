@@ -58,7 +58,7 @@ def obstacle(load: Load, stuck_after: float) -> str | None:
 async def watch_progress(
     stuck_after: float, load: Callable[[], Load | None], in_flight: InFlight, recorder: LedgerRecorder
 ) -> None:
-    """Keep the subscription degraded while it is stuck. `load` returns None if a pause or a drain is the reason.
+    """Keep the subscription degraded while it is stuck. `load` returns None if it is stopped on purpose.
 
     Cancellation: the report is withdrawn.
     """

@@ -56,7 +56,7 @@ def action(weight: float, **choices: Sequence[Any]) -> Callable[[Any], Any]:
     queue=("a", *QUEUES),
     count=(1, 1, 1, 3, 9),
     seconds=(0, 0, 0, 0, 1, 30, 1000, 7200),
-    result=(*["ack"] * 7, "raise", "retry", "delay", "drop", "dead letter", "dead letter", "crash", "crash"),
+    result=(*["ack"] * 8, "raise", "retry", "delay", "throttled", "refused", "drop", *["dead letter", "crash"] * 2),
     times=(1, 2, 99),
     process=(None, None, None, 0, 1),
 )
@@ -101,6 +101,8 @@ async def publish(world: World, step: Any) -> None:
     grace=(15, 0, 60),
     patient=(False, True),
     stuck_after=(300, 40),
+    breaker=(False, True, True),
+    isolate=(False, True),
 )
 async def start(world: World, step: Any) -> None:
     await world.start(step)
@@ -268,6 +270,18 @@ async def disturb(world: World, step: Any) -> None:
     fault = Fault(step.queue, None, costly=True)
     _inject(world, fault, step.seconds, partial(setattr, faults, name, value), partial(setattr, faults, name, 0))
     world.server.store(step.queue).wake()
+
+
+@action(3, seconds=(*DURATIONS, 7200))
+async def stop_service(world: World, step: Any) -> None:
+    """Make every handler fail, while the broker works."""
+
+    async def finish() -> None:
+        await world.sleep(step.seconds)
+        world.outages -= 1
+
+    world.outages += 1
+    world.nursery.start_soon(finish)
 
 
 @action(0.5, queue=QUEUES, seconds=DURATIONS)

@@ -13,8 +13,9 @@ A check is a function that asserts. It runs at one kind of moment:
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
+from itertools import pairwise
 from typing import Any
 
 from actors import LinkGaveUp
@@ -23,7 +24,19 @@ from links.memory import Returned, Settled
 from settlement import OutgoingMessage
 from settlement.groups import leaves
 from tests.simulation.actions import visible_state
-from tests.simulation.world import CLOSE_TIMEOUT, DEAD, HAS_STATES, Call, Consumer, Message, Visit, Worker, World, now
+from tests.simulation.world import (
+    CLOSE_TIMEOUT,
+    DEAD,
+    HAS_STATES,
+    MAX_WAIT,
+    Call,
+    Consumer,
+    Message,
+    Visit,
+    Worker,
+    World,
+    now,
+)
 
 SOON = 20.0
 """Seconds within which a message starts: 10 to wind down for an isolation, and 8 for the isolation to end."""
@@ -34,6 +47,8 @@ RECOVERY = 100.0
 ROUNDING = 0.011
 LATE = 1.1
 """A subscription looks ten times within `stuck_after`, so its report can be a tenth late."""
+BREAKER = "the service behind the breaker"
+SERVICE_ERRORS = ("outage", "refused")
 
 CHECKS: defaultdict[str, list[Callable[..., None]]] = defaultdict(list)
 
@@ -58,6 +73,20 @@ def problems(consumer: Consumer) -> list[Any]:
     return [each for each in consumer.worker.health.problems if each.name in names]
 
 
+def is_tripped(consumer: Consumer) -> bool:
+    return any(each.operation == BREAKER for each in problems(consumer))
+
+
+def breaker_of(consumer: Consumer | None) -> Any:
+    return consumer.worker.process.breaker if consumer is not None and consumer.worker.options.breaker else None
+
+
+def visits_behind(world: World, breaker: Any) -> list[Visit]:
+    return [
+        each for message in world.messages.values() for each in message.visits if breaker_of(each.consumer) is breaker
+    ]
+
+
 def troubled(world: World, consumer: Consumer) -> bool:
     return world.troubled(consumer.queue, consumer.worker.process, now() - RECOVERY)
 
@@ -80,7 +109,7 @@ def is_finished(visit: Visit) -> bool:
 
 def may_have_the_copy(visit: Visit) -> bool:
     """Whether a retry copy waits in this delivery's worker, or was lost there in a way that the manual describes."""
-    if visit.result not in ("delay", "raise") or not isinstance(visit.end, Settled):
+    if visit.result not in ("delay", "throttled", "raise", *SERVICE_ERRORS) or not isinstance(visit.end, Settled):
         return False
     worker = visit.consumer.worker
     ledger = worker.runtime.ledger(visit.consumer.name)
@@ -186,9 +215,8 @@ def one_message_stops_at_most_one_worker(world: World) -> None:
         blocked = each.worker.health.state == "starting" and any(
             troubled(world, sibling) for sibling in each.worker.consumers
         )
-        return could_start(world, each) and not (
-            is_full(each) or holds_suspect(world, each) or troubled(world, each) or blocked or has_lost_a_lease(each)
-        )
+        excused = is_full(each) or holds_suspect(world, each) or troubled(world, each) or has_lost_a_lease(each)
+        return could_start(world, each) and not (excused or blocked or is_tripped(each))
 
     for consumer, since in lasting(world, "unexplained", unexplained):
         assert not overdue(world, consumer, since), (
@@ -197,9 +225,53 @@ def one_message_stops_at_most_one_worker(world: World) -> None:
 
 
 @check("idle")
+def an_open_breaker_keeps_probing(world: World) -> None:
+    def peers(consumer: Consumer) -> list[Consumer]:
+        return [each for each in world.consumers.values() if breaker_of(each) is breaker_of(consumer)]
+
+    def could_probe(each: Consumer) -> bool:
+        if not is_tripped(each) or each.worker.health.state == "starting" or troubled(world, each):
+            return False
+        waits = any(visit.started is None and visit.attempt <= world.max_attempts for visit in each.held)
+        free = not any(peer.calls for peer in peers(each)) and (waits or not each.held)
+        return free and could_start(world, each) and not holds_suspect(world, each)
+
+    for consumer, began in lasting(world, "could probe", could_probe):
+        since = max(began, *(each.last_start for each in peers(consumer)))
+        assert not overdue(world, consumer, since, MAX_WAIT), f"{consumer} has tried nothing since {since:g} s"
+
+
+@check("idle")
+def a_breaker_is_open_only_after_failures(world: World) -> None:
+    for consumer, since in lasting(world, "tripped", is_tripped):
+        state, health = consumer.worker.statistics[consumer.name].state, consumer.worker.health
+        assert state != "consuming", f"{consumer} is consuming, although its breaker is open"
+        if since == now():
+            failures = [each for each in visits_behind(world, breaker_of(consumer)) if each.result in SERVICE_ERRORS]
+            assert len(failures) >= 3, f"the breaker of {consumer} opened after {len(failures)} failures"
+        if health.state == "running" and not any(troubled(world, each) for each in consumer.worker.consumers):
+            assert health.ready, f"an open breaker made {consumer.worker.name} unready"
+
+
+@check("start")
+def an_open_breaker_starts_only_a_probe(world: World, consumer: Consumer, batch: list[Visit]) -> None:
+    if (breaker := breaker_of(consumer)) is not None:
+        phase = consumer.worker.runtime.statistics()[consumer.name].breaker
+        assert phase != "open", f"{batch[0]} started while the breaker was open"
+        if phase == "probing":
+            visits = visits_behind(world, breaker)
+            failed = max(each.finished for each in visits if each.result in SERVICE_ERRORS and each.started < now())
+            others = [each for each in visits if is_running(each.consumer, each) and each.started > failed]
+            assert len(batch) == 1, f"the probe of {consumer} has {len(batch)} deliveries"
+            assert not others, f"{batch[0]} and {others[0]} are both probes"
+
+
+@check("idle")
 def a_batch_that_cannot_grow_does_not_wait(world: World) -> None:
     def waits(each: Consumer) -> bool:
         if each.worker.options.size == 1 or each.calls or not is_working(each) or troubled(world, each):
+            return False
+        if is_tripped(each):
             return False
         unstarted = all(visit.started is None for visit in each.held)
         return unstarted and (is_full(each) or holds_suspect(world, each))
@@ -274,6 +346,10 @@ def pauses_and_limits_are_obeyed(_world: World, consumer: Consumer, batch: list[
 
 @check("start")
 def idle_handlers_do_not_shrink_batches(world: World, consumer: Consumer, batch: list[Visit]) -> None:
+    if batch[0].split or (
+        breaker_of(consumer) and consumer.worker.runtime.statistics()[consumer.name].breaker != "closed"
+    ):
+        return
     if len(batch) < consumer.worker.options.size and not (holds_suspect(world, consumer) or troubled(world, consumer)):
         waiting = [each for each in consumer.held if each.started is None and each.received < now()]
         left = [each for each in waiting if each not in batch and each.attempt <= world.max_attempts]
@@ -298,6 +374,25 @@ def only_failures_use_up_attempts(world: World) -> None:
 
 
 @check("end")
+def an_uncounted_delay_uses_no_attempt(world: World) -> None:
+    for message in world.messages.values():
+        for visit, following in pairwise(message.visits):
+            delayed = visit.result == "throttled" and visit.attempt <= world.max_attempts
+            if delayed and not any(was_hit(world, each) or each.consumer is None for each in message.visits):
+                settled = isinstance(visit.end, Settled)
+                assert not settled or following.attempt == visit.attempt, f"{visit} returned as {following}"
+
+
+def could_be_blamed(world: World, visit: Visit) -> bool:
+    """Whether its breaker, if it has one, has seen this message fail and then another succeed."""
+    if (breaker := breaker_of(visit.consumer)) is None:
+        return True
+    seen = visits_behind(world, breaker)
+    failed = min(each.finished for each in seen if each.message is visit.message and each.result in SERVICE_ERRORS)
+    return any(each.result == "ack" and failed <= each.finished <= visit.finished for each in seen)
+
+
+@check("end")
 def no_healthy_message_is_dead_lettered(world: World) -> None:
     """A message that no handler gave up on must have lost its extra attempt to a crash or a fault."""
     for message in world.messages.values():
@@ -305,6 +400,12 @@ def no_healthy_message_is_dead_lettered(world: World) -> None:
             assert any(
                 visit.result == "dead letter"
                 or (visit.result in ("raise", "retry", "delay") and visit.attempt >= world.max_attempts)
+                or (
+                    visit.result in SERVICE_ERRORS
+                    and visit.attempt >= world.max_attempts
+                    and could_be_blamed(world, visit)
+                )
+                or (visit.result == "throttled" and world.is_suspect(visit))
                 or (world.is_suspect(visit) and was_hit(world, visit))
                 for visit in message.visits
             ), f"{message} was dead-lettered, but never failed on its last attempt"
@@ -347,6 +448,8 @@ def compare_ledger(world: World, consumer: Consumer) -> None:
     assert ledger.received == served["delivered"], f"{consumer}: {ledger.deliveries}, but the server has {served}"
     copied = ledger.delayed if consumer.worker.options.copies else 0
     doubt = ledger.unknown + ledger.in_flight
+    if copied and served["postponed"]:  # a breaker puts messages back even where delays are copies
+        served = served + Counter(Reject=served["postponed"]) - Counter(PutBack=served["postponed"])
     for action, count in {
         "Accept": ledger.acked + ledger.dead_lettered,
         "Reject": ledger.dropped + copied,
@@ -406,7 +509,7 @@ def health_recovers(world: World) -> None:
     for consumer, since in lasting(world, "no cause", has_no_cause):
         if now() - since > SOON + TURN and consumer.worker.drained == math.inf:
             excused = "crash isolation" if awaits_its_turn(consumer) else None
-            untrue = [each for each in problems(consumer) if each.operation != excused]
+            untrue = [each for each in problems(consumer) if each.operation not in (excused, BREAKER)]
             assert not untrue, f"nothing is wrong, but health says {untrue[0]}"
             assert consumer.worker.health.ready, f"nothing is wrong, but {consumer.worker.name} is not ready"
 

@@ -52,7 +52,8 @@ def draw(seed: int) -> History:
     rng = seeded_rng(seed)
     names = [name for name in ACTIONS if name in ("start", "publish") or rng.random() < 0.55]
     weights = [ACTIONS[name].weight for name in names]
-    plain = {key for key in ("size", "rate", "limit", "lease", "alone", "copies", "process") if rng.random() < 0.3}
+    options = ("size", "rate", "limit", "lease", "alone", "copies", "process", "breaker")
+    plain = {key for key in options if rng.random() < 0.3}
     chosen = rng.choices(names, weights, k=rng.randint(6, 36))
     for _ in range(rng.randint(1, 3)):
         chosen.insert(rng.randrange(4), "start")

@@ -70,6 +70,23 @@ def test_a_planted_bug_is_found(check: str, monkeypatch: pytest.MonkeyPatch) -> 
     assert failure.check == check
 
 
+PLANTED_IN_OUTAGE = {
+    "no_healthy_message_is_dead_lettered": ("settlement.circuit.Charge.spares", lambda *_: False),
+    "an_open_breaker_keeps_probing": ("settlement.circuit.Circuit.wants_probe", False),
+    "an_open_breaker_starts_only_a_probe": ("settlement.circuit.Circuit.admits", True),
+    "an_uncounted_delay_uses_no_attempt": ("settlement.memory.is_uncounted", lambda *_: False),
+}
+
+
+@pytest.mark.parametrize("check", PLANTED_IN_OUTAGE)
+def test_a_planted_bug_is_found_in_an_outage(check: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    start = ("start", {"breaker": True, "concurrency": 2, "then": 4000})
+    steps = [("stop_service", {"seconds": 900}), ("publish", {"count": 3}), start, ("publish", {"result": "throttled"})]
+    assert play(History(0, 2, steps)) is None
+    monkeypatch.setattr(*PLANTED_IN_OUTAGE[check])
+    assert play(History(0, 2, steps), [check]).check == check
+
+
 def test_a_full_run_makes_every_choice_of_every_action() -> None:
     steps = [step for seed in range(FULL) for step in draw(seed).steps]
     for name, action in ACTIONS.items():

@@ -11,6 +11,7 @@ import attrs
 import trio
 
 import actors
+import settlement
 from actors import BatchSubscription, Health, Runtime, Subscription
 from actors.events import Disconnected
 from links.abc import SettlementMode
@@ -25,12 +26,20 @@ QUIET = 60.0
 HAS_STATES = hasattr(actors, "SubscriptionState")
 """False for the release on which known_faults.py is run."""
 OUTCOMES = {"ack": Ack(), "retry": Retry(), "delay": RetryAfter(40), "drop": Drop(), "dead letter": DeadLetter()}
+if HAS_STATES:
+    OUTCOMES["throttled"] = RetryAfter(10, counted=False)
+MAX_WAIT = 50.0
+"""The longest wait of a breaker."""
 
 now = trio.current_time
 
 
 class HandlerError(Exception):
     """Raised by a handler."""
+
+
+class ServiceError(Exception):
+    """Raised by a handler during an outage of its service, and for a message that the service refuses."""
 
 
 @attrs.define(eq=False)
@@ -63,6 +72,9 @@ class Visit:
     started: float | None = None
     result: str | None = None
     """What the handler did, or None if it has not finished."""
+    finished: float = math.inf
+    split: bool = False
+    """Whether it was in a batch that failed, and is therefore handled alone."""
     ended: float = math.inf
     end: Settled | Returned | None = None
 
@@ -107,6 +119,8 @@ class Process:
 
     broker: Client
     nursery: trio.Nursery
+    breaker: Any = None
+    """Shared by its subscriptions that have one."""
 
 
 @attrs.define(eq=False)
@@ -172,6 +186,8 @@ class World:
         self.consumers: dict[str, Consumer] = {}
         self.calls: list[Call] = []
         self.faults: list[Fault] = []
+        self.outages = 0
+        """The number of current outages of the handlers' service."""
         self.since: defaultdict[object, dict[object, float]] = defaultdict(dict)
         """For the checks, which note here since when something has been true."""
         self.ending = trio.Event()
@@ -322,6 +338,12 @@ class World:
         )
         common = {"name": consumer.name, "policy": self.policy(consumer.queue), "concurrency": options.concurrency}
         common |= {"rate": options.rate} | ({"stuck_after": options.stuck_after} if HAS_STATES else {})
+        if options.breaker:
+            process = consumer.worker.process
+            limits = {"after": 3, "wait": 2, "max_wait": MAX_WAIT, "patience": 10**9}
+            common["breaker"] = process.breaker = process.breaker or settlement.Breaker(ServiceError, **limits)
+        if options.isolate and options.size > 1:
+            common["isolate_failures"] = True
 
         async def many(deliveries: list[Delivery[bytes]]) -> Any:
             return await self._handle(consumer, deliveries)
@@ -350,15 +372,19 @@ class World:
             if process.broker.crashed:
                 await trio.sleep_forever()
             results = [visit.message.result if visit.message.times > 0 else "ack" for visit in batch]
-            shared = next((each for each in ("crash", "raise") if each in results), None)
+            shared = next((each for each in ("crash", "raise", "refused") if each in results), None)
+            shared = "outage" if self.outages and shared != "crash" else shared
             for visit, result in zip(batch, results, strict=True):
-                visit.result = shared or result
-                visit.message.times -= 1
+                if shared not in (None, "crash") and consumer.worker.options.isolate and len(batch) > 1:
+                    visit.started, visit.split = None, True
+                else:
+                    visit.result, visit.finished = shared or result, now()
+                    visit.message.times -= shared != "outage"
             if shared == "crash":
                 self.crash(process)
                 await trio.sleep_forever()
-            if shared == "raise":
-                raise HandlerError
+            if shared is not None:
+                raise HandlerError if shared == "raise" else ServiceError
             return [OUTCOMES[result] for result in results]
         finally:
             consumer.calls.remove(batch)
@@ -395,3 +421,4 @@ class World:
                 visit.consumer.held.remove(visit)
                 visit.consumer.last_end = now()
                 visit.consumer.served[action] += 1
+                visit.consumer.served["postponed"] += action == "PutBack" and entry.verb.delay > 0

@@ -24,6 +24,7 @@ import time
 import uuid
 from base64 import b64encode
 from collections.abc import Generator, Mapping
+from contextlib import contextmanager
 from typing import Any, Final
 from urllib.error import HTTPError
 from urllib.parse import quote, urlsplit
@@ -277,6 +278,13 @@ def rabbit(request: pytest.FixtureRequest) -> Generator[Rabbit, None, None]:
     if not version:
         yield Rabbit(Node("", GIVEN, None), "")
         return
+    with rabbit_of(version, kind) as rabbit:
+        yield rabbit
+
+
+@contextmanager
+def rabbit_of(version: str, kind: str) -> Generator[Rabbit, None, None]:
+    """Yield a `Rabbit` on the shared node of this version."""
     if GIVEN:
         pytest.skip("needs a RabbitMQ node managed by the test suite, but TEST_AMQP_URL is set")
     rabbit = Rabbit(node(version), kind)
