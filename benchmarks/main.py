@@ -31,6 +31,8 @@ MODULES = {
     "postgres-latency": "postgres_latency",
     "postgres-latency-failures": "postgres_failures",
     "postgres-dead-letters": "postgres_dead_letters",
+    "postgres-inbox": "postgres_transactions",
+    "postgres-transaction": "postgres_transactions",
     "postgres-publish": "postgres_publish",
     "postgres-growth": "postgres_growth",
     "postgres-burst": "postgres_burst",

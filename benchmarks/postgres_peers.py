@@ -15,6 +15,8 @@ from benchmarks.firm_peer import firm_queue
 from benchmarks.rounds import BODY, ROUND_TIMEOUT, TEXT, WORKERS
 from benchmarks.stopwatch import JobTimer, Stopwatch, Timing
 
+NOTES = "CREATE TABLE notes (body bytea)"
+
 
 def _execute(url: str, statement: str) -> int:
     with psycopg.connect(url, autocommit=True) as connection:
@@ -79,16 +81,20 @@ async def procrastinate_publish(url: str, count: int, size: int) -> Timing:
     return stopwatch.timing(count)
 
 
+async def _asyncpg_pool(url: str, size: int) -> Any:
+    """The default reset would add a round trip to each statement."""
+    create = import_module("asyncpg").create_pool
+    return await create(url, min_size=size, max_size=size, reset=lambda _: asyncio.sleep(0))
+
+
 @asynccontextmanager
 async def pgqueuer_queries(url: str, connections: int = 1) -> AsyncGenerator[Any, None]:
     """Install pgqueuer's tables, and yield its `Queries` on one connection or a pool."""
     library, asyncpg = import_module("pgqueuer"), import_module("asyncpg")
     if connections == 1:
         driver = library.AsyncpgDriver(connection := await asyncpg.connect(url))
-    else:  # the default reset would add a round trip to each statement
-        connection = await asyncpg.create_pool(
-            url, min_size=connections, max_size=connections, reset=lambda _: asyncio.sleep(0)
-        )
+    else:
+        connection = await _asyncpg_pool(url, connections)
         driver = library.AsyncpgPoolDriver(connection)
     try:
         queries = library.Queries(driver)
@@ -103,22 +109,44 @@ async def pgqueuer_queries(url: str, connections: int = 1) -> AsyncGenerator[Any
 async def pgqueuer(url: str, count: int, claim_size: int, concurrency: int | None = None) -> Timing:
     """Run `count` empty jobs."""
     timer = JobTimer(count)
+
+    async def job(_job: Any) -> None:
+        timer.tick()
+
+    await _run_pgqueuer(url, count, job, claim_size, concurrency)
+    return timer.timing()
+
+
+@on_uvloop
+async def pgqueuer_writing(url: str, count: int) -> Timing:
+    """Run `count` jobs that each insert a row through a pool, and commit it separately from the job's completion."""
+    timer = JobTimer(count)
+    _execute(url, NOTES)
+    async with await _asyncpg_pool(url, WORKERS) as pool:
+
+        async def job(job: Any) -> None:
+            await pool.execute("INSERT INTO notes VALUES ($1)", job.payload)
+            timer.tick()
+
+        await _run_pgqueuer(url, count, job, 10, None)  # its defaults
+    assert _execute(url, "SELECT 1 FROM notes") == count
+    return timer.timing()
+
+
+async def _run_pgqueuer(
+    url: str, count: int, job: Callable[[Any], Awaitable[None]], claim_size: int, concurrency: int | None
+) -> None:
     async with pgqueuer_queries(url) as queries:
         await queries.enqueue(["job"] * count, [BODY] * count, [0] * count)
         _execute(url, "ANALYZE pgqueuer")
         worker = import_module("pgqueuer").PgQueuer(queries.driver)
-
-        @worker.entrypoint("job")
-        async def job(_job: Any) -> None:
-            timer.tick()
-
+        worker.entrypoint("job")(job)
         await worker.run(
             batch_size=claim_size,
             max_concurrent_tasks=concurrency,
             mode=import_module("pgqueuer.types").QueueExecutionMode.drain,
         )
     assert _execute(url, "SELECT 1 FROM pgqueuer") == 0
-    return timer.timing()
 
 
 @on_uvloop
