@@ -7,7 +7,9 @@ and a message with a record is acknowledged without calling the handler.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from functools import partial, wraps
 from itertools import count
 from typing import Any, Final, Generic, TypeAlias, TypeVar
@@ -219,9 +221,7 @@ class _Consumer(Generic[T]):
         for losses in count():
             current = InboxTransaction(self._database.pool, self._records, delivery)
             try:
-                with trio.move_on_at(wait_until(trio.current_time(), trio.current_effective_deadline())) as waiting:
-                    await self._database.patiently(partial(self._begin, current, delivery, message_id), self._name)
-                if waiting.cancelled_caught:
+                if not await self._begin_in_time(partial(self._begin, current, delivery, message_id)):
                     return self._postponed(delivery, "its transaction did not begin within half of the time limit")
                 return await self._call(current, delivery, message_id) if current.is_open else Ack()
             except _Interrupted as error:
@@ -239,6 +239,13 @@ class _Consumer(Generic[T]):
             finally:
                 current.abort()
         raise AssertionError("unreachable")
+
+    async def _begin_in_time(self, begin: Callable[[], Awaitable[None]]) -> bool:
+        deadline = trio.current_effective_deadline()
+        with nullcontext() if deadline == math.inf else trio.move_on_at(wait_until(trio.current_time(), deadline)):
+            await self._database.patiently(begin, self._name)
+            return True
+        return False
 
     async def _begin(self, current: InboxTransaction, delivery: Delivery[T], message_id: str) -> None:
         """Raises `OperationFailed` if only this record is rejected, although the table has just been checked."""

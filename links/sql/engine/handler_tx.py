@@ -209,9 +209,12 @@ class HandlerTransaction(PooledTransaction):
             self.hold()
         return self.connection()
 
-    async def settle(self, ack: Callable[[Any], Awaitable[None]], *first: Statement, keep: bool = True) -> Verdict:
+    async def settle(
+        self, ack: Callable[[Any], Awaitable[None]], *first: Statement, keep: bool = True, quick: str | None = None
+    ) -> Verdict:
         """Keep or undo the handler's writes and run `first` in the same round trip. Then run `ack` and commit.
 
+        `quick` is a statement that has the effect of `ack` or else fails. It is tried first, together with COMMIT.
         Only after `NotApplied` is the transaction still open.
         """
         runner = self._runner
@@ -222,7 +225,7 @@ class HandlerTransaction(PooledTransaction):
             self.abort()
             return LeaseLost(f"a statement was still running when the handler returned, so {_ROLLED_BACK}")
         try:
-            verdict = await runner.run_own(partial(self._commit, runner.session, ack, *first, keep=keep))
+            verdict = await runner.run_own(partial(self._commit, runner.session, ack, *first, keep=keep, quick=quick))
         except Disconnected as error:
             verdict = lock_lost(_ROLLED_BACK, error)
             if self._committing:
@@ -233,11 +236,14 @@ class HandlerTransaction(PooledTransaction):
         return verdict
 
     async def _commit(
-        self, session: Session, ack: Callable[[Any], Awaitable[None]], *first: Statement, keep: bool
+        self, session: Session, ack: Callable[[Any], Awaitable[None]], *first: Statement, keep: bool, quick: str | None
     ) -> Verdict:
         verdict: Verdict
         try:
-            intact = await session.leave_handler(*first, _SAVEPOINT, keep=keep)
+            if quick is None or self._refused_since or session.transaction_failed:
+                intact = await session.leave_handler(*first, _SAVEPOINT, keep=keep)
+            elif (intact := await self._commit_quickly(session, quick)) and session.committed:
+                return None
             verdict = await self._ack(session, ack) if intact else transaction_ended()
             if verdict is None:
                 self._committing = True
@@ -252,6 +258,19 @@ class HandlerTransaction(PooledTransaction):
             await session.rollback()
             await session.clean()
         return verdict
+
+    async def _commit_quickly(self, session: Session, quick: str) -> bool:
+        """Return False if the handler has ended the transaction. If `quick` fails, it is open again afterwards."""
+        self._committing, intact = True, True
+        try:
+            intact = await session.commit_handler(_SAVEPOINT, quick)
+        except StatementFailed:
+            if session.committed or not session.in_transaction:
+                raise
+        self._committing = session.committed
+        if intact and not session.committed:
+            await session.batch(f"ROLLBACK TO {_SAVEPOINT}")
+        return intact
 
     async def _ack(self, session: Session, ack: Callable[[Any], Awaitable[None]]) -> Verdict:
         try:

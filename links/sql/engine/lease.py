@@ -105,6 +105,10 @@ class LeaseStore(ABC, Generic[N, Q]):
     async def settle(self, session: N, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> Collection[int]:
         """Apply single-statement actions with the same `batch_key`. Returns the rows that were changed."""
 
+    def finish_or_fail(self, token: Token) -> str | None:
+        """Return a statement that finishes one row or else fails, so that a COMMIT can share its round trip."""
+        return None
+
     def moves_in_one_statement(self, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> bool:
         """Return whether `settle_and_claim` can also take these actions, which otherwise need a transaction."""
         return False

@@ -182,7 +182,11 @@ class LeaseTransactions:
                     joined.add(each)
                     verdicts[each] = verdict
                     return
-            verdicts[each] = await (current.settle(settle) if each in joined else current.undo())
+            if each in joined:
+                quick = self._store.finish_or_fail(token) if type(each.plan.verb) is Finish else None
+                verdicts[each] = await current.settle(settle, quick=quick)
+            else:
+                verdicts[each] = await current.undo()
 
         for each in ending:
             self.exit_block(handle_of(each.received.delivery))

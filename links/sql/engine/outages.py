@@ -6,7 +6,6 @@ message is forgiven a few lost connections, and the next one counts as its failu
 
 from __future__ import annotations
 
-import math
 from collections.abc import Hashable
 from typing import Final
 
@@ -38,7 +37,7 @@ def is_contention(error: BaseException) -> bool:
 
 def wait_until(now: float, deadline: float) -> float:
     """Return how long to wait for the database, so that a handler keeps half of the time before its `deadline`."""
-    return now + (deadline - now) / 2 if math.isfinite(deadline) else math.inf
+    return now + (deadline - now) / 2
 
 
 def uncounted(outcome: Ending, facts: Facts) -> Ending:

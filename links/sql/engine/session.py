@@ -422,9 +422,10 @@ class Session(ABC):
         Returns False if the handler ended the transaction. Raises `StatementFailed` if an error has aborted it.
         """
 
-    async def commit_handler(self) -> bool:
-        """Commit a handler's writes without a settlement. Returns and raises as `leave_handler` and `commit` do."""
-        if intact := await self.leave_handler(keep=True):
+    async def commit_handler(self, *settlement: Statement) -> bool:
+        """Do `leave_handler` and `commit`, in one round trip if the dialect can. Returns and raises as they do."""
+        self.committed = False
+        if intact := await self.leave_handler(*settlement, keep=True):
             await self.commit()
         return intact
 

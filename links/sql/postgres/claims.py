@@ -28,7 +28,7 @@ from links.sql.engine.session import (
 from links.sql.engine.tables import ClaimFilter, PreparedQueue
 from links.sql.postgres import moves
 from links.sql.postgres.plans import PlanWatch
-from links.sql.postgres.session import PostgresSession, array, temporary_session
+from links.sql.postgres.session import PostgresSession, array, plain_sql, temporary_session
 from links.sql.postgres.statements import AdvisoryStatements, LeaseStatements, PostgresStatements, with_limit
 from links.sql.postgres.url import PostgresUrl
 from settlement.sql import SettlementAction
@@ -116,6 +116,10 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
     ) -> Collection[int]:
         await self._check_plans(session)
         return _changed(await session.execute(*self._settlement(actions, tokens)))
+
+    def finish_or_fail(self, token: Token) -> str | None:
+        sql = self.queue.statements.finish_or_fail
+        return sql and plain_sql(sql, {"id": token.id, "token": token.until, "attempt": token.attempt})
 
     def moves_in_one_statement(self, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> bool:
         return moves.fits(self.queue, actions, tokens)

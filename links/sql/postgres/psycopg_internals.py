@@ -69,8 +69,8 @@ def error_of(result: Any) -> psycopg.Error:
 
 def rows_of(connection: psycopg.AsyncConnection[Any], result: Any) -> list[tuple[Any, ...]]:
     """Convert the rows of a `PGresult` with the loaders of `connection`."""
-    if not result.ntuples:
-        return []
+    if not (result.ntuples and result.nfields):
+        return [()] * int(result.ntuples)
     loader = Transformer(connection)
     loader.set_pgresult(result)
     return loader.load_rows(0, result.ntuples, tuple)

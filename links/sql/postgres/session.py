@@ -62,9 +62,6 @@ _PREFERRED: Final = {
 }
 """More settings, with the effect of another value. They matter only to some tables, so they refuse no pooler."""
 _WANTED: Final = _SETTINGS | {name: value for name, (value, _) in _PREFERRED.items()}
-_APPLY_SETTINGS: Final = "SELECT " + ", ".join(
-    f"set_config('{name}', '{value}', false)" for name, value in _WANTED.items()
-)
 _UTF8: Final = "SET client_encoding = 'UTF8'"
 """Behind a pooler, which keeps track of this setting, a RESET would give the server's default instead."""
 _KEEPALIVE: Final = ("tcp_keepalives_idle", "tcp_keepalives_interval", "tcp_keepalives_count", "tcp_user_timeout")
@@ -87,6 +84,14 @@ _MAKE_DURABLE: Final = {
     "pooler run ALTER ROLE … SET synchronous_commit = on",
 }
 _RESET_USER: Final = ("RESET SESSION AUTHORIZATION", "RESET ROLE")
+_BEFORE_SETTLING: Final = (
+    *_RESET_USER,
+    "RESET search_path",
+    "RESET statement_timeout",
+    "SET LOCAL array_nulls = on",
+    _UTF8,
+)
+"""Other settings stay until after COMMIT, where deferred triggers may read them."""
 _RELEASE: Final = f"RELEASE {HANDLER_SAVEPOINT}"
 _PREPARED_CLAIMS: Final = "SELECT name FROM pg_catalog.pg_prepared_statements WHERE name ~ '^claim_[0-9]+$'"
 _SERVER: Final = "SELECT extract(epoch FROM pg_catalog.pg_postmaster_start_time())::text"
@@ -94,6 +99,7 @@ _SESSIONS: Final = "FROM pg_catalog.pg_stat_activity WHERE datname = current_dat
 _STATEMENTS: Final = "SELECT wait_event_type, extract(epoch FROM now() - query_start)::float8"
 _WORKING: Final = "wait_event_type IS DISTINCT FROM 'Client'"
 _PLACEHOLDER: Final = re.compile(r"%\((\w+)\)s|%%")
+_NOTHING: Final = Result((), 0)
 _ERRORS: Final = (psycopg.Error, ValueError, OverflowError)
 """Includes what binding a value can raise."""
 
@@ -128,6 +134,12 @@ def array(values: Sequence[Any]) -> Sequence[Any] | str:
     if all(type(value) is int for value in values):
         return "{" + ",".join(map(str, values)) + "}"
     return [*values]
+
+
+def plain_sql(sql: str, parameters: Parameters) -> str | None:
+    """Inline parameters, if the result means the same whatever encoding and string syntax a handler has set."""
+    literals = {name: _literal(value) for name, value in parameters.items()}
+    return sql % literals if sql.isascii() and None not in literals.values() else None
 
 
 def _literal(value: Any) -> str | None:
@@ -166,7 +178,8 @@ class PostgresSession(Session):
         """Maps statements to their EXECUTE."""
         self._prepared_count = 0
         self._repeated: tuple[str, bytes, psycopg.AsyncCursor[Any]] | None = None
-        self._settings = _APPLY_SETTINGS
+        self._settings: Sequence[str] = [_UTF8]
+        """The statements that follow RESET ALL."""
 
     async def open(self) -> None:
         self.connection, self.logged_in = await self._connect(), True
@@ -218,8 +231,9 @@ class PostgresSession(Session):
             keepalive = dict(zip(_KEEPALIVE, (*TIMING.keepalive, 1000 * TIMING.vanished), strict=True))
             if len(unset.rows) < len(keepalive):  # the last would override the keepalives that are configured
                 unset = unset._replace(rows=[row for row in unset.rows if row != (_KEEPALIVE[-1],)])
-            self._settings += "".join(f", set_config('{each}', '{keepalive[each]}', false)" for (each,) in unset.rows)
-            await self.batch(self._settings)
+            wanted_now = _WANTED | {each: keepalive[each] for (each,) in unset.rows}
+            self._settings = [f"SET {setting} = '{value}'" for setting, value in wanted_now.items()]
+            await self.batch(*self._settings)
             return
         self.connection.prepare_threshold = None
         for (setting, wanted), value in zip(_WANTED.items(), values, strict=True):
@@ -388,7 +402,12 @@ class PostgresSession(Session):
             query = "; ".join([each if isinstance(each, str) else self._inline(*each) for each in statements]).encode()
             async with self.connection.lock:
                 await self.connection.wait(self._simple_query(query, results))
-            return [Result(rows_of(self.connection, result), result.command_tuples or 0) for result in results]
+            return [
+                _NOTHING
+                if (count := result.command_tuples) is None and not result.nfields
+                else Result(rows_of(self.connection, result), count or 0)
+                for result in results
+            ]
         except _ERRORS as error:
             raise self._translate(error) from error
 
@@ -396,10 +415,7 @@ class PostgresSession(Session):
         return (await self.batch(f"SET LOCAL statement_timeout = {math.ceil(limit * 1000)}", (sql, parameters)))[-1]
 
     def _inline(self, sql: str, parameters: Parameters) -> str:
-        literals = {name: _literal(value) for name, value in parameters.items()}
-        if None in literals.values():
-            return AsyncClientCursor(self.connection).mogrify(sql.encode(), parameters)
-        return sql % literals
+        return plain_sql(sql, parameters) or AsyncClientCursor(self.connection).mogrify(sql.encode(), parameters)
 
     def _simple_query(self, query: bytes, results: list[Any]) -> Generator[Wait, Ready, None]:
         pgconn = self.connection.pgconn
@@ -490,9 +506,9 @@ class PostgresSession(Session):
         if self.lent:  # otherwise the claim is a prepared statement
             discard += ["DEALLOCATE ALL", "DISCARD SEQUENCES"]
         if not self._exclusive:  # otherwise the claim is one of these locks
-            discard.append("SELECT pg_catalog.pg_advisory_unlock_all()")
+            discard.append("SELECT FROM pg_catalog.pg_advisory_unlock_all()")
         # In a transaction of their own, or they would become part of a claim that follows and may be rolled back.
-        return ["BEGIN READ WRITE", *_RESET_USER, *discard, _UTF8 if self.pooled else self._settings, "END"]
+        return ["BEGIN READ WRITE", *_RESET_USER, *discard, *self._settings, "END"]
 
     async def enter_handler(self, *first: Statement) -> Sequence[Result]:
         self.connection.prepare_threshold = None  # the handler may deallocate what psycopg has prepared
@@ -502,16 +518,13 @@ class PostgresSession(Session):
         return results[len(begin) : -1]
 
     async def leave_handler(self, *after: Statement, keep: bool) -> bool:
-        # Other settings stay until after COMMIT, where deferred triggers may read them.
-        undo = (
-            [*_RESET_USER, "RESET search_path", "RESET statement_timeout", "SET LOCAL array_nulls = on", _UTF8]
-            if keep
-            else [f"ROLLBACK TO {HANDLER_SAVEPOINT}"]
-        )
+        undo = _BEFORE_SETTLING if keep else [f"ROLLBACK TO {HANDLER_SAVEPOINT}"]
         return await self._leave_handler(partial(self.batch, *undo, _RELEASE, *after), keep=keep)
 
-    async def commit_handler(self) -> bool:
-        return await self._leave_handler(partial(self.commit, [_RELEASE]), keep=True)
+    async def commit_handler(self, *settlement: Statement) -> bool:
+        self.committed = False
+        statements = [*(_BEFORE_SETTLING if settlement else ()), _RELEASE, *settlement]
+        return await self._leave_handler(partial(self.commit, statements), keep=True)
 
     async def _leave_handler(self, release: Callable[[], Awaitable[object]], *, keep: bool) -> bool:
         self.in_handler = False

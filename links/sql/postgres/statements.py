@@ -12,6 +12,7 @@ import base64
 import json
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
+from functools import cached_property
 from typing import Any, Final, cast
 
 import attrs
@@ -353,6 +354,31 @@ class LeaseStatements(PostgresStatements):
     def delete(self) -> str:
         delete = f"DELETE FROM {self.schema.sql} j USING held WHERE {self.id.ref} = held.id"
         return f"{self._held('UPDATE')} {delete} RETURNING held.n, true"
+
+    @cached_property
+    def finish_or_fail(self) -> str | None:
+        """Like `finish` for one row, but much quicker to plan. None if a failure would be routine, or repeat a trigger.
+
+        SQL has no statement that raises an error, so a cast does. Its text appears only in the server's log.
+        """
+        if self.schema.suppresses_writes:
+            return None
+        table, key, lease, done = self.schema.sql, self.id, self.lease, self.processed_at
+        held = all_of(
+            f"{key.ref} = {key.bound('id')}",
+            f"{lease.ref} = %(token)s::{self._time.type}",
+            f"{self.attempt.ref} IS NOT DISTINCT FROM %(attempt)s::bigint" if self.attempt else None,
+        )
+        strength, write, written = "UPDATE", f"DELETE FROM {table} j", "true"
+        if done:
+            strength, written = "NO KEY UPDATE", f"{lease.ref} IS NULL AND {done.ref} IS NOT NULL"
+            write = f"UPDATE {table} j SET {lease.sql} = NULL, {done.sql} = {done.time.now}"
+        row = f"{key.ref} = (SELECT {key.ref} FROM {table} j WHERE {held} FOR {strength} SKIP LOCKED)"
+        failure = "the row is locked or its lease is lost; trio-settlement checks which"
+        return (
+            f"WITH finished AS ({write} WHERE {row} RETURNING {written} AS ok) "
+            f"SELECT FROM finished HAVING CAST(COALESCE(bool_or(ok OR NULL)::text, '{failure}') AS bool)"
+        )
 
     def checked_move(self, dead: TableSchema[Any], check: str, *, recorded: bool) -> str:
         """Move claimed rows with their ids, or none unless `check` holds.

@@ -243,17 +243,17 @@ async def test_a_commit_with_a_lost_reply_is_unknown(tables: PostgresTables, *, 
                 await write(received.delivery)
 
                 async def disturb() -> None:
-                    await until(lambda: backends(tables, "state = 'active' AND query ^@ 'COMMIT'"))
+                    await until(lambda: backends(tables, "state = 'active' AND query ~ '; COMMIT;'"))
                     if cut:
                         network.cut()
                     else:
-                        terminate(tables, "query ^@ 'COMMIT'")
+                        terminate(tables, "query ~ '; COMMIT;'")
 
                 nursery.start_soon(disturb)
                 (verdict,) = await link.settle(finish([received]))
                 assert isinstance(verdict, SettlementUnknown)
                 gate.close()
-                await until(lambda: not backends(tables, "query ^@ 'COMMIT'"))
+                await until(lambda: not backends(tables, "query ~ '; COMMIT;'"))
                 committed = [b"a"] if cut else []
                 assert (notes(tables), len(tables.rows())) == (committed, 1 - len(committed))
 
@@ -268,7 +268,7 @@ async def test_a_commit_that_exceeds_the_close_timeout_is_unknown(tables: Postgr
         with trio.fail_after(10):
             (verdict,) = await link.settle(finish([received]))
         assert isinstance(verdict, SettlementUnknown)
-        await until(lambda: not backends(tables, "query ^@ 'COMMIT'"))
+        await until(lambda: not backends(tables, "query ~ '; COMMIT;'"))
         assert (notes(tables), len(tables.rows())) == ([], 1)
 
 

@@ -10,9 +10,10 @@ from urllib.parse import urlsplit
 import pytest
 import trio
 
-from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker
+from actors.testing import make_delivery
+from links.sql import AdvisoryLock, Inbox, InboxTable, Lease, RowLock, SqlBroker, transaction
 from links.sql.engine.timing import TIMING
-from settlement import Ack, RetryAfter
+from settlement import Ack, Delivery, RetryAfter
 from settlement.sql import ClaimStrategy
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sql_links import open_limited_link, receive_exactly
@@ -82,3 +83,48 @@ async def test_round_trips_per_settle_and_claim(
                     batch = await receive_exactly(link, size)
                     assert cycle < WARM_UP or len(requests) == expected, requests
     assert len(tables.rows()) == 200 - (WARM_UP + CYCLES) * size
+
+
+async def write(delivery: Delivery[bytes]) -> None:
+    async with transaction(delivery) as connection:
+        await connection.execute("INSERT INTO notes VALUES (%s)", [delivery.id])
+
+
+@pytest.mark.parametrize(("shape", "expected"), [("deletes", 4), ("marks", 4), ("has a trigger", 6)])
+async def test_round_trips_per_handler_transaction(
+    database: str, monkeypatch: pytest.MonkeyPatch, shape: str, expected: int
+) -> None:
+    """The claim, BEGIN, the handler's statement, and the acknowledgement with COMMIT and the cleaning."""
+    monkeypatch.setattr(TIMING, "schema_cache", 3600.0)
+    monkeypatch.setattr(TIMING, "heartbeat", 3600.0)
+    tables = PostgresTables(database, leased=True, marks=shape == "marks").create()
+    tables.run("CREATE TABLE notes (id text)")
+    tables.run("INSERT INTO jobs (payload) SELECT 'a' FROM generate_series(1, 200)")
+    if shape == "has a trigger":
+        tables.run(
+            "CREATE TRIGGER t BEFORE UPDATE ON jobs FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()"
+        )
+    async with counting_proxy(database) as (url, requests):
+        queue = SqlBroker(url, poll_interval=3600.0).queue(tables.table(), claim=Lease(600.0))
+        async with open_limited_link(queue, limit=1, size=1) as link:
+            for cycle in range(WARM_UP + CYCLES):
+                requests.clear()
+                (received,) = await receive_exactly(link, 1)
+                await write(received.delivery)
+                assert not any(await link.settle([order(queue, received, Ack())]))
+                assert cycle < WARM_UP or len(requests) == expected, requests
+    unfinished = [row for row in tables.rows() if row.get("processed_at") is None]
+    assert 200 - len(unfinished) == len(tables.run("SELECT id FROM notes")) == WARM_UP + CYCLES
+
+
+async def test_an_inbox_adds_two_round_trips(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """BEGIN with the record, and COMMIT with the cleaning."""
+    monkeypatch.setattr(TIMING, "heartbeat", 3600.0)
+    table = InboxTable.standard("seen")
+    PostgresTables(database).run(f"CREATE TABLE notes (id text); {table.ddl('postgresql')}")
+    async with counting_proxy(database) as (url, requests), (broker := SqlBroker(url)).connect():
+        handler = Inbox(table, broker).tracked(write, consumer="billing", id=lambda delivery: delivery.id)
+        for cycle in range(CYCLES):
+            requests.clear()
+            await handler(make_delivery(b"", id=str(cycle)))
+            assert cycle == 0 or len(requests) == 3, requests
