@@ -118,7 +118,7 @@ async def pgqueuer(url: str, count: int, claim_size: int, concurrency: int | Non
 
 
 @on_uvloop
-async def pgqueuer_writing(url: str, count: int) -> Timing:
+async def pgqueuer_writing(url: str, count: int, claim_size: int, concurrency: int | None = None) -> Timing:
     """Run `count` jobs that each insert a row through a pool, and commit it separately from the job's completion."""
     timer = JobTimer(count)
     _execute(url, NOTES)
@@ -128,7 +128,7 @@ async def pgqueuer_writing(url: str, count: int) -> Timing:
             await pool.execute("INSERT INTO notes VALUES ($1)", job.payload)
             timer.tick()
 
-        await _run_pgqueuer(url, count, job, 10, None)  # its defaults
+        await _run_pgqueuer(url, count, job, claim_size, concurrency)
     assert _execute(url, "SELECT 1 FROM notes") == count
     return timer.timing()
 

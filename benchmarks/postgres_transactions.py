@@ -92,9 +92,13 @@ def leased_rows(url: str, count: int) -> Timing:
 
 
 def comparisons(*, quick: bool) -> Iterator[Comparison]:
-    count, rounds = (1_500, 3) if quick else (5_000, 7)
+    count, rounds = (2_500, 3) if quick else (10_000, 7)
     with postgresql() as (url, versions):
         peers = [Peer("postgres-inbox", "minimal loop", partial(bare, url, count))]
         yield Comparison(partial(inbox, url, count), peers, rounds, budget=40.0, versions=versions)
-        peers = [Peer("postgres-transaction", "pgqueuer, not atomic", partial(pgqueuer_writing, url, count))]
+        peer = partial(pgqueuer_writing, url, count)
+        peers = [  # pgqueuer claims at most half of its limit at a time, and by default 10 jobs without a limit
+            Peer("postgres-transaction", "pgqueuer, 8 jobs at a time", partial(peer, WORKERS // 2, WORKERS)),
+            Peer("postgres-transaction-unlimited", "pgqueuer, no limit", partial(peer, 10)),
+        ]
         yield Comparison(partial(leased_rows, url, count), peers, rounds, budget=40.0, versions=versions)

@@ -115,9 +115,12 @@ class Dialect(ABC):
         """Watches the connections while the broker runs."""
         return Watch(self.name)
 
-    async def connect(self, *, durable: bool = False, exclusive: bool = False, dedicated: bool = True) -> Runner:
+    async def connect(
+        self, *, durable: bool = False, exclusive: bool = False, dedicated: bool = True, lent: bool = False
+    ) -> Runner:
         """Open a watched `session`. Raises `LinkRefused` or `ConnectionBroken`. Cancellation: there is none."""
         session = self.session(durable=durable, exclusive=exclusive)
+        session.lent = lent
         runner = await connect(session, self.name, identify=not self.single_writer)
         if not self.single_writer:
             self.watch.add(runner, dedicated=dedicated)

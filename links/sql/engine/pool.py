@@ -98,10 +98,9 @@ class TransactionPool:
                 with contextlib.suppress(Disconnected):  # the server may have closed it
                     return await self._begin_on(self._idle.pop(), begin)
             try:
-                runner = await self.dialect.connect(durable=self._durable)
+                runner = await self.dialect.connect(durable=self._durable, lent=True)
             except (ConnectionBroken, LinkRefused) as error:
                 raise Disconnected(str(error)) from error.__cause__
-            runner.session.lent = True
             return await self._begin_on(runner, begin)
         raise Disconnected(f"timed out after {timeout:g} s")
 

@@ -40,7 +40,7 @@ class TimeCodec(ABC):
 
     @property
     def stamp(self) -> str:
-        """Like `now`, also in a session that has the application's time zone."""
+        """Like `now`, as a value to insert, also in a session that has the application's time zone."""
         return self.now
 
     def bias(self, duration: float) -> int:

@@ -49,7 +49,7 @@ from links.sql.engine.timing import TIMING
 from links.sql.postgres.dial import in_own_thread
 from links.sql.postgres.errors import classify, connect_error
 from links.sql.postgres.psycopg_internals import Ready, Wait, error_of, rows_of
-from links.sql.postgres.trio_connection import TrioConnection, flush, next_result
+from links.sql.postgres.trio_connection import TrioConnection, dispatch_notifications, flush
 from links.sql.postgres.url import PostgresUrl
 
 _OLDEST: Final = 120000
@@ -99,6 +99,7 @@ _SESSIONS: Final = "FROM pg_catalog.pg_stat_activity WHERE datname = current_dat
 _STATEMENTS: Final = "SELECT wait_event_type, extract(epoch FROM now() - query_start)::float8"
 _WORKING: Final = "wait_event_type IS DISTINCT FROM 'Client'"
 _PLACEHOLDER: Final = re.compile(r"%\((\w+)\)s|%%")
+_FATAL_ERROR: Final = int(ExecStatus.FATAL_ERROR)
 _NOTHING: Final = Result((), 0)
 _ERRORS: Final = (psycopg.Error, ValueError, OverflowError)
 """Includes what binding a value can raise."""
@@ -227,23 +228,28 @@ class PostgresSession(Session):
                     f"that you accept, or behind a pooler run ALTER ROLE … SET {setting} = 0"
                 )
         self.pooled = backend != self.connection.info.backend_pid  # a pooler invents its own process ids
+        unsuitable = {
+            setting: value
+            for (setting, wanted), value in zip(_WANTED.items(), values, strict=True)
+            # Any positive number of extra digits gives exact floats.
+            if not (int(value) > 0 if wanted.isdecimal() else value.partition(",")[0].lower() == wanted.lower())
+        }
         if not self.pooled:
             keepalive = dict(zip(_KEEPALIVE, (*TIMING.keepalive, 1000 * TIMING.vanished), strict=True))
             if len(unset.rows) < len(keepalive):  # the last would override the keepalives that are configured
                 unset = unset._replace(rows=[row for row in unset.rows if row != (_KEEPALIVE[-1],)])
-            wanted_now = _WANTED | {each: keepalive[each] for (each,) in unset.rows}
-            self._settings = [f"SET {setting} = '{value}'" for setting, value in wanted_now.items()]
+            # A lent session repeats them after every transaction, and reads nothing that a new default could spoil.
+            ours = {each: _WANTED[each] for each in unsuitable} if self.lent else _WANTED
+            ours = ours | {each: str(keepalive[each]) for (each,) in unset.rows}
+            self._settings = [f"SET {setting} = '{value}'" for setting, value in ours.items()]
             await self.batch(*self._settings)
             return
         self.connection.prepare_threshold = None
-        for (setting, wanted), value in zip(_WANTED.items(), values, strict=True):
-            # Any positive number of extra digits gives exact floats.
-            if int(value) > 0 if wanted.isdecimal() else value.partition(",")[0].lower() == wanted.lower():
-                continue
+        for setting, value in unsuitable.items():
             problem = f"{name}: {setting} is {value!r}, and the connection pooler does not preserve session settings"
             remedy = (
-                f"run ALTER ROLE … SET {setting} = '{wanted}' and make the pooler reconnect, or connect to the server "
-                "directly"
+                f"run ALTER ROLE … SET {setting} = '{_WANTED[setting]}' and make the pooler reconnect, or connect to "
+                "the server directly"
             )
             if setting not in _PREFERRED:
                 raise LinkRefused(f"{problem}; {remedy}")
@@ -422,12 +428,18 @@ class PostgresSession(Session):
         pgconn.send_query(query)
         yield from flush(pgconn)
         failure: psycopg.Error | None = None
-        while (result := (yield from next_result(pgconn))) is not None:
-            if result.status == ExecStatus.FATAL_ERROR:
+        while True:
+            while pgconn.is_busy():
+                yield Wait.R
+                pgconn.consume_input()
+            if (result := pgconn.get_result()) is None:
+                break
+            if result.status == _FATAL_ERROR:
                 failure = error_of(result)
             else:
                 results.append(result)
                 self.completed += 1
+        dispatch_notifications(pgconn)
         if failure is not None:
             raise failure
 

@@ -52,6 +52,10 @@ class PostgresTime(TimeCodec):
         # As a subquery, the clock is read once, so an index can serve the comparison.
         self.now = f"(SELECT {self.clock})"
 
+    @property
+    def stamp(self) -> str:
+        return self.clock  # a subquery would double the time for planning an insert
+
     def convert(self, moment: str) -> str:
         """Convert a timestamptz expression to the column's type. An integer is rounded down."""
         if self.stored is None:

@@ -18,7 +18,7 @@ from typing import Any, Final, Generic, Self, TypeVar, cast
 import trio
 from psycopg import AsyncConnection, AsyncPipeline, AsyncTransaction, OperationalError, errors
 from psycopg.pq import ExecStatus, PipelineStatus, PollingStatus, TransactionStatus
-from psycopg.pq.abc import PGconn, PGresult
+from psycopg.pq.abc import PGconn
 from psycopg.rows import TupleRow, tuple_row
 
 from links.abc import log
@@ -45,24 +45,15 @@ def flush(pgconn: PGconn) -> Generator[Wait, Ready, None]:
             pgconn.consume_input()
 
 
-def next_result(pgconn: PGconn) -> Generator[Wait, Ready, PGresult | None]:
-    """Wait for the next result of the current query; return None after the last one."""
-    while pgconn.is_busy():
-        yield Wait.R
-        pgconn.consume_input()
-    _dispatch_notifications(pgconn)
-    return pgconn.get_result()
-
-
 def notifications(pgconn: PGconn) -> Generator[Wait, Ready, list[str]]:
     """Wait for at least one notification; return the channel of each, in order."""
-    while not (channels := _dispatch_notifications(pgconn)):
+    while not (channels := dispatch_notifications(pgconn)):
         yield Wait.R
         pgconn.consume_input()
     return channels
 
 
-def _dispatch_notifications(pgconn: PGconn) -> list[str]:
+def dispatch_notifications(pgconn: PGconn) -> list[str]:
     """Pass the buffered notifications to the connection's handlers, and return their channels."""
     channels: list[str] = []
     while notification := pgconn.notifies():
@@ -269,7 +260,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
                 self.lock.pinged, self.lock.replies = None, self.lock.replies + 1
             elif result.status == ExecStatus.FATAL_ERROR:
                 raise errors.OperationalError(str(error_of(result)))
-        _dispatch_notifications(self.pgconn)
+        dispatch_notifications(self.pgconn)
 
     def _on_notice(self, notice: errors.Diagnostic) -> None:
         if notice.severity_nonlocalized == "FATAL":
