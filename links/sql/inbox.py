@@ -266,8 +266,7 @@ class _Consumer(Generic[T]):
         outcome: Outcome | None = None
         failure: Exception | None = None
         try:
-            with current.handling():
-                outcome = await self._handler(delivery)
+            outcome = await current.call(self._handler)
         except Exception as error:  # noqa: BLE001 -- raised after the rollback
             failure = error
         acked = failure is None and (outcome is None or isinstance(outcome, Ack))

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
-from functools import partial
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import asynccontextmanager
 from typing import Any, Protocol
 
 from links.abc import keep_open, log, log_fields
 from links.errors import LinkBroken, OperationFailed, TransactionUsageError
 from links.sql.engine.database import Database
 from links.sql.engine.handler_tx import transaction_handle
-from links.sql.engine.pool import PooledTransaction
+from links.sql.engine.pool import PooledTransaction, let_go
 from links.sql.engine.runner import BlockScoped
 from links.sql.engine.session import SessionError, StatementFailed
 from settlement.delivery import Delivery
@@ -96,23 +95,20 @@ async def transaction(delivery: Delivery[Any]) -> AsyncGenerator[Any, None]:
             "table; wrap the handler with Inbox.tracked(…), or use broker.transaction()"
         )
     connection = await handle.enter_block(delivery)
-    with _block(connection, partial(handle.owner.exit_block, handle), delivery):
-        yield connection
-
-
-@contextmanager
-def _block(connection: BlockScoped, end: Callable[[], None], delivery: Delivery[Any] | None) -> Generator[None]:
-    """Call `end` after the block, and raise `TransactionUsageError` if an insert was not awaited."""
     try:
-        yield
+        yield connection
     finally:
-        end()
-        for insert in (forgotten := connection.unawaited()):
-            insert.close()
-        if forgotten and delivery:  # the block may be ending with an exception that the handler catches
+        handle.owner.exit_block(handle)
+        if forgotten := _close_unawaited(connection):  # the block may be ending with an exception that is caught
             log.error("%s: delivery %s: %s", delivery.source, delivery.id, _UNAWAITED, extra=log_fields(None, delivery))
     if forgotten:
         raise TransactionUsageError(_UNAWAITED)
+
+
+def _close_unawaited(connection: BlockScoped) -> bool:
+    for insert in (forgotten := connection.unawaited()):
+        insert.close()
+    return bool(forgotten)
 
 
 @asynccontextmanager
@@ -125,10 +121,16 @@ async def own_transaction(database: Database) -> AsyncGenerator[SqlConnection, N
             await database.patiently(current.begin, "broker.transaction()")
         except SessionError as error:
             raise OperationFailed(f"{name}: cannot begin a transaction: {error}") from error.__cause__
-        connection = current.connection()
+        connection, token = current.connection(), current.hold()
         try:
-            with current.held(), _block(connection, current.exit, None):
+            try:
                 yield connection
+            finally:
+                current.exit()
+                let_go(token)
+                forgotten = _close_unawaited(connection)
+            if forgotten:
+                raise TransactionUsageError(_UNAWAITED)
         except Exception:
             await current.rollback()  # noqa: ASYNC120 -- a cancellation rolls back too
             raise

@@ -6,12 +6,10 @@ transaction: the writes commit only with it, and anything uncertain is rolled ba
 
 from __future__ import annotations
 
-import contextlib
 import time
-from collections.abc import Awaitable, Callable, Generator, Sequence
-from contextvars import ContextVar
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 import trio
 
@@ -28,16 +26,16 @@ from links.sql.engine.dialect import Dialect
 from links.sql.engine.lease import RESULT_UNKNOWN
 from links.sql.engine.locks import WRITES_DISCARDED, lock_lost, transaction_ended
 from links.sql.engine.polling import SettleDeadline
-from links.sql.engine.pool import PooledTransaction, TransactionPool
+from links.sql.engine.pool import PooledTransaction, TransactionPool, held, let_go
 from links.sql.engine.session import Disconnected, Failure, Session, SessionError, Statement, StatementFailed, caused_by
 from links.sql.table import Table
 from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
 
+T = TypeVar("T")
 Callback: TypeAlias = Callable[[FinalStatus], Awaitable[None]]
 _ROLLED_BACK: Final = "the handler's writes were rolled back"
 _SAVEPOINT: Final = "SAVEPOINT settling"
-_INBOX: Final = ContextVar["InboxTransaction | None"]("inbox_transaction", default=None)
 
 
 class ClaimHandle:
@@ -136,17 +134,15 @@ class InboxTransaction(PooledTransaction):
         self._handling = False
         self._callbacks: list[tuple[Callback, str]] = []
 
-    @contextlib.contextmanager
-    def handling(self) -> Generator[None, None, None]:
-        """Make `transaction(delivery)` use this transaction during the block."""
-        token, self._handling = _INBOX.set(self), True
+    async def call(self, handler: Callable[[Delivery[Any]], Awaitable[T]]) -> T:
+        """Call a handler, in which `transaction(delivery)` uses this transaction. Cancellation: call `abort`."""
+        token, self._handling = self.hold(), True
         try:
-            with self.held():
-                yield
+            return await handler(self._delivery)
         finally:
             self._handling = False
             self.exit()
-            _INBOX.reset(token)
+            let_go(token)
 
     def handle_for(self, delivery: Delivery[Any]) -> ClaimHandle | None:
         """Return a handle if this is the delivery's transaction. Middleware may have replaced its message."""
@@ -177,9 +173,11 @@ class InboxTransaction(PooledTransaction):
 
 def transaction_handle(delivery: Delivery[Any]) -> ClaimHandle | None:
     """Return the handle of the transaction in which a delivery's handler writes: an inbox's, or else its own."""
-    inbox = _INBOX.get()
-    handle = (inbox and inbox.handle_for(delivery)) or handle_of(delivery)
-    return handle if isinstance(handle, ClaimHandle) else None
+    for each in reversed(held()):
+        if isinstance(each, InboxTransaction) and (handle := each.handle_for(delivery)):
+            return handle
+    own = handle_of(delivery)
+    return own if isinstance(own, ClaimHandle) else None
 
 
 class HandlerTransaction(PooledTransaction):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable, Coroutine, Generator
-from contextvars import ContextVar
+from contextvars import ContextVar, Token
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -20,13 +20,23 @@ from links.sql.engine.timing import TIMING
 Begin: TypeAlias = Callable[[Session], Coroutine[Any, Any, object]]
 """Calls `Session.enter_handler`. If it leaves the session outside a handler, no transaction has begun."""
 _HELD: Final = ContextVar[tuple["PooledTransaction", ...]]("held_transactions", default=())
-"""The transactions of this task and its parents that another request could have to wait for. Some may have ended."""
+
+
+def held() -> tuple[PooledTransaction, ...]:
+    """Return the transactions on which this task or a parent has called `hold`, oldest first. Some may have ended."""
+    return _HELD.get()
+
+
+def let_go(token: Token[tuple[PooledTransaction, ...]]) -> None:
+    """Undo `hold`, so that the runtime need not restore the task's context."""
+    with contextlib.suppress(ValueError):  # a fixture may leave a block in another context
+        _HELD.reset(token)
 
 
 def self_deadlock(dialect: Dialect) -> OperationFailed | None:
     """Return an error if this task's own transaction has locked the database."""
     if not dialect.single_writer or not any(
-        each.is_open and each.pool.dialect.location == dialect.location for each in _HELD.get()
+        each.is_open and each.pool.dialect.location == dialect.location for each in held()
     ):
         return None
     return OperationFailed(
@@ -72,9 +82,9 @@ class TransactionPool:
             raise
 
     async def _wait_for_slot(self, borrower: PooledTransaction) -> None:
-        self._nested[borrower] = held = _HELD.get()
+        self._nested[borrower] = own = held()
         try:
-            if held and {each for outer in self._nested.values() for each in outer}.issuperset(
+            if own and {each for outer in self._nested.values() for each in outer}.issuperset(
                 self._slots.statistics().borrowers
             ):
                 raise TransactionUsageError(
@@ -183,19 +193,9 @@ class PooledTransaction:
         if not self._runner.session.in_handler:
             self._release()
 
-    @contextlib.contextmanager
-    def held(self) -> Generator[None, None, None]:
-        """Note that the transaction cannot end before the block does."""
-        token = _HELD.set((*_HELD.get(), self))
-        try:
-            yield
-        finally:
-            with contextlib.suppress(ValueError):  # a fixture may leave the block in another context
-                _HELD.reset(token)
-
-    def hold(self) -> None:
-        """Note that the transaction cannot end before this task's handler does."""
-        _HELD.set((*(each for each in _HELD.get() if each.is_open and each is not self), self))
+    def hold(self) -> Token[tuple[PooledTransaction, ...]]:
+        """Note that the transaction cannot end while this task, or one that it starts, waits for another."""
+        return _HELD.set((*[each for each in held() if each.is_open and each is not self], self))
 
     def connection(self) -> Any:
         """Return a connection for the application, which is valid until `exit`."""
