@@ -19,7 +19,7 @@ from links.abc import log, log_fields, resources_of, with_resources
 from links.errors import LinkError, NotConnected, OperationFailed
 from links.sql.engine.codec import name_of
 from links.sql.engine.database import Database
-from links.sql.engine.handler_tx import after_transaction, handle_of
+from links.sql.engine.handler_tx import ClaimHandle, after_transaction, handle_of, transaction_handle
 from links.sql.engine.outbox_store import OutboxStore, RecordContent, fingerprint_header, receipt_for
 from links.sql.engine.timing import TIMING
 from links.sql.table import OutboxTable
@@ -74,14 +74,22 @@ class _Copies:
 
     def __init__(self) -> None:
         self.lock = trio.Lock()
-        self.settling: tuple[str, trio.Event] | None = None
-        """The id of a delivery whose transaction has not ended, and an event that is set only if it commits."""
+        self.settling: tuple[str, trio.Event, ClaimHandle | None] | None = None
+        """The id of a delivery whose transaction has not ended, an event that is set only if it commits, its handle."""
 
     async def until_marked(self, delivery: Delivery[Any]) -> None:
-        """Wait for the previous copy's mark for a while, since its commit may have failed. Cancellation: no effect."""
+        """Wait for the previous copy's mark while its commit runs, and then for a while, since that may have failed.
+
+        Cancellation: no effect.
+        """
         if self.settling is not None and self.settling[0] != delivery.id:
-            with trio.move_on_after(TIMING.locked_database):
-                await self.settling[1].wait()
+            _, marked, handle = self.settling
+            with trio.move_on_after(TIMING.locked_database) as patience:
+                while not marked.is_set():
+                    if handle is not None and handle.owner.is_settling(handle):
+                        patience.deadline = trio.current_time() + TIMING.locked_database
+                    with trio.move_on_after(TIMING.tick):
+                        await marked.wait()
         self.settling = None
 
 
@@ -192,7 +200,7 @@ class Tracking:
         if after_transaction(
             delivery, mark, f"{self._where(reference)}: not marked as processed, so it may be republished"
         ):
-            copies.settling = (delivery.id, marked)
+            copies.settling = (delivery.id, marked, transaction_handle(delivery))
         else:
             await mark(intended)
         return outcome

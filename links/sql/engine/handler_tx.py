@@ -85,6 +85,10 @@ class TransactionOwner(Protocol):
         """Invalidate the handler's connection, if it has one."""
         ...
 
+    def is_settling(self, handle: ClaimHandle) -> bool:
+        """Return whether the transaction is being ended, which the limits of its connection bound."""
+        ...
+
 
 def handle_of(delivery: Delivery[Any]) -> Any:
     """Return the `ClaimHandle` of a delivery from a SQL queue."""
@@ -163,6 +167,9 @@ class InboxTransaction(PooledTransaction):
 
     def exit_block(self, handle: ClaimHandle) -> None:
         self.exit()
+
+    def is_settling(self, handle: ClaimHandle) -> bool:
+        return self.is_open and not self._handling
 
     async def ended(self, status: FinalStatus) -> None:
         """Run the `after_transaction` callbacks. Cancellation: the rest are not run."""

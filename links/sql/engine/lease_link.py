@@ -143,6 +143,9 @@ class LeaseTransactions:
             if self.active.get(handle) is not current:
                 current.abort()
 
+    def is_settling(self, handle: ClaimHandle) -> bool:
+        return any(handle_of(each.delivery) is handle for each in self._rows.settling)
+
     def needs_extension(self, received: Received[Any]) -> bool:
         """Return False if the handler's transaction locks the database, so that nobody else can claim the row."""
         current = self.active.get(handle_of(received.delivery)) if self._pool.dialect.single_writer else None

@@ -189,6 +189,9 @@ class Slot:
             self.holder.exit_block()
             self._changed.unpark_all()
 
+    def is_settling(self, handle: ClaimHandle) -> bool:
+        return handle is self.handle and bool(self._requests)
+
     # --- the slot's task
 
     async def run(self) -> None:

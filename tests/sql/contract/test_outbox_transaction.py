@@ -9,9 +9,11 @@ import trio
 
 from actors import Subscription, open_runtime
 from links.sql import Outbox, transaction
+from links.sql.engine.timing import TIMING
 from settlement import Ack, Delivery, Drop, Outcome, Retry
 from tests.support.outbox_fixtures import RECORDS, RecordTables
-from tests.support.sql_variants import BACKENDS, Backend, serving
+from tests.support.sql_databases import sessions
+from tests.support.sql_variants import BACKENDS, ON_POSTGRES, Backend, serving
 from tests.support.sqlite_fixtures import Database, until
 
 
@@ -125,3 +127,22 @@ async def test_a_mark_that_hangs_changes_no_verdict_and_blocks_no_shutdown(
             await trio.sleep_forever()
     assert (runtime.ledger("jobs").acked, shop.state()) == (1, (1, False))
     assert "not marked as processed, so it may be republished: the database did not respond" in caplog.text
+
+
+@pytest.mark.parametrize("shop", ON_POSTGRES, indirect=True)
+async def test_a_duplicate_waits_for_as_long_as_the_commit_runs(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    await shop.order(duplicates=1)
+    backend = shop.backend
+    backend.run(
+        "CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS "
+        "$$ BEGIN PERFORM pg_advisory_xact_lock(7); RETURN NULL; END $$; CREATE CONSTRAINT TRIGGER gate AFTER INSERT "
+        "ON shipments DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION gate()"
+    )
+    monkeypatch.setattr(TIMING, "locked_database", 2.0)
+    with backend.other_transaction() as execute:
+        execute("SELECT pg_advisory_lock(7)")
+        async with serving(backend, shop.outbox.tracked(ship), queue=shop.queue, concurrency=2) as (_, ledger):
+            await until(lambda: sessions(backend, "wait_event = 'advisory' AND now() - query_start > '3 s'"), 30)
+            execute("SELECT pg_advisory_unlock(7)")
+            await until(lambda: ledger().acked == 2, 30)
+    assert shop.state() == (1, True)

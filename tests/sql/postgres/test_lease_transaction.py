@@ -14,7 +14,7 @@ import trio
 
 from actors import BatchSubscription, Subscription, open_runtime
 from links.errors import OperationFailed, SettlementUnknown, TransactionUsageError
-from links.sql import Lease, SqlBroker, transaction
+from links.sql import Lease, SqlBroker, Table, transaction
 from links.sql.postgres.claims import PostgresLeases
 from links.sql.postgres.session import PostgresSession
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
@@ -491,3 +491,18 @@ async def test_each_row_is_written_exactly_once_under_random_faults(tables: Post
     async with open_runtime(Subscription(queue, handler, policy=Policy(on_error=Retry()), concurrency=4)):
         await until(lambda: not tables.rows(), 30)
     assert notes(tables) == bodies
+
+
+@pytest.mark.parametrize("key", ["plain", "\N{LATIN SMALL LETTER E WITH ACUTE}", "a'\\"])
+async def test_the_handlers_encoding_and_string_syntax_do_not_affect_the_ack(tables: PostgresTables, key: str) -> None:
+    """The server reads a whole query with the settings that it had before its first statement."""
+    table, broker = Table.standard("keyed", id_type="text"), tables.broker()
+    tables.run(table.ddl("postgresql"))
+    tables.run("INSERT INTO keyed (id, body) VALUES (%s, '')", key)
+    async with open_link(broker.queue(table)) as link:
+        (received,) = await link.receive(1)
+        async with transaction(received.delivery) as connection:
+            await connection.execute(NOTE, [b"a"])
+            await connection.execute("SET NAMES 'LATIN1'; SET standard_conforming_strings = off")
+        assert list(await link.settle(finish([received]))) == [None]
+    assert (notes(tables), tables.rows("keyed")) == ([b"a"], [])

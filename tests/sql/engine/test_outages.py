@@ -1,0 +1,35 @@
+"""The decisions about what an outage costs a message."""
+
+import attrs
+import pytest
+
+from links.sql.engine import outages
+from links.sql.engine.outages import Losses, uncounted
+from settlement import Ack, DeadLetter, Drop, Retry, RetryAfter
+from settlement.sql import Facts, Lease
+
+FACTS = Facts(queue="jobs", claim=Lease(), has_attempt=True, has_retry_after=True, has_group=False)
+
+
+def test_only_retries_are_replaced_and_only_where_they_can_be_refunded():
+    assert uncounted(Retry(), FACTS) == uncounted(RetryAfter(0), FACTS) == RetryAfter(1, counted=False)
+    assert uncounted(RetryAfter(60), FACTS) == RetryAfter(60, counted=False)
+    for outcome in (Ack(), Drop(), DeadLetter()):
+        assert uncounted(outcome, FACTS) is outcome
+    for change in ({"has_retry_after": False}, {"custom": {"retry": "…"}}, {"custom": {"retry_after": "…"}}):
+        assert uncounted(Retry(), attrs.evolve(FACTS, **change)) == Retry()
+
+
+def test_every_third_loss_in_a_row_counts():
+    losses = Losses()
+    assert [losses.forgive("a", 0) for _ in range(8)] == [True, True, False] * 2 + [True, True]
+    losses.forget("a")
+    assert losses.forgive("a", 0)
+
+
+def test_more_rows_than_can_be_remembered_do_not_escape_their_limit(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(outages, "_REMEMBERED", 2)
+    losses = Losses()
+    rounds = [[losses.forgive(row, 0) for row in "abc"] for _ in range(3)]
+    assert all(False in results for results in zip(*rounds, strict=True))
+    assert [losses.forgive(row, 7200) for row in "xyz"] == [True, True, False]
