@@ -49,7 +49,7 @@ async def drive(
     count: int,
     concurrency: int,
     clock: Callable[[], float],
-    handle: Callable[[Delivery[bytes]], Awaitable[Outcome]] = handle,
+    handle: Callable[[Delivery[bytes]], Awaitable[Outcome | None]] = handle,
     *,
     instruments: Sequence[Instrument] = (),
 ) -> float:

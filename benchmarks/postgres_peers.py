@@ -82,9 +82,10 @@ async def procrastinate_publish(url: str, count: int, size: int) -> Timing:
 
 
 async def _asyncpg_pool(url: str, size: int) -> Any:
-    """The default reset would add a round trip to each statement."""
-    create = import_module("asyncpg").create_pool
-    return await create(url, min_size=size, max_size=size, reset=lambda _: asyncio.sleep(0))
+    async def keep(_connection: object) -> None:
+        """Replace the default reset, which would add a round trip to each statement."""
+
+    return await import_module("asyncpg").create_pool(url, min_size=size, max_size=size, reset=keep)
 
 
 @asynccontextmanager
