@@ -100,7 +100,7 @@ _STATEMENTS: Final = "SELECT wait_event_type, extract(epoch FROM now() - query_s
 _WORKING: Final = "wait_event_type IS DISTINCT FROM 'Client'"
 _PLACEHOLDER: Final = re.compile(r"%\((\w+)\)s|%%")
 _FATAL_ERROR: Final = int(ExecStatus.FATAL_ERROR)
-_NOTHING: Final = Result((), 0)
+_NOTHING: Final = Result([], 0)
 _ERRORS: Final = (psycopg.Error, ValueError, OverflowError)
 """Includes what binding a value can raise."""
 
