@@ -143,6 +143,9 @@ class LeaseTransactions:
             if self.active.get(handle) is not current:
                 current.abort()
 
+    def is_settling(self, handle: ClaimHandle) -> bool:
+        return any(handle_of(each.delivery) is handle for each in self._rows.settling)
+
     def needs_extension(self, received: Received[Any]) -> bool:
         """Return False if the handler's transaction locks the database, so that nobody else can claim the row."""
         current = self.active.get(handle_of(received.delivery)) if self._pool.dialect.single_writer else None
@@ -182,7 +185,11 @@ class LeaseTransactions:
                     joined.add(each)
                     verdicts[each] = verdict
                     return
-            verdicts[each] = await (current.settle(settle) if each in joined else current.undo())
+            if each in joined:
+                quick = self._store.finish_or_fail(token) if type(each.plan.verb) is Finish else None
+                verdicts[each] = await current.settle(settle, quick=quick)
+            else:
+                verdicts[each] = await current.undo()
 
         for each in ending:
             self.exit_block(handle_of(each.received.delivery))
