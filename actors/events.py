@@ -61,7 +61,7 @@ class Disconnected:
 
     Attributes:
         name: The name of the subscription or broker.
-        error: The failure.
+        error: The failure. Its traceback is removed once the observers have returned, to free the failed session.
         delay: Seconds until the restart, or None if a link is waiting for its broker to reconnect.
     """
 

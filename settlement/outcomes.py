@@ -113,6 +113,13 @@ class RetryAfter:
         return f"RetryAfter(delay={self.delay!r}{'' if self.counted else ', counted=False'})"
 
 
+WAITED = RetryAfter(1.0, counted=False)
+"""The outcome of a wrapper that has waited in vain for its database, and has not called the handler.
+
+By its identity, the runtime knows that it can postpone the message as a breaker does, which is free on every transport.
+"""
+
+
 @attrs.frozen
 class Drop:
     """Remove the message from the queue without retrying it.

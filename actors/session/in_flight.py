@@ -155,7 +155,7 @@ class InFlight:
         received.started = True
 
     def restart(self, batch: Sequence[Received[Any]]) -> None:
-        """Undo `start`, for deliveries that are about to return to the backlog. Those that were revoked are unaffected."""
+        """Undo `start`, for deliveries that are about to return to the backlog. Revoked ones are unaffected."""
         for received in batch:
             if received in self._states:
                 self._states[received], received.started = None, False

@@ -1,4 +1,4 @@
-"""Returns a message without using an attempt, when a breaker does not hold it responsible or tries another first."""
+"""Returns a message without using an attempt, for a breaker or for an inbox that is waiting for its database."""
 
 from __future__ import annotations
 

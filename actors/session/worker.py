@@ -38,7 +38,7 @@ from settlement.delivery import Delivery, decoded
 from settlement.failures import failure_of
 from settlement.groups import raise_bare
 from settlement.ledger import FinalStatus
-from settlement.outcomes import SKIPPED, Ack, DeadLetter, Drop, Retry, RetryAfter, is_outcome, no_outcome
+from settlement.outcomes import SKIPPED, WAITED, Ack, DeadLetter, Drop, Retry, RetryAfter, is_outcome, no_outcome
 from settlement.plans import DelayIgnored, Plan, Wait, counted_anyway
 from settlement.policy import DEFAULT_FAIL_FAST, DEFAULT_RETRY, Answer, Ending, FailFast
 
@@ -100,7 +100,7 @@ class Handled:
         ending: The outcome.
         cause: The exception, if the policy chose the outcome.
         plan: The plan for the outcome, if already computed.
-        spared: Whether the breaker has replaced a retry with an uncounted delay, which needs no plan.
+        spared: Whether the message is to be postponed for the outcome's delay, which needs no plan.
     """
 
     received: Received[Any]
@@ -561,7 +561,7 @@ class SingleWorker(Worker):
         if failure is None and result is not None and not is_outcome(result):
             failure = no_outcome(result, self._subscription.name)
         if failure is None:
-            handled = Handled(received, cast("Ending", result or ACK), None, plan)
+            handled = Handled(received, cast("Ending", result or ACK), None, plan, spared=result is WAITED)
         else:
             (handled,) = self._apply_policy(self._policy.failed, [received], failure)
         await self._apply_outcomes([handled])

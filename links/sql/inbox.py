@@ -29,7 +29,7 @@ from links.sql.tracking import check_handler, check_name
 from settlement.callables import sync_call_problem
 from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
-from settlement.outcomes import SKIPPED, Ack, Drop, Outcome, Retry, RetryAfter
+from settlement.outcomes import SKIPPED, WAITED, Ack, Drop, Outcome, Retry, RetryAfter
 
 T = TypeVar("T")
 MessageId: TypeAlias = str | bytes | int | UUID | None
@@ -202,8 +202,8 @@ class _Consumer(Generic[T]):
 
     def _postponed(self, delivery: Delivery[T], reason: object) -> Outcome:
         log.warning(
-            "%s: delivery %s has no transaction, and is retried in %g s without using an attempt: %s",
-            *(self._name, delivery.id, PAUSE, reason),
+            "%s: delivery %s has no transaction, and will be tried again without using an attempt: %s",
+            *(self._name, delivery.id, reason),
             extra=log_fields(None, delivery),
         )
         return RetryAfter(PAUSE, counted=False)
@@ -222,7 +222,8 @@ class _Consumer(Generic[T]):
             current = InboxTransaction(self._database.pool, self._records, delivery)
             try:
                 if not await self._begin_in_time(partial(self._begin, current, delivery, message_id)):
-                    return self._postponed(delivery, "its transaction did not begin within half of the time limit")
+                    self._postponed(delivery, "its transaction did not begin within half of the time limit")
+                    return WAITED
                 return await self._call(current, delivery, message_id) if current.is_open else SKIPPED
             except _Interrupted as error:
                 if losses >= FORGIVEN:

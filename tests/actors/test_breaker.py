@@ -409,3 +409,16 @@ def test_a_bad_argument_is_named(options, named):
 def test_a_subscription_refuses_anything_but_a_breaker():
     with pytest.raises(TypeError, match="breaker must be a Breaker"):
         Subscription(MemoryBroker().queue("q"), Service().handle, breaker=Breaker)
+
+
+async def test_a_probe_that_hangs_is_reported(autojump_clock):
+    async def handle(_delivery):
+        await trio.sleep(0 if now() < 1 else HOUR)
+        raise ConnectionError
+
+    broker = filled(*numbered(9))
+    async with open_runtime(
+        Subscription(broker.queue("q"), handle, concurrency=4, breaker=Breaker(OSError))
+    ) as runtime:
+        await trio.sleep(400)
+        assert "progress" in [each.operation for each in runtime.health().problems]

@@ -102,6 +102,24 @@ async def test_an_outage_longer_than_the_time_limit_uses_no_attempt(shop: Shop) 
 
 
 @backends("postgres lease")
+async def test_the_time_limit_uses_no_attempt_where_every_redelivery_counts(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("links.memory.MemoryQueue.refunds", False)
+    async with (
+        shop.behind_proxy() as (network, broker),
+        open_runtime(shop.subscription(shop.tracked(broker=broker), within=1.0)) as runtime,
+    ):
+        network.refuse()
+        network.cut()
+        shop.memory.fill("orders", [b"a"])
+        await until(lambda: caplog.text.count("will be tried again without using an attempt") > 1, PATIENCE)
+        network.admit()
+        await shop.until_empty()
+    assert (runtime.ledger("orders").received, shop.notes()) == (1, ["a"])
+
+
+@backends("postgres lease")
 async def test_an_endless_outage_stops_the_runtime_and_keeps_the_message(shop: Shop) -> None:
     async with shop.behind_proxy() as (network, broker):
         with pytest.RaisesGroup(LinkGaveUp):
