@@ -7,7 +7,9 @@ and a message with a record is acknowledged without calling the handler.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from functools import partial, wraps
 from itertools import count
 from typing import Any, Final, Generic, TypeAlias, TypeVar
@@ -27,7 +29,7 @@ from links.sql.tracking import check_handler, check_name
 from settlement.callables import sync_call_problem
 from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
-from settlement.outcomes import SKIPPED, Ack, Drop, Outcome, Retry, RetryAfter
+from settlement.outcomes import SKIPPED, WAITED, Ack, Drop, Outcome, Retry, RetryAfter
 
 T = TypeVar("T")
 MessageId: TypeAlias = str | bytes | int | UUID | None
@@ -200,8 +202,8 @@ class _Consumer(Generic[T]):
 
     def _postponed(self, delivery: Delivery[T], reason: object) -> Outcome:
         log.warning(
-            "%s: delivery %s has no transaction, and is retried in %g s without using an attempt: %s",
-            *(self._name, delivery.id, PAUSE, reason),
+            "%s: delivery %s has no transaction, and will be tried again without using an attempt: %s",
+            *(self._name, delivery.id, reason),
             extra=log_fields(None, delivery),
         )
         return RetryAfter(PAUSE, counted=False)
@@ -219,10 +221,9 @@ class _Consumer(Generic[T]):
         for losses in count():
             current = InboxTransaction(self._database.pool, self._records, delivery)
             try:
-                with trio.move_on_at(wait_until(trio.current_time(), trio.current_effective_deadline())) as waiting:
-                    await self._database.patiently(partial(self._begin, current, delivery, message_id), self._name)
-                if waiting.cancelled_caught:
-                    return self._postponed(delivery, "its transaction did not begin within half of the time limit")
+                if not await self._begin_in_time(partial(self._begin, current, delivery, message_id)):
+                    self._postponed(delivery, "its transaction did not begin within half of the time limit")
+                    return WAITED
                 return await self._call(current, delivery, message_id) if current.is_open else SKIPPED
             except _Interrupted as error:
                 if losses >= FORGIVEN:
@@ -239,6 +240,13 @@ class _Consumer(Generic[T]):
             finally:
                 current.abort()
         raise AssertionError("unreachable")
+
+    async def _begin_in_time(self, begin: Callable[[], Awaitable[None]]) -> bool:
+        deadline = trio.current_effective_deadline()
+        with nullcontext() if deadline == math.inf else trio.move_on_at(wait_until(trio.current_time(), deadline)):
+            await self._database.patiently(begin, self._name)
+            return True
+        return False
 
     async def _begin(self, current: InboxTransaction, delivery: Delivery[T], message_id: str) -> None:
         """Raises `OperationFailed` if only this record is rejected, although the table has just been checked."""
@@ -259,8 +267,7 @@ class _Consumer(Generic[T]):
         outcome: Outcome | None = None
         failure: Exception | None = None
         try:
-            with current.handling():
-                outcome = await self._handler(delivery)
+            outcome = await current.call(self._handler)
         except Exception as error:  # noqa: BLE001 -- raised after the rollback
             failure = error
         acked = failure is None and (outcome is None or isinstance(outcome, Ack))

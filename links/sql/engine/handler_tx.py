@@ -6,12 +6,10 @@ transaction: the writes commit only with it, and anything uncertain is rolled ba
 
 from __future__ import annotations
 
-import contextlib
 import time
-from collections.abc import Awaitable, Callable, Generator, Sequence
-from contextvars import ContextVar
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 import trio
 
@@ -28,16 +26,16 @@ from links.sql.engine.dialect import Dialect
 from links.sql.engine.lease import RESULT_UNKNOWN
 from links.sql.engine.locks import WRITES_DISCARDED, lock_lost, transaction_ended
 from links.sql.engine.polling import SettleDeadline
-from links.sql.engine.pool import PooledTransaction, TransactionPool
+from links.sql.engine.pool import PooledTransaction, TransactionPool, held, let_go
 from links.sql.engine.session import Disconnected, Failure, Session, SessionError, Statement, StatementFailed, caused_by
 from links.sql.table import Table
 from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
 
+T = TypeVar("T")
 Callback: TypeAlias = Callable[[FinalStatus], Awaitable[None]]
 _ROLLED_BACK: Final = "the handler's writes were rolled back"
 _SAVEPOINT: Final = "SAVEPOINT settling"
-_INBOX: Final = ContextVar["InboxTransaction | None"]("inbox_transaction", default=None)
 
 
 class ClaimHandle:
@@ -85,6 +83,10 @@ class TransactionOwner(Protocol):
 
     def exit_block(self, handle: ClaimHandle) -> None:
         """Invalidate the handler's connection, if it has one."""
+        ...
+
+    def is_settling(self, handle: ClaimHandle) -> bool:
+        """Return whether the transaction is being ended, which the limits of its connection bound."""
         ...
 
 
@@ -136,17 +138,15 @@ class InboxTransaction(PooledTransaction):
         self._handling = False
         self._callbacks: list[tuple[Callback, str]] = []
 
-    @contextlib.contextmanager
-    def handling(self) -> Generator[None, None, None]:
-        """Make `transaction(delivery)` use this transaction during the block."""
-        token, self._handling = _INBOX.set(self), True
+    async def call(self, handler: Callable[[Delivery[Any]], Awaitable[T]]) -> T:
+        """Call a handler, in which `transaction(delivery)` uses this transaction. Cancellation: call `abort`."""
+        token, self._handling = self.hold(), True
         try:
-            with self.held():
-                yield
+            return await handler(self._delivery)
         finally:
             self._handling = False
             self.exit()
-            _INBOX.reset(token)
+            let_go(token)
 
     def handle_for(self, delivery: Delivery[Any]) -> ClaimHandle | None:
         """Return a handle if this is the delivery's transaction. Middleware may have replaced its message."""
@@ -168,6 +168,9 @@ class InboxTransaction(PooledTransaction):
     def exit_block(self, handle: ClaimHandle) -> None:
         self.exit()
 
+    def is_settling(self, handle: ClaimHandle) -> bool:
+        return self.is_open and not self._handling
+
     async def ended(self, status: FinalStatus) -> None:
         """Run the `after_transaction` callbacks. Cancellation: the rest are not run."""
         while self._callbacks:
@@ -177,9 +180,11 @@ class InboxTransaction(PooledTransaction):
 
 def transaction_handle(delivery: Delivery[Any]) -> ClaimHandle | None:
     """Return the handle of the transaction in which a delivery's handler writes: an inbox's, or else its own."""
-    inbox = _INBOX.get()
-    handle = (inbox and inbox.handle_for(delivery)) or handle_of(delivery)
-    return handle if isinstance(handle, ClaimHandle) else None
+    for each in reversed(held()):
+        if isinstance(each, InboxTransaction) and (handle := each.handle_for(delivery)):
+            return handle
+    own = handle_of(delivery)
+    return own if isinstance(own, ClaimHandle) else None
 
 
 class HandlerTransaction(PooledTransaction):
@@ -209,9 +214,12 @@ class HandlerTransaction(PooledTransaction):
             self.hold()
         return self.connection()
 
-    async def settle(self, ack: Callable[[Any], Awaitable[None]], *first: Statement, keep: bool = True) -> Verdict:
+    async def settle(
+        self, ack: Callable[[Any], Awaitable[None]], *first: Statement, keep: bool = True, quick: str | None = None
+    ) -> Verdict:
         """Keep or undo the handler's writes and run `first` in the same round trip. Then run `ack` and commit.
 
+        `quick` is a statement that has the effect of `ack` or else fails. It is tried first, together with COMMIT.
         Only after `NotApplied` is the transaction still open.
         """
         runner = self._runner
@@ -222,7 +230,7 @@ class HandlerTransaction(PooledTransaction):
             self.abort()
             return LeaseLost(f"a statement was still running when the handler returned, so {_ROLLED_BACK}")
         try:
-            verdict = await runner.run_own(partial(self._commit, runner.session, ack, *first, keep=keep))
+            verdict = await runner.run_own(partial(self._commit, runner.session, ack, *first, keep=keep, quick=quick))
         except Disconnected as error:
             verdict = lock_lost(_ROLLED_BACK, error)
             if self._committing:
@@ -233,11 +241,14 @@ class HandlerTransaction(PooledTransaction):
         return verdict
 
     async def _commit(
-        self, session: Session, ack: Callable[[Any], Awaitable[None]], *first: Statement, keep: bool
+        self, session: Session, ack: Callable[[Any], Awaitable[None]], *first: Statement, keep: bool, quick: str | None
     ) -> Verdict:
         verdict: Verdict
         try:
-            intact = await session.leave_handler(*first, _SAVEPOINT, keep=keep)
+            if quick is None or self._refused_since or session.transaction_failed:
+                intact = await session.leave_handler(*first, _SAVEPOINT, keep=keep)
+            elif (intact := await self._commit_quickly(session, quick)) and session.committed:
+                return None
             verdict = await self._ack(session, ack) if intact else transaction_ended()
             if verdict is None:
                 self._committing = True
@@ -252,6 +263,19 @@ class HandlerTransaction(PooledTransaction):
             await session.rollback()
             await session.clean()
         return verdict
+
+    async def _commit_quickly(self, session: Session, quick: str) -> bool:
+        """Return False if the handler has ended the transaction. If `quick` fails, it is open again afterwards."""
+        self._committing, intact = True, True
+        try:
+            intact = await session.commit_handler(_SAVEPOINT, quick)
+        except StatementFailed:
+            if session.committed or not session.in_transaction:
+                raise
+        self._committing = session.committed
+        if intact and not session.committed:
+            await session.batch(f"ROLLBACK TO {_SAVEPOINT}")
+        return intact
 
     async def _ack(self, session: Session, ack: Callable[[Any], Awaitable[None]]) -> Verdict:
         try:
