@@ -24,6 +24,8 @@ from tests.chaos.configurations import (
 )
 from tests.chaos.messages import ServiceError, outage_file
 
+BACKOFF = Backoff(maximum=20)
+"""Has a limit, because a bad message may meet a full disk on a late attempt, and would then wait for minutes."""
 SAMPLE_INTERVAL = 0.5
 REPUBLISH_INTERVAL = 2.0
 
@@ -42,7 +44,7 @@ def make_runtime(process, gate, configuration, route):
     # An immediate retry keeps a batch together, so that its neighbours would share all of a bad message's attempts.
     failures = {ServiceError: RetryAfter(SERVICE_RETRY) if configuration.breaker else Retry()}
     policy = Policy(
-        max_attempts=MAX_ATTEMPTS, dead_letter=configuration.dead_letters, on_error=Backoff(), failures=failures
+        max_attempts=MAX_ATTEMPTS, dead_letter=configuration.dead_letters, on_error=BACKOFF, failures=failures
     )
     options = {"decode": json.loads, "policy": policy, "concurrency": 1 if alone else CONCURRENCY}
     options["breaker"] = breaker_named(configuration.breaker)
