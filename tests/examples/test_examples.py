@@ -262,6 +262,7 @@ def test_a_second_signal_cancels_handlers_and_releases_their_leases(
         ("own_table", "--url"),
         ("pubsub_orders", "--emulator"),
         ("outbox", "--sell"),
+        ("payments", "--no-inbox"),
     ],
 )
 def test_help_prints_usage_and_exits(
@@ -287,8 +288,8 @@ def test_an_unknown_name_lists_the_examples() -> None:
 
     assert result.returncode == 2
     assert result.stderr.startswith("unknown example 'sigtrem'; choose from: ")
-    names = ["amqp_orders", "hello", "orders", "outbox", "own_table", "pubsub_orders", "sigterm", "webhooks"]
-    assert result.stderr.partition("choose from: ")[2].split() == names
+    names = "amqp_orders hello orders outbox own_table payments pubsub_orders sigterm webhooks"
+    assert result.stderr.partition("choose from: ")[2].strip() == names
 
 
 def test_the_run_scripts_are_executable() -> None:
