@@ -46,8 +46,8 @@ class Breaker:
     `wait`, one delivery is tried. If it fails too, the wait doubles. If it is acknowledged, the number of concurrent
     calls doubles with each `Ack` until it is back to normal. Other outcomes and exceptions change nothing.
 
-    A matching exception costs a message at most one attempt, and never its last, until another message has been
-    acknowledged since. From then on the policy applies as usual, so a bad message still reaches its retry limit.
+    Matching exceptions cost a message at most one attempt, and never its last, until another message has been
+    acknowledged since. From then on they can count again, so a bad message still reaches its retry limit.
 
     Subscriptions that are given the same object, in one `trio.run`, open and close together. Give durations in seconds
     or as a `timedelta`.
@@ -61,8 +61,8 @@ class Breaker:
         after: The number of consecutive failures that open the breaker; 5 by default. A batch counts once.
         wait: The time until the first probe; 5 seconds by default.
         max_wait: The longest time between two probes; 5 minutes by default.
-        patience: How long one message may keep failing, with no other to try, before its failures count; 3 hours by
-            default. Until then, a bad message in a quiet or ordered queue cannot be told from an outage.
+        patience: How long a message may keep failing, with no other to try, before its failures count; 3 hours by
+            default. A bad message in a quiet or ordered queue cannot be told from an outage in any other way.
     """
 
     on: tuple[type[Exception], ...] = attrs.field(converter=_exception_classes)

@@ -1,12 +1,15 @@
 """The decisions of a `Breaker`: when handlers may start, which delivery is the probe, and which failures count.
 
-A failure alone does not show whether the service or the message is at fault. A success that follows it does:
+A failure alone does not show whether the service or the message is at fault. A success that follows it does, and makes
+the message *known*:
 
-* If the breaker did not open in between, the service was working, and the message is *bad*.
-* If it did, the message is *doubtful*: it may only have met the outage. Its next failure is free, so that a relapse
-  opens the breaker again before any of these messages has used up its attempts.
+* If the breaker has not opened since the failure, the service was working. The message is *bad*, and its failures
+  count.
+* Otherwise it is *doubtful*: it may only have met an outage. Its next failure is free, and does not bring the breaker
+  closer to opening, so that a new message gets its turn and decides. If none comes, a second is free too. Later ones
+  count if it is the only doubtful message that fails. Several open the breaker instead, as a relapse should.
 
-The failures of both kinds count only while no other message is failing, which would suggest a new outage.
+No failure of a known message counts while an unknown one is failing too, which suggests a new outage.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
 from enum import Enum, StrEnum, auto
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from settlement.breaker import Breaker
 from settlement.ledger import FinalStatus
@@ -64,6 +67,20 @@ class Charge(Enum):
         return self is Charge.NEVER or (self is Charge.UNLESS_LAST and retry in _GIVEN_UP)
 
 
+class _Failing(NamedTuple):
+    """How often a message has failed since the last success, and when it first failed at all."""
+
+    times: int
+    since: float
+
+
+class _Known(NamedTuple):
+    """When a message first failed, and the count of openings during which it is bad, if any."""
+
+    since: float
+    bad_during: int | None
+
+
 class Circuit:
     """The state of one breaker. Messages are given as hashable keys, and times as seconds on any one clock."""
 
@@ -76,18 +93,22 @@ class Circuit:
         """The total concurrency of the subscriptions, at which the recovery is complete."""
         self.search = min(MAX_SEARCH, breaker.wait / 5)
         """The seconds for which a probe waits for a message that has not failed yet."""
+        self.has_opened = False
+        """Whether it has opened since the last success. One failure then opens it again."""
+        self._tried = False
         self._wait = 0.0
         self._openings = 0
         self._running = 0
         """The calls that began since the breaker last opened, and have not ended."""
         self._allowed = 0
         self._streak = 0
-        self._failing: dict[Hashable, None] = {}
+        self._failing: dict[Hashable, _Failing] = {}
         """The messages that have failed since the last success, least recent first."""
-        self._is_bad: dict[Hashable, bool] = {}
-        """The messages that failed before a success: True for bad ones, and False for doubtful ones."""
-        self._others_fail = False
-        """Whether `_failing` has a message that is neither."""
+        self._known: dict[Hashable, _Known] = {}
+        self._unknown_fail = False
+        """Whether `_failing` has a message that is not known."""
+        self._doubtful_fail = 0
+        """How many doubtful messages it has."""
         self._alone: tuple[Sequence[Hashable], float] = (), math.inf
         """The messages of the latest failed call, and since when no others have been tried."""
         self._passed_over = Counter[Hashable]()
@@ -104,11 +125,11 @@ class Circuit:
         return self.phase is Phase.PROBING and not self._running
 
     def advance(self, now: float) -> None:
-        """End the wait of an open breaker, or take a step of a recovery whose calls are slow or rare."""
+        """End a wait, stop probing if there has been nothing to try, or take a step of a recovery that is slow."""
         if now < self.due:
             return
-        if self.phase is Phase.OPEN:
-            self.phase, self.due = Phase.PROBING, math.inf
+        if self.phase is Phase.OPEN or (self.phase is Phase.PROBING and (self._tried or self._running)):
+            self.phase, self.due, self._tried = Phase.PROBING, now + self.breaker.max_wait, False
         else:
             self._recover(now)
 
@@ -117,6 +138,7 @@ class Circuit:
     def begin(self) -> int:
         """Note that a call begins, and return the ticket with which to report its end."""
         self._running += 1
+        self._tried = True
         return self._openings
 
     def end(self, ticket: int) -> bool:
@@ -128,15 +150,17 @@ class Circuit:
     def succeeded(self, ticket: int, acked: Iterable[Hashable], now: float) -> None:
         """End a call that acknowledged these messages. They are read only if any message has failed."""
         if self.end(ticket):
-            was_open = self.phase in (Phase.OPEN, Phase.PROBING)
-            for key in self._failing:
-                self._is_bad[key] = self._is_bad.pop(key, False) or not was_open
-            _trim(self._is_bad)
-            self._failing, self._streak, self._others_fail, self._alone = {}, 0, False, ((), math.inf)
+            bad_during, self.has_opened = None if self.has_opened else self._openings, False
+            for key, failing in self._failing.items():
+                self._known.pop(key, None)
+                self._known[key] = _Known(failing.since, bad_during)
+            _trim(self._known)
+            self._failing, self._streak, self._alone = {}, 0, ((), math.inf)
+            self._unknown_fail, self._doubtful_fail = False, 0
             if self.phase is not Phase.CLOSED:
                 self._recover(now)
-        for key in acked if self._is_bad else ():
-            self._is_bad.pop(key, None)
+        for key in acked if self._known else ():
+            self._known.pop(key, None)
 
     def failed(self, ticket: int, keys: Sequence[Hashable], now: float) -> list[Charge]:
         """End a call that raised a matching exception, and return the charge for each of its messages."""
@@ -144,27 +168,44 @@ class Circuit:
             return [Charge.NEVER] * len(keys)
         if keys != self._alone[0]:
             self._alone = keys, now
-        self._others_fail |= any(key not in self._is_bad for key in keys)
-        charges = [self._charge(key) for key in keys]
-        for key in keys:
-            self._failing.pop(key, None)
-            self._failing[key] = None
+        self._unknown_fail |= any(key not in self._known for key in keys)
+        judged = [self._judge(key, now) for key in keys]
         _trim(self._failing)
-        self._streak += any(each is not Charge.ALWAYS for each in charges)
-        if self._streak >= self.breaker.after or self.phase in (Phase.OPEN, Phase.PROBING):
+        self._streak += any(alarming for _, alarming in judged)
+        if opens := self._streak >= self.breaker.after or self.has_opened:
             self._open(now)
-            charges = [Charge.NEVER] * len(keys)
-        return [Charge.ALWAYS] if len(keys) == 1 and now - self._alone[1] >= self.breaker.patience else charges
+        return [
+            Charge.ALWAYS if self._is_overdue(key, now) else Charge.NEVER if opens else charge
+            for key, (charge, _) in zip(keys, judged, strict=True)
+        ]
 
-    def _charge(self, key: Hashable) -> Charge:
-        if key not in self._is_bad:
-            return Charge.NEVER if key in self._failing else Charge.UNLESS_LAST
-        responsible = self._is_bad[key] or key in self._failing
-        return Charge.ALWAYS if responsible and not self._others_fail else Charge.NEVER
+    def _judge(self, key: Hashable, now: float) -> tuple[Charge, bool]:
+        """Note a failure. Return its charge, and whether it counts towards opening the breaker."""
+        known = self._known.get(key)
+        times, since = self._failing.pop(key, None) or (0, now if known is None else known.since)
+        self._failing[key] = _Failing(times + 1, since)
+        if known is None:
+            return Charge.NEVER if times else Charge.UNLESS_LAST, True
+        is_bad = known.bad_during == self._openings
+        self._doubtful_fail += not (is_bad or times)
+        if not self._unknown_fail and (is_bad or (times > 1 and self._doubtful_fail == 1)):
+            return Charge.ALWAYS, False
+        return Charge.NEVER, times > 0
+
+    def _is_overdue(self, key: Hashable, now: float) -> bool:
+        """Return whether a message has been failing for too long, while others have succeeded or none was there."""
+        alone, since = self._alone
+        if (known := self._known.get(key)) is not None and not self._unknown_fail:
+            since = known.since
+        elif len(alone) > 1:
+            return False
+        return now - since >= self.breaker.patience
 
     def _open(self, now: float) -> None:
-        self._wait = min(2 * self._wait or self.breaker.wait, self.breaker.max_wait)
-        self.phase, self.due = Phase.OPEN, now + self._wait
+        """Known messages alone do not lengthen the wait, or they would delay every new one by `max_wait`."""
+        longer = 2 * self._wait if self._unknown_fail else 0.0
+        self._wait = min(longer or self.breaker.wait, self.breaker.max_wait)
+        self.phase, self.due, self.has_opened = Phase.OPEN, now + self._wait, True
         self._openings += 1
         self._running, self._allowed = 0, 1
         self._passed_over.clear()
@@ -189,7 +230,7 @@ class Circuit:
         failed is taken at once. The others are passed over once, and then the one that failed longest ago is taken.
         If that one does not return, because another consumer has it, any is taken the third time.
         """
-        if key not in self._failing and not self._is_bad.get(key):
+        if key not in self._failing and key not in self._known:
             return True
         if not self._passed_over:
             self._search_ends = now + self.search

@@ -213,8 +213,8 @@ class Delay:
     Attributes:
         seconds: The delay, measured by the database's clock.
         count: Whether the statement increments the attempt column.
-        refund: Whether the row is left with the attempt that it had before the claim. Such an action needs no
-            `retry_after` column, without which it has no delay.
+        refund: Whether the row is left with the attempt that it had before the claim. With 0 seconds, such an
+            action leaves the due time unchanged, and so needs no `retry_after` column.
     """
 
     seconds: float = attrs.field(converter=as_seconds)
@@ -434,8 +434,8 @@ def _default_plan(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy
 
 
 def postpone(delay: float) -> Plan[SettlementAction]:
-    """Return the plan that releases a row without using an attempt; see `links.abc.Source.postpone`."""
-    return Plan(FinalStatus.DELAYED, Delay(delay, count=False, refund=True))
+    """Return the plan that releases a row without using an attempt. Without a delay, the row keeps its place."""
+    return Plan(FinalStatus.DELAYED if delay else FinalStatus.RETRIED, Delay(delay, count=False, refund=True))
 
 
 def _delayed_retry(outcome: RetryAfter, facts: Facts) -> Plan[SettlementAction]:

@@ -125,8 +125,10 @@ class BreakerMember:
         if circuit.phase is before:
             return
         self._changed()
-        if circuit.phase in (Phase.CLOSED, Phase.RECOVERING):
+        if not circuit.has_opened:
             self._recorder.recover(OPERATION)
+        elif circuit.phase in (Phase.CLOSED, Phase.RECOVERING):  # there was nothing to probe with
+            self._recorder.withdraw(OPERATION, self)
         else:
             problem = (
                 f"handlers keep raising {self._shared.error}, so the breaker is open. Messages wait without using "

@@ -22,7 +22,7 @@ from links.errors import LinkError, LinkRefused, OperationFailed, TransactionEnd
 from links.sql.broker import SqlBroker
 from links.sql.engine.handler_tx import ClaimHandle, InboxTransaction, check_one_delivery, handle_of
 from links.sql.engine.inbox_store import InboxStore, Unstorable, length_problem
-from links.sql.engine.outages import FORGIVEN, PAUSE, is_passing, wait_until
+from links.sql.engine.outages import FORGIVEN, is_passing, wait_until
 from links.sql.engine.session import Failure, Session, SessionError, StatementFailed
 from links.sql.table import InboxTable
 from links.sql.tracking import check_handler, check_name
@@ -190,7 +190,7 @@ class _Consumer(Generic[T]):
         except Unstorable as error:
             raise OperationFailed(
                 f"{self._name} cannot record the id of delivery {delivery.id}: {error}; {_NOT_CALLED}; make id=… "
-                "return a short text that identifies every message, such as a hash of a longer one"
+                "return a short text that identifies every message"
             ) from error.__cause__
 
     def _message_id(self, delivery: Delivery[T]) -> str:
@@ -200,13 +200,18 @@ class _Consumer(Generic[T]):
             raise Unstorable(f"the function raised {type(error).__name__}") from error
         return _as_text(value)
 
-    def _postponed(self, delivery: Delivery[T], reason: object) -> Outcome:
+    def _log_postponed(self, delivery: Delivery[T], reason: object) -> None:
         log.warning(
             "%s: delivery %s has no transaction, and will be tried again without using an attempt: %s",
             *(self._name, delivery.id, reason),
             extra=log_fields(None, delivery),
         )
-        return RetryAfter(PAUSE, counted=False)
+
+    def _postponed(self, delivery: Delivery[T], handle: ClaimHandle, reason: object) -> Outcome:
+        """Return a row to its queue, which plans the retry of a `forgiven` handle without an attempt."""
+        self._log_postponed(delivery, reason)
+        handle.forgiven = True
+        return Retry()
 
     def _rejected(self, delivery: Delivery[T], error: SessionError) -> OperationFailed:
         return OperationFailed(
@@ -222,7 +227,7 @@ class _Consumer(Generic[T]):
             current = InboxTransaction(self._database.pool, self._records, delivery)
             try:
                 if not await self._begin_in_time(partial(self._begin, current, delivery, message_id)):
-                    self._postponed(delivery, "its transaction did not begin within half of the time limit")
+                    self._log_postponed(delivery, "its transaction did not begin within half of the time limit")
                     return WAITED
                 return await self._call(current, delivery, message_id) if current.is_open else SKIPPED
             except _Interrupted as error:
@@ -319,7 +324,7 @@ class _Consumer(Generic[T]):
         try:
             connection = await handle.enter_block(delivery)
         except OperationFailed as error:
-            return self._postponed(delivery, error)
+            return self._postponed(delivery, handle, error)
         problems, stale = PROBLEMS.get(), self._store.checked
         try:
             handle.unfinished_record = await connection.runner.run_own(partial(record, connection.runner.session))
@@ -328,13 +333,13 @@ class _Consumer(Generic[T]):
         except LinkRefused as error:
             if problems is not None:
                 problems.degrade(self._name, error, self)
-            return self._postponed(delivery, error)
+            return self._postponed(delivery, handle, error)
         except SessionError as error:
             if isinstance(error, StatementFailed) and not is_passing(error):
                 self._store.invalidate()
                 if not (stale and error.failure & (Failure.SCHEMA_CHANGED | Failure.DENIED)):
                     raise self._rejected(delivery, error) from error.__cause__
-            return self._postponed(delivery, error)
+            return self._postponed(delivery, handle, error)
         finally:
             handle.owner.exit_block(handle)
         if problems is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import datetime
 from functools import wraps
@@ -17,8 +18,13 @@ from links.sql.engine.publish import Insert, NewMessage, due_time
 from links.sql.engine.tables import EveryRowFails
 from links.sql.table import Table
 from settlement.aliases import keyword_aliases
+from settlement.attempts import REPLAY_HEADER
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, check_message, publishable
+from settlement.failures import FAILURE_HEADERS, PLACE_HEADER
 from settlement.outcomes import Ack, Duration, Outcome
+from settlement.sql import ID_HEADER
+
+_ADDED_BY_REPLAYS = frozenset({*FAILURE_HEADERS, PLACE_HEADER, REPLAY_HEADER, ID_HEADER})
 
 F = TypeVar("F", bound=Callable[..., None])
 
@@ -211,20 +217,22 @@ def check_inserted(job: Job[Insert], subject: str) -> None:
 
 
 def _stable_id(delivery: Delivery[Any], header: str) -> bytes:
-    """Identify a row. Every table counts from 1, and some reuse ids, so a digest of its queue and payload is added.
+    """Identify a row. Every table counts from 1, and some reuse ids, so a digest of its queue and content is added.
 
     Consumers store the result: do not change how it is computed.
     """
+    if given := delivery.headers.get(header):
+        return given
     if not isinstance(handle := handle_of(delivery), ClaimHandle):
-        if given := delivery.headers.get(header):
-            return given
         raise PublishNotAccepted(
             f"delivery {delivery.id} of {delivery.source!r} is not from a queue table and has no header {header!r}, so "
             "it has no stable id and was not forwarded; give it that header, or remove id_header"
         )
     table = handle.owner.table
+    headers = sorted(each for each in delivery.headers.items() if each[0] not in _ADDED_BY_REPLAYS)
+    parts = [table.name, delivery.source, delivery.key, [(name, value.hex()) for name, value in headers]]
     payload = delivery.body if table.payload else b""  # a whole row changes with every claim
-    digest = hashlib.sha256(f"{table.name}\0{delivery.source}\0".encode(errors="replace") + payload).hexdigest()
+    digest = hashlib.sha256(json.dumps(parts).encode() + payload).hexdigest()
     return f"{delivery.id}-{digest[:16]}".encode(errors="backslashreplace")
 
 
@@ -247,8 +255,8 @@ def forward(publisher: Publisher, *, id_header: str | None = None) -> Callable[[
     Args:
         publisher: The destination. From the first message on, the runtime keeps its broker connected.
         id_header: The name of a header to set to an id that all copies of a row share, for the consumer's `Inbox`. It
-            consists of the row's id and a digest of its queue's name and its payload. A delivery from another
-            transport must already have this header.
+            consists of the row's id and a digest of its queue's name and its content. A message that already has this
+            header keeps it, and one from another transport must have it.
 
     Returns:
         A handler for a `Subscription`.
@@ -269,6 +277,8 @@ def forward(publisher: Publisher, *, id_header: str | None = None) -> Callable[[
         )
 
     async def forwarded(delivery: Delivery[Any]) -> Outcome:
+        if isinstance(delivery, list):
+            raise TypeError("forward(…) takes one delivery, so nothing was published; use a Subscription, not batches")
         # Not at start-up, because a program may open the broker itself inside `open_runtime`.
         if isinstance(broker := getattr(publisher, "broker", None), Broker):
             keep_open(broker)

@@ -224,16 +224,17 @@ class SqlQueue(Source[R]):
         Returns:
             The plan from `settlement.sql.decide`.
         """
-        if type(handle := handle_of(delivery)) is ClaimHandle and handle.forgiven:
-            outcome = uncounted(outcome, self._facts)
+        forgiven = type(handle := handle_of(delivery)) is ClaimHandle and handle.forgiven
+        if forgiven and (free := uncounted(outcome, self._facts, fifo=self.table.fifo)):
+            return free
         plan = sql.decide(outcome, delivery, self._facts, policy)
         if plan.before and self.table.payload is None:
             return attrs.evolve(plan, before=tuple(map(self._for_row_mode, plan.before)))
         return plan
 
     def postpone(self, delivery: Delivery[Any], delay: float) -> Plan[sql.SettlementAction]:  # noqa: ARG002
-        """Return the plan that releases the row for `delay` seconds; see `links.abc.Source.postpone`."""
-        return sql.postpone(delay)
+        """Return the plan for `links.abc.Source.postpone`. A FIFO row gets no delay, which would reorder its group."""
+        return sql.postpone(delay if self._facts.has_retry_after and not self.table.fifo else 0.0)
 
     def _for_row_mode(self, step: Step) -> Step:
         """Keep the types of a row's values if it is published to another table in row mode."""

@@ -147,19 +147,27 @@ async def test_probing_uses_no_attempt_of_a_few_unlucky_messages(link, count, ma
 
 @pytest.mark.parametrize("concurrency", [1, 4])
 async def test_a_service_that_keeps_relapsing_dead_letters_nothing(link, concurrency, autojump_clock):
-    """Each recovery lasts for one call, so messages that met the last outage are the first to meet the next."""
-    broker, calls = filled(*numbered(30)), []
+    """The messages that met the last outage are the first to meet the next. The queue never runs out of others."""
+    service = Service([(start + 10, start + 70) for start in range(0, 2 * HOUR, 70)], seconds=1)
+    broker = filled(*numbered(2000))
+    subscription = Subscription(
+        broker.queue("q"), service.handle, policy=POLICY, concurrency=concurrency, breaker=Breaker(on=ConnectionError)
+    )
+    async with open_runtime(subscription):
+        await trio.sleep(2 * HOUR)
+    assert dead(broker) == []
+    assert len(service.done) > 20
+
+
+async def test_a_relapse_spares_the_last_messages_of_an_outage(link, autojump_clock):
+    broker, outcomes = filled(*numbered(3)), [False] * 8 + [True] + [False] * 50
 
     async def handle(_delivery):
         await trio.sleep(0.1)
-        calls.append(now())
-        if len(calls) % 15 and len(calls) < 300:
+        if outcomes and not outcomes.pop(0):
             raise ConnectionError
 
-    subscription = Subscription(
-        broker.queue("q"), handle, policy=IMMEDIATE, concurrency=concurrency, breaker=Breaker(on=ConnectionError)
-    )
-    async with open_runtime(subscription):
+    async with open_runtime(Subscription(broker.queue("q"), handle, policy=IMMEDIATE, breaker=Breaker(OSError))):
         await empty(broker)
     assert dead(broker) == []
 
@@ -175,6 +183,29 @@ async def test_bad_messages_among_good_ones_get_exactly_their_attempts(bad, auto
     assert not any(isinstance(event, Degraded) for event in events)
 
 
+@pytest.mark.parametrize("concurrency", [1, 16])
+async def test_a_run_of_bad_messages_opens_the_breaker_only_once(concurrency, autojump_clock):
+    bad, service, events = [b"bad%d" % n for n in range(10)], Service(), []
+    broker, options = filled(*bad, *numbered(200)), {"concurrency": concurrency, "breaker": Breaker(ConnectionError)}
+    subscription = Subscription(broker.queue("q"), service.handle, policy=POLICY, **options)
+    async with open_runtime(subscription, observers=[events.append]):
+        await empty(broker, within=500)
+    assert dead(broker) == bad
+    assert sum(isinstance(event, Degraded) for event in events) <= 1
+
+
+async def test_a_run_of_bad_messages_in_a_quiet_queue_delays_new_ones_little(autojump_clock):
+    bad, service = [b"bad%d" % n for n in range(6)], Service()
+    broker = filled(*bad, b"first")
+    subscription = Subscription(broker.queue("q"), service.handle, policy=POLICY, breaker=Breaker(ConnectionError))
+    async with open_runtime(subscription) as runtime:
+        await trio.sleep(HOUR)
+        broker.fill("q", [b"second"])
+        await runtime.wait_for("q", acked=2, within=7)
+        await empty(broker, within=3 * HOUR)
+    assert dead(broker) == bad
+
+
 @pytest.mark.parametrize("bad", [1, 3])
 async def test_bad_messages_at_the_head_do_not_hold_the_breaker_open(link, bad, autojump_clock):
     """All of these have failed, so none is an obvious probe."""
@@ -182,8 +213,9 @@ async def test_bad_messages_at_the_head_do_not_hold_the_breaker_open(link, bad, 
     subscription = Subscription(
         broker.queue("q", limit=4), service.handle, policy=POLICY, breaker=Breaker(on=ConnectionError)
     )
-    async with open_runtime(subscription):
-        await empty(broker, within=HOUR + (bad + 1) * 302 + 100)
+    async with open_runtime(subscription) as runtime:
+        await runtime.wait_for("q", acked=1, within=HOUR + (bad + 1) * 302)
+        await empty(broker, within=100 if bad == 1 else 3 * HOUR)
     assert (len(dead(broker)), service.done) == (bad, [b"good"])
 
 
@@ -287,6 +319,23 @@ async def test_subscriptions_share_a_breaker(link, autojump_clock):
     assert (len(service.done), dead(broker)) == (200, [])
 
 
+async def test_a_breaker_with_nothing_to_try_stops_reporting_and_opens_again_at_once(autojump_clock):
+    service, broker, events = Service([(0, HOUR)]), filled(b"a"), []
+    subscription = Subscription(broker.queue("q"), service.handle, policy=POLICY, breaker=Breaker(OSError, after=2))
+    async with open_runtime(subscription, observers=[events.append]) as runtime:
+        await state_is(runtime, "breaker open")
+        async with open_runtime(Subscription(broker.queue("q"), Service().handle)) as other:
+            await other.wait_for("q", acked=1, within=100)
+        await trio.sleep(700)
+        assert (runtime.statistics()["q"].breaker, runtime.health().problems) == ("closed", ())
+        assert [event.abandoned for event in events if isinstance(event, Recovered)] == [True]
+        broker.fill("q", [b"b"])
+        await trio.sleep(1)
+        assert runtime.statistics()["q"].breaker == "open"
+        await empty(broker)
+    assert set(service.attempts(b"b")) == {1}
+
+
 async def test_a_breaker_starts_closed_in_a_later_runtime(autojump_clock):
     service, broker = Service([(0, 500)]), filled(*numbered(9))
     subscription = Subscription(broker.queue("q"), service.handle, policy=POLICY, breaker=Breaker(on=ConnectionError))
@@ -388,7 +437,7 @@ def test_a_breaker_remembers_a_bounded_number_of_messages():
     for first in range(0, 3 * MAX_REMEMBERED, 1000):
         circuit.failed(circuit.begin(), range(first, first + 1000), 0)
         circuit.succeeded(circuit.begin(), [], 0)
-    assert len(circuit._is_bad) == MAX_REMEMBERED
+    assert len(circuit._known) == MAX_REMEMBERED
 
 
 @pytest.mark.parametrize(

@@ -25,6 +25,7 @@ PAGES = [
     "docs/applications.md",
     *(f"docs/{name}.md" for name in GUIDE),
     "docs/operations.md",
+    "docs/outages.md",
     "docs/dead-letters.md",
 ]
 

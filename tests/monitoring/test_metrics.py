@@ -11,8 +11,10 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 from actors import Subscription, open_runtime
 from actors.monitoring.metrics import Metrics
+from actors.monitoring.status import StatusApp
 from links.memory import MemoryBroker
-from settlement import Drop, Policy
+from settlement import Breaker, Drop, Policy
+from tests.monitoring.test_status import mounted
 from tests.support.manual_pages import Page
 from tests.support.programs import ROOT
 
@@ -50,6 +52,21 @@ async def test_a_scrape_has_the_ledger_and_the_handler_calls(autojump_clock):
     }
     offered = {each.name for each in (*samples, *metrics.describe())}
     assert set(re.findall(r"trio_settlement_\w+", Page("operations").text)) <= offered
+
+
+async def test_an_open_breaker_is_exported(autojump_clock):
+    async def fail(_delivery):
+        await trio.lowlevel.checkpoint()
+        raise ConnectionError
+
+    broker, metrics, app = MemoryBroker(), Metrics(registry := CollectorRegistry()), StatusApp()
+    broker.fill("q", [b"1"])
+    subscription = Subscription(broker.queue("q"), fail, breaker=Breaker(on=ConnectionError, after=1))
+    async with open_runtime(subscription, instruments=[metrics, app]):
+        await trio.sleep(1)
+        assert registry.get_sample_value("trio_settlement_breaker_open", {"subscription": "q"}) == 1
+        (shown,) = (await mounted(app).get("/status.json")).json()["subscriptions"]
+    assert (shown["state"], shown["breaker"], shown["degraded"]) == ("breaker open", "open", True)
 
 
 def test_unordered_buckets_and_a_second_registration_are_refused():

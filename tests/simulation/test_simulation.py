@@ -72,7 +72,7 @@ def test_a_planted_bug_is_found(check: str, monkeypatch: pytest.MonkeyPatch) -> 
 
 PLANTED_IN_OUTAGE = {
     "no_healthy_message_is_dead_lettered": ("settlement.circuit.Charge.spares", lambda *_: False),
-    "an_open_breaker_keeps_probing": ("settlement.circuit.Circuit.wants_probe", False),
+    "an_open_breaker_keeps_probing": ("tests.simulation.world.MAX_WAIT", 1000),
     "an_open_breaker_starts_only_a_probe": ("settlement.circuit.Circuit.admits", True),
     "an_uncounted_delay_uses_no_attempt": ("settlement.memory.is_uncounted", lambda *_: False),
 }
@@ -81,7 +81,7 @@ PLANTED_IN_OUTAGE = {
 @pytest.mark.parametrize("check", PLANTED_IN_OUTAGE)
 def test_a_planted_bug_is_found_in_an_outage(check: str, monkeypatch: pytest.MonkeyPatch) -> None:
     start = ("start", {"breaker": True, "concurrency": 2, "then": 4000})
-    steps = [("stop_service", {"seconds": 900}), ("publish", {"count": 3}), start, ("publish", {"result": "throttled"})]
+    steps = [("stop_service", {"seconds": 900}), ("publish", {"count": 9}), start, ("publish", {"result": "throttled"})]
     assert play(History(0, 2, steps)) is None
     monkeypatch.setattr(*PLANTED_IN_OUTAGE[check])
     assert play(History(0, 2, steps), [check]).check == check

@@ -194,7 +194,7 @@ def batch_key(action: SettlementAction) -> Hashable:
     """Return a value that is equal for actions that are applied together."""
     if isinstance(action, Custom):
         return object()
-    if isinstance(action, Delay):
+    if isinstance(action, Delay) and (action.seconds or not action.refund):
         return Delay, action.refund
     return move_key(action) if isinstance(action, RecordFailure) else action
 

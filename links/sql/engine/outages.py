@@ -9,10 +9,13 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Final
 
+import attrs
+
 from links.sql.engine.session import Failure, SessionError, StatementFailed
 from settlement.outcomes import Retry, RetryAfter
+from settlement.plans import Plan, Wait
 from settlement.policy import Ending
-from settlement.sql import Facts
+from settlement.sql import Facts, SettlementAction, postpone
 
 FORGIVEN: Final = 2
 """How many connections one attempt of a message may lose."""
@@ -40,13 +43,14 @@ def wait_until(now: float, deadline: float) -> float:
     return now + (deadline - now) / 2
 
 
-def uncounted(outcome: Ending, facts: Facts) -> Ending:
-    """Make a retry use no attempt, if the queue can. Any other outcome, or statement, is the application's decision."""
-    if not facts.refunds or "retry" in facts.custom:
-        return outcome
-    if isinstance(outcome, RetryAfter):
-        return RetryAfter(max(outcome.delay, PAUSE), counted=False)
-    return RetryAfter(PAUSE, counted=False) if isinstance(outcome, Retry) else outcome
+def uncounted(outcome: Ending, facts: Facts, *, fifo: bool) -> Plan[SettlementAction] | None:
+    """Plan a retry that uses no attempt. Any other outcome, or a custom statement, is the application's decision."""
+    if not isinstance(outcome, Retry | RetryAfter) or facts.custom.keys() & {"retry", "retry_after"}:
+        return None
+    if not facts.has_retry_after or (fifo and isinstance(outcome, Retry)):  # the row must keep its place
+        release = postpone(0.0)
+        return attrs.evolve(release, before=(Wait(PAUSE),), instead=release.verb)
+    return postpone((outcome.delay or PAUSE) if isinstance(outcome, RetryAfter) else PAUSE)
 
 
 class Losses:

@@ -337,10 +337,10 @@ class Statements(ABC, Generic[S]):
                 return self.finish, {}
             case PutBack(count):
                 return self.put_back if count or self.locked_until else "", {}
+            case Delay(0, refund=True):
+                return self.refund, {}
             case Delay(duration) if self.retry_after:
                 return self.postpone if action.refund else self.delay, {"delay": self.retry_after.time.offset(duration)}
-            case Delay(refund=True):
-                return self.refund, {}
             case MoveToGroup(group) if self.group:
                 return self.regroup, {"to": group}
             case MarkDead() if self.dead_at:

@@ -12,12 +12,14 @@ FACTS = Facts(queue="jobs", claim=Lease(), has_attempt=True, has_retry_after=Tru
 
 
 def test_only_retries_are_replaced_and_only_where_they_can_be_refunded():
-    assert uncounted(Retry(), FACTS) == uncounted(RetryAfter(0), FACTS) == RetryAfter(1, counted=False)
-    assert uncounted(RetryAfter(60), FACTS) == RetryAfter(60, counted=False)
-    for outcome in (Ack(), Drop(), DeadLetter()):
-        assert uncounted(outcome, FACTS) is outcome
-    for change in ({"has_retry_after": False}, {"custom": {"retry": "…"}}, {"custom": {"retry_after": "…"}}):
-        assert uncounted(Retry(), attrs.evolve(FACTS, **change)) == Retry()
+    def plan(outcome, *, fifo=False, **change):
+        return str(uncounted(outcome, attrs.evolve(FACTS, **change), fifo=fifo))
+
+    assert plan(Retry()) == plan(RetryAfter(0)) == "due in 1 s, uncounted"
+    assert plan(RetryAfter(60)) == plan(RetryAfter(60), fifo=True) == "due in 60 s, uncounted"
+    assert plan(Retry(), fifo=True) == plan(Retry(), has_retry_after=False) == "wait 1 s → due in 0 s, uncounted"
+    assert {plan(outcome) for outcome in (Ack(), Drop(), DeadLetter())} == {"None"}
+    assert {plan(Retry(), custom={event: "…"}) for event in ("retry", "retry_after")} == {"None"}
 
 
 def test_every_third_loss_in_a_row_counts():
