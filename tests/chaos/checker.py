@@ -311,6 +311,16 @@ def _surely_open(calls):
     return ends[BREAKER_AFTER - 1] if len(ends) >= BREAKER_AFTER else math.inf
 
 
+def _too_soon(failed, opened):
+    """Yield the probes that came early. A breaker that has had nothing to try recovers until the next failure."""
+    for earlier, later in pairwise(failed):
+        if later.start > earlier.end + BREAKER_WAIT + BREAKER_MAX_WAIT:
+            following = (call.end for call in failed if call.start >= later.start and call.size == 1)
+            opened = max(opened, min(following, default=math.inf))
+        elif earlier.start > opened and later.start < earlier.end + BREAKER_WAIT - CLOCK_ERROR:
+            yield later
+
+
 def a_breaker_stops_the_calls(case):
     """Each process has a breaker of its own, and the calls of all configurations that share it count together."""
     episode = case.episode
@@ -327,12 +337,11 @@ def a_breaker_stops_the_calls(case):
         failed, opened = list(filter(case.met_outage, own)), _surely_open(own)
         if (count := sum(1 / call.size for call in failed)) > allowed:
             yield Miss("breaker", "A service that was down got too many calls.", f"{count:.0f} from {process}")
-        for earlier, later in pairwise(call for call in failed if call.start > opened):
-            if later.start < earlier.end + BREAKER_WAIT - CLOCK_ERROR:
-                yield Miss(
-                    "breaker", "An open breaker did not wait between two calls.", f"{later.message} in {process}"
-                )
-        if any(each.process == process and each.time > opened + SETTLING and not each.degraded for each in samples):
+        for call in _too_soon(failed, opened):
+            yield Miss("breaker", "An open breaker did not wait between two calls.", f"{call.message} in {process}")
+        ends = [call.end for call in failed if call.end >= opened and call.size == 1]
+        clean = [each.time for each in samples if each.process == process and not each.degraded]
+        if any(end + CLOCK_ERROR < time < end + BREAKER_MAX_WAIT for end in ends for time in clean):
             yield Miss("reports", "Health did not show an outage of the service.", process)
     if not any(each.degraded for each in samples):
         yield Miss("reports", "Health did not show an outage of the service.")

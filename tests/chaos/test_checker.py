@@ -444,6 +444,17 @@ def test_a_call_that_ignores_a_shared_breaker_is_found(name, process, found):
     assert [miss.reason for miss in cell.misses] == ["An open breaker did not wait between two calls."] * found
 
 
+def test_a_breaker_that_has_had_nothing_to_try_may_recover():
+    story = outage(interval=HEALED)
+    story.history.samples[2:] = []
+    story.health(INJECTED + 3, INJECTED + 20)
+    for message in ("first", "second"):
+        story.publish(message, INJECTED + 20)
+        story.call(message, INJECTED + 20, FAILED)
+        story.call(message, HEALED + 1)
+    assert reasons(story) == []
+
+
 def test_an_outage_that_health_hides_is_found():
     assert reasons(outage(degraded=False)) == ["Health did not show an outage of the service."]
 
