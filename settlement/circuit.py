@@ -182,7 +182,7 @@ class Circuit:
     def _judge(self, key: Hashable, now: float) -> tuple[Charge, bool]:
         """Note a failure. Return its charge, and whether it counts towards opening the breaker."""
         known = self._known.get(key)
-        times, since = self._failing.pop(key, None) or (0, now if known is None else known.since)
+        times, since = self._failing.pop(key, _Failing(0, now if known is None else known.since))
         self._failing[key] = _Failing(times + 1, since)
         if known is None:
             return Charge.NEVER if times else Charge.UNLESS_LAST, True

@@ -197,12 +197,12 @@ async def test_a_run_of_bad_messages_opens_the_breaker_only_once(concurrency, au
 async def test_a_run_of_bad_messages_in_a_quiet_queue_delays_new_ones_little(autojump_clock):
     bad, service = [b"bad%d" % n for n in range(6)], Service()
     broker = filled(*bad, b"first")
-    subscription = Subscription(broker.queue("q"), service.handle, policy=POLICY, breaker=Breaker(ConnectionError))
-    async with open_runtime(subscription) as runtime:
-        await trio.sleep(HOUR)
+    breaker = Breaker(ConnectionError, patience=400)
+    async with open_runtime(Subscription(broker.queue("q"), service.handle, policy=POLICY, breaker=breaker)) as runtime:
+        await trio.sleep(300)
         broker.fill("q", [b"second"])
         await runtime.wait_for("q", acked=2, within=7)
-        await empty(broker, within=3 * HOUR)
+        await empty(broker, within=600)
     assert dead(broker) == bad
 
 

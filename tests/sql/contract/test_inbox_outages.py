@@ -29,7 +29,6 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 @every_server
 @pytest.mark.parametrize("lose", ["request", "reply"])
 async def test_a_cut_at_each_round_trip_has_one_effect_and_uses_no_attempt(shop: Shop, lose: str) -> None:
-    """The last reply is that of COMMIT, after which the handler is not called again."""
     repeated = []
     async with shop.behind_proxy() as (network, broker):
         direction = network.to_server if lose == "request" else network.to_client
@@ -45,8 +44,22 @@ async def test_a_cut_at_each_round_trip_has_one_effect_and_uses_no_attempt(shop:
                 if next(remaining) <= 0:
                     break
                 repeated.append(shop.calls.count((body, 1)) == 2)
-    assert (repeated[0], repeated[-1]) == (False, lose == "request")
+    assert not repeated[0]
     assert True in repeated
+
+
+@every_server
+async def test_the_handler_is_not_called_again_if_only_the_reply_to_commit_is_lost(shop: Shop) -> None:
+    cuts = []
+
+    def cut_once_committed() -> None:
+        if not cuts and shop.records():
+            cuts.append(network.cut())
+
+    async with shop.behind_proxy() as (network, broker):
+        network.to_client.on_data = cut_once_committed
+        await shop.consume(shop.tracked(broker=broker), b"a")
+    assert (len(cuts), shop.calls, shop.notes(), shop.dead()) == (1, [(b"a", 1)], ["a"], [])
 
 
 @every_server
