@@ -55,6 +55,7 @@ SOURCES = {
     "SQL servers: Running statement": timing("longest_statement"),
     "SQL servers: Handler transaction": timing("statement"),
     "SQL servers: Lost connection": timing("reconnect"),
+    "SQL servers: Connection being opened": timing("reconnect"),
     "SQL servers: Vanished client": timing("vanished"),
     "PostgreSQL: Connecting": constant("links.sql.postgres.dial:_CONNECT_TIMEOUT"),
     "MySQL: Connecting": constant("links.sql.mysql.session:_CONNECT_TIMEOUT"),

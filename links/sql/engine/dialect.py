@@ -6,6 +6,7 @@ import contextlib
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Coroutine, Hashable
+from contextlib import nullcontext
 from functools import cached_property, partial
 from typing import Any, ClassVar, Final, Protocol, TypeAlias
 
@@ -121,10 +122,15 @@ class Dialect(ABC):
         """Open a watched `session`. Raises `LinkRefused` or `ConnectionBroken`. Cancellation: there is none."""
         session = self.session(durable=durable, exclusive=exclusive)
         session.lent = lent
-        runner = await connect(session, self.name, identify=not self.single_writer)
-        if not self.single_writer:
+        if self.single_writer:
+            return await connect(session, self.name)
+        with self.watch.connecting() if dedicated else nullcontext():  # an executor has a limit of its own
+            runner = await connect(session, self.name, identify=True)
             self.watch.add(runner, dedicated=dedicated)
-        return runner
+            return runner
+        raise ConnectionBroken(
+            f"{self.name}: connecting timed out {TIMING.reconnect:g} s after another connection failed"
+        )
 
     @abstractmethod
     def store(self, spec: QueueSpec) -> Store:

@@ -17,7 +17,7 @@ import socket
 import struct
 import sys
 from collections import deque
-from collections.abc import Hashable
+from collections.abc import Generator, Hashable
 from functools import partial
 from typing import Final, NamedTuple, NoReturn
 
@@ -118,6 +118,17 @@ class Watch:
         self._unreachable: set[Hashable] = set()
         """The routes on which the server could not be asked about connections that are still overdue."""
         self._failed_at = -math.inf
+        self._connecting: set[trio.CancelScope] = set()
+
+    @contextlib.contextmanager
+    def connecting(self) -> Generator[None, None, None]:
+        """Cancel the block soon after another connection has `failed`, since its own may have met the same fault."""
+        with trio.CancelScope() as scope:
+            self._connecting.add(scope)
+            try:
+                yield
+            finally:
+                self._connecting.remove(scope)
 
     def add(self, runner: Runner, *, dedicated: bool) -> None:
         """Watch a connection until it is closed. It is `dedicated` if it can hold a handler's lock or transaction."""
@@ -129,6 +140,8 @@ class Watch:
     def failed(self) -> None:
         """Note that a connection has turned out to be dead or read-only, and check the others at once."""
         self._failed_at = trio.current_time()
+        for scope in self._connecting:
+            scope.deadline = min(scope.deadline, self._failed_at + TIMING.reconnect)
         for each in self._watched:
             if each.heard_at < self._failed_at - TIMING.tick:
                 each.session.ping()

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 import pytest
 import trio
 
-from actors import LinkGaveUp, Subscription, open_runtime
+from actors import LinkGaveUp, Subscription, connected, open_runtime
 from links.sql import Lease, SqlBroker, transaction
 from links.sql.engine.session import Failure, StatementFailed
 from links.sql.engine.tables import PreparedQueue
@@ -484,3 +484,23 @@ async def test_a_link_that_failed_is_healthy_again_without_a_delivery(backend: B
         await until(lambda: runtime.statistics()["billing"].restarts)
         failing = False
         await until(lambda: runtime.health().ready and not runtime.health().degraded)
+
+
+@backends("postgres lease", "mariadb lease")
+@pytest.mark.usefixtures("impatient")
+async def test_a_connection_that_is_being_opened_in_a_failover_is_replaced(backend: Backend, monkeypatch) -> None:
+    set_timing(monkeypatch, cancellation=0.2, unanswered=600.0)
+
+    def fail_over_once_connecting() -> None:
+        if len(network.open) > before:
+            network.to_server.on_data = lambda: None
+            network.silence()
+
+    async with (
+        proxied(backend) as (url, network),
+        connected(broker := SqlBroker(with_option(url, "connect_timeout=600"))),
+    ):
+        before, network.to_server.on_data = len(network.open), fail_over_once_connecting
+        with trio.fail_after(90):
+            async with broker.transaction() as connection:
+                assert await connection.fetch("SELECT 1") == [(1,)]
