@@ -177,7 +177,13 @@ class MySql(Sql):
     def slow_commits(self, _seconds):
         """Make all writes and commits wait, as a backup does."""
         with self.session() as execute:
-            execute("FLUSH TABLES WITH READ LOCK")
+            for last in (*[False] * 9, True):
+                try:
+                    execute("FLUSH TABLES WITH READ LOCK")
+                    break
+                except pymysql.OperationalError as error:  # the server can choose it as the victim of a deadlock
+                    if last or error.args[0] != pymysql.constants.ER.LOCK_DEADLOCK:
+                        raise
             yield
 
 
