@@ -3,6 +3,7 @@
 
 import json
 import sqlite3
+import time
 from contextlib import ExitStack, closing, contextmanager, suppress
 from types import MappingProxyType
 from urllib.parse import urlsplit
@@ -184,6 +185,7 @@ class MySql(Sql):
                 except pymysql.OperationalError as error:  # the server can choose it as the victim of a deadlock
                     if last or error.args[0] != pymysql.constants.ER.LOCK_DEADLOCK:
                         raise
+                    time.sleep(0.3)
             yield
 
 
