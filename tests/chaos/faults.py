@@ -205,6 +205,12 @@ def full_disk(lab):
 
 def slow_commits(lab):
     lab.hold("done", PLAIN)
+    if getattr(lab.backend, "dialect", "") in (
+        "mysql",
+        "mariadb",
+    ):  # its lock would wait for the insert of a copy, which waits for a held handler
+        lab.release(only=["inbox", "inbox-pool"])
+        lab.wait(1)
     lab.inject()
     while time.monotonic() < min(lab.episode.injected + SHORT, lab.deadline):
         with lab.backend.slow_commits(SLOW_COMMIT):

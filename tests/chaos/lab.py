@@ -141,8 +141,8 @@ class Lab:
             self.wait(REATTACH)
         self.publish("use", kinds=MIX)
 
-    def release(self):
-        self.children["a"].tell("open")
+    def release(self, only=None):
+        self.children["a"].tell("open", only=only)
 
     def set_service(self, *, down):
         """Begin or end an outage of the handlers' downstream service."""

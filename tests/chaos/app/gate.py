@@ -2,6 +2,7 @@
 
 import os
 import signal
+from collections import defaultdict
 
 import trio
 
@@ -14,15 +15,18 @@ class Gate:
         self._journal = journal
         self._point = self._kind = self._fatal = None
         self._held = {}
-        self._opened = trio.Event()
+        self._opened = defaultdict(trio.Event)
 
     def close(self, point, kind):
         """Hold the next message of this kind at the point: `received`, `running`, `done` or `committed`."""
-        self._point, self._kind, self._held, self._opened = point, kind, {}, trio.Event()
+        self._point, self._kind, self._held, self._opened = point, kind, {}, defaultdict(trio.Event)
 
-    def open(self):
-        self._point = None
-        self._opened.set()
+    def open(self, only=None):
+        """Release the deliveries of all configurations, or `only` of those named."""
+        if only is None:
+            self._point = None
+        for name in self._held if only is None else only:
+            self._opened[name].set()
 
     def die_when(self, event):
         """Die when any message is `received`, or when a held one has `returned`, is `given up` or is `settled`."""
@@ -32,7 +36,7 @@ class Gate:
         if (point, delivery.message["kind"]) == (self._point, self._kind) and configuration.name not in self._held:
             self._held[configuration.name] = delivery.body
             self._journal.write("held", configuration=configuration.name)
-            await self._opened.wait()
+            await self._opened[configuration.name].wait()
 
     def returned(self, delivery):
         if self._fatal == "returned" and delivery.body in self._held.values():
