@@ -159,7 +159,8 @@ async def test_the_round_trips_of_a_move_do_not_depend_on_its_size(backend, monk
     counts, now = [], datetime.now(UTC)
     async with linked(backend.queue(), POLICY, limit=40, size=40) as link:
         for size in (2, 30):
-            backend.add(*[b"x"] * size)
+            # One statement, because a lock link that has claimed some of the rows waits until they are settled.
+            backend.run("INSERT INTO jobs (payload) VALUES " + ", ".join(["(?)"] * size), *[b"x"] * size)
             received = await receive(link, size)
             records = {each: FailureRecord("E", each.delivery.id, 1, "jobs", now) for each in received}
             settlements = [settlement_for(each, RecordFailure(records[each], MoveToTable("dead"))) for each in received]
