@@ -117,11 +117,11 @@ class Dialect(ABC):
         return Watch(self.name)
 
     async def connect(
-        self, *, durable: bool = False, exclusive: bool = False, dedicated: bool = True, lent: bool = False
+        self, *, durable: bool = False, exclusive: bool = False, dedicated: bool = True, for_user: bool = False
     ) -> Runner:
         """Open a watched `session`. Raises `LinkRefused` or `ConnectionBroken`. Cancellation: there is none."""
         session = self.session(durable=durable, exclusive=exclusive)
-        session.lent = lent
+        session.for_user = for_user
         if self.single_writer:
             return await connect(session, self.name)
         with self.watch.connecting() if dedicated else nullcontext():  # an executor has a limit of its own

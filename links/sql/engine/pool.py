@@ -68,7 +68,7 @@ class TransactionPool:
     async def take(self, borrower: PooledTransaction, begin: Begin) -> Runner:
         """Wait for a free connection, and return it after `begin`. Raises `SessionError` if that fails.
 
-        Cancellation: nothing is lent, and a connection on which `begin` was running is closed.
+        Cancellation: the caller gets no connection, and a connection on which `begin` was running is closed.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
         try:
@@ -108,7 +108,7 @@ class TransactionPool:
                 with contextlib.suppress(Disconnected):  # the server may have closed it
                     return await self._begin_on(self._idle.pop(), begin)
             try:
-                runner = await self.dialect.connect(durable=self._durable, lent=True)
+                runner = await self.dialect.connect(durable=self._durable, for_user=True)
             except (ConnectionBroken, LinkRefused) as error:
                 raise Disconnected(str(error)) from error.__cause__
             return await self._begin_on(runner, begin)

@@ -189,7 +189,7 @@ class Session(ABC):
     """Whether a handler may have left state that only `clean` discards."""
     read_only = False
     """Whether the server has turned out to be read-only. After a failover, a new connection may reach another."""
-    lent = False
+    for_user = False
     """Whether it belongs to a `TransactionPool`, so that the library keeps nothing in it between transactions."""
     _depth = 0
 

@@ -238,8 +238,8 @@ class PostgresSession(Session):
             keepalive = dict(zip(_KEEPALIVE, (*TIMING.keepalive, 1000 * TIMING.vanished), strict=True))
             if len(unset.rows) < len(keepalive):  # the last would override the keepalives that are configured
                 unset = unset._replace(rows=[row for row in unset.rows if row != (_KEEPALIVE[-1],)])
-            # A lent session repeats them after every transaction, and reads nothing that a new default could spoil.
-            ours = {each: _WANTED[each] for each in unsuitable} if self.lent else _WANTED
+            # A handler's session repeats them after each transaction, and reads nothing that a default could spoil.
+            ours = {each: _WANTED[each] for each in unsuitable} if self.for_user else _WANTED
             ours = ours | {each: str(keepalive[each]) for (each,) in unset.rows}
             self._settings = [f"SET {setting} = '{value}'" for setting, value in ours.items()]
             await self.batch(*self._settings)
@@ -515,7 +515,7 @@ class PostgresSession(Session):
 
     def _restore_settings(self) -> Sequence[str]:
         discard = ["RESET ALL", "CLOSE ALL", "UNLISTEN *", "DISCARD TEMP"]
-        if self.lent:  # otherwise the claim is a prepared statement
+        if self.for_user:  # otherwise the claim is a prepared statement
             discard += ["DEALLOCATE ALL", "DISCARD SEQUENCES"]
         if not self._exclusive:  # otherwise the claim is one of these locks
             discard.append("SELECT FROM pg_catalog.pg_advisory_unlock_all()")
