@@ -28,6 +28,8 @@ class Direction:
     """The number of bytes forwarded."""
     on_data: Callable[[], None] = lambda: None
     """Called when data has arrived, before it is forwarded. A `cut` from here discards the data."""
+    eof_delay: float = 0.0
+    """The seconds by which EOF follows the last data."""
     frozen: bool = False
     _thawed: trio.Event = attrs.field(factory=trio.Event)
 
@@ -85,6 +87,8 @@ class ProxiedConnection:
                     sent = target.send(rest)
                     rest, direction.forwarded = rest[sent:], direction.forwarded + sent
             if not data:
+                if direction.eof_delay:
+                    await trio.sleep(direction.eof_delay)
                 return target.shutdown(socket.SHUT_WR)
 
 

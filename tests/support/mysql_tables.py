@@ -75,9 +75,11 @@ class MysqlTables:
     def add(self, *payloads: bytes, group: str | None = None) -> None:
         columns, placeholders = ("payload", "%s") if group is None else ("payload, grp", "%s, %s")
         with connect(self.url) as connection, connection.cursor() as cursor:
+            connection.begin()
             for payload in payloads:
                 values = [payload] if group is None else [payload, group]
                 cursor.execute(f"INSERT INTO jobs ({columns}) VALUES ({placeholders})", values)  # noqa: S608
+            connection.commit()
 
     def add_to(self, table: str, **values: Any) -> None:
         columns, placeholders = ", ".join(values), ", ".join(["%s"] * len(values))

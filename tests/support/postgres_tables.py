@@ -116,7 +116,7 @@ class PostgresTables:
             return cursor.fetchall() if cursor.description else []
 
     def add(self, *payloads: bytes, group: str | None = None) -> None:
-        with _connected(self.url) as connection:
+        with _connected(self.url) as connection, connection.transaction():
             for payload in payloads:
                 if group is None:
                     connection.execute("INSERT INTO jobs (payload) VALUES (%s)", [payload])

@@ -46,7 +46,16 @@ from links.sql.engine.session import (
 from links.sql.engine.sockets import readable
 from links.sql.engine.timing import TIMING
 from links.sql.mysql.ddl import DDL
-from links.sql.mysql.errors import DEADLOCK, LOST, NO_SUCH_SAVEPOINT, classify, code_of, connect_error, describe
+from links.sql.mysql.errors import (
+    DEADLOCK,
+    INTERRUPTED,
+    LOST,
+    NO_SUCH_SAVEPOINT,
+    classify,
+    code_of,
+    connect_error,
+    describe,
+)
 from links.sql.mysql.heartbeat import PACEMAKER
 from links.sql.mysql.url import MysqlUrl, peek_greeting
 
@@ -627,6 +636,9 @@ class MysqlSession(Session):
         except pymysql.MySQLError as error:
             self._deadlocked = code_of(error) in DEADLOCK
             self.read_only |= Failure.READ_ONLY in classify(error)
+            if code_of(error) in (INTERRUPTED, *LOST):  # the socket may still look open, so ask
+                with contextlib.suppress(pymysql.MySQLError):
+                    self._send(["DO 0"])
             raise
         finally:
             if not connection.open:

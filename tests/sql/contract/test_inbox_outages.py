@@ -171,14 +171,17 @@ async def test_a_handler_that_always_kills_its_connection_is_dead_lettered(shop:
                 await shop.kill_own_connection(connection)
 
     policy = Policy(max_attempts=2, dead_letter="dead", on_error=Retry())
-    if source == "inbox":
-        subscription = shop.subscription(shop.tracked(handler), b"poison", b"good", policy=policy)
-    else:
-        shop.backend.add(b"poison", b"good")
-        tracked = handler if source == "lease" else shop.tracked(handler)
-        subscription = Subscription(shop.backend.queue(), tracked, policy=policy)
-    async with open_runtime(subscription) as runtime:
-        await runtime.wait_for(subscription.name, acked=1, dead_lettered=1, within=PATIENCE)
+    async with shop.behind_proxy() as (network, broker):
+        network.to_client.eof_delay = 0.1  # the server's last error arrives while the connection still looks open
+        tracked = handler if source == "lease" else shop.tracked(handler, broker=broker)
+        if source == "inbox":
+            subscription = shop.subscription(tracked, b"poison", b"good", policy=policy)
+        else:
+            shop.backend.add(b"poison", b"good")
+            queue = broker.queue(shop.backend.table(), claim=shop.backend.claim)
+            subscription = Subscription(queue, tracked, policy=policy)
+        async with open_runtime(subscription) as runtime:
+            await runtime.wait_for(subscription.name, acked=1, dead_lettered=1, within=PATIENCE)
     assert [attempt for body, attempt in shop.calls if body == b"poison"] == [1, 1, 1, 2, 2, 2]
     assert shop.notes() == ["good"]
 
