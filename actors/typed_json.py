@@ -20,15 +20,17 @@ _REPORTED_FIELDS: Final = 5
 
 
 @overload
-def from_json(model: type[T]) -> Callable[[object], T]: ...
+def from_json(model: type[T], *, lax: bool = False) -> Callable[[object], T]: ...
 @overload
-def from_json(model: object) -> Callable[[object], Any]: ...
-def from_json(model: object) -> Callable[[object], Any]:
+def from_json(model: object, *, lax: bool = False) -> Callable[[object], Any]: ...
+def from_json(model: object, *, lax: bool = False) -> Callable[[object], Any]:
     """Create a decoder that parses and validates JSON, as in `Subscription(…, decode=from_json(Order))`.
 
     Args:
         model: A pydantic model or `TypeAdapter`, a `msgspec.Struct`, an attrs class, a dataclass, a `TypedDict`, or a
             container or union such as `list[Order]`.
+        lax: Whether to convert values of another JSON type where nothing is lost, such as `"2"` or `2.0` to an `int`.
+            pydantic does that by default, and with this option even for a model that is declared strict.
 
     Returns:
         A function that converts a body, or the row of a table in row mode. For an invalid message it raises
@@ -41,7 +43,7 @@ def from_json(model: object) -> Callable[[object], Any]:
     """
     name = model.__qualname__ if isinstance(model, type) else repr(model)
     try:
-        return _pydantic_decoder(model) if _is_pydantic_type(model) else _msgspec_decoder(model, name)
+        return _pydantic_decoder(model, lax) if _is_pydantic_type(model) else _msgspec_decoder(model, name, lax)
     except (TypeError, NameError) as error:
         raise TypeError(f"from_json() cannot decode {name}: {error}") from error
 
@@ -89,8 +91,8 @@ def _has_pydantic_value(value: object) -> bool:
     return any(_has_pydantic_value(getattr(value, field.name, None)) for field in fields)
 
 
-def _pydantic_decoder(model: Any) -> Callable[[object], Any]:
-    pydantic = importlib.import_module("pydantic")
+def _pydantic_decoder(model: Any, lax: bool) -> Callable[[object], Any]:
+    pydantic, strict = importlib.import_module("pydantic"), False if lax else None
     try:
         adapter = model if isinstance(model, pydantic.TypeAdapter) else pydantic.TypeAdapter(model)
         if hasattr(adapter, "rebuild"):  # since 2.10, an undefined annotation otherwise fails only on first use
@@ -101,8 +103,8 @@ def _pydantic_decoder(model: Any) -> Callable[[object], Any]:
     def decode(message: object) -> Any:
         try:
             if isinstance(message, _TEXT):
-                return adapter.validate_json(message)
-            return adapter.validate_python(message, from_attributes=True)
+                return adapter.validate_json(message, strict=strict)
+            return adapter.validate_python(message, strict=strict, from_attributes=True)
         except pydantic.ValidationError as error:  # its text quotes the input, which would end up in the log
             problems = [
                 f"{each['msg']} - at `{'.'.join(map(str, ('$', *each['loc'])))}`"
@@ -113,9 +115,9 @@ def _pydantic_decoder(model: Any) -> Callable[[object], Any]:
     return decode
 
 
-def _msgspec_decoder(model: object, name: str) -> Callable[[object], Any]:
+def _msgspec_decoder(model: object, name: str, lax: bool) -> Callable[[object], Any]:
     msgspec = _msgspec()
-    parse = msgspec.json.Decoder(model).decode
+    parse = msgspec.json.Decoder(model, strict=not lax).decode
     for node in _type_nodes(msgspec.inspect.type_info(model), set()):
         cls = getattr(node, "cls", None)
         if _is_pydantic_type(cls):

@@ -115,3 +115,12 @@ def test_only_other_types_than_pydantics_need_the_extra(monkeypatch):
     assert from_json(list[model])(to_json([model(count=1)])) == [model(count=1)]
     with pytest.raises(ModuleNotFoundError, match=r"'json' extra.*install.*msgspec"):
         from_json(Tree)
+
+
+@pytest.mark.parametrize("make", [*MAKERS.values(), lambda **_: MAKERS["pydantic"](count=pydantic.StrictInt)])
+def test_lax_decoding_converts_only_what_loses_nothing(make):
+    decode = from_json(make(count=int), lax=True)
+    assert [repr(decode(b'{"count": %s}' % text).count) for text in (b"2", b'"2"', b"2.0")] == ["2"] * 3
+    for text in (b"2.5", b'"two"', b"null"):
+        with pytest.raises(ValueError, match="count"):
+            decode(b'{"count": %s}' % text)
