@@ -16,7 +16,15 @@ SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors"}
 ALLOWED_IMPORTS: dict[str, set[str]] = {
     "actors.portal.asyncio_portal": SHARED | {"actors", "asyncio"},
     "actors.typed_json": {"links.extras", "msgspec"},
-    "links.testing.pytest_plugin": {"pytest", "links.amqp", "links.memory", "links.pubsub", "links.sql"},
+    "links.testing.pytest_plugin": {
+        "pytest",
+        "psycopg",
+        "links.errors",
+        "links.amqp",
+        "links.memory",
+        "links.pubsub",
+        "links.sql",
+    },
     "settlement": {"attrs"},
     "actors.monitoring": SHARED | {"actors", "links.extras", "prometheus_client", "opentelemetry", "h11"},
     "actors.cli": SHARED | {"actors", "links.extras", "click", "rich"},

@@ -1,10 +1,13 @@
 """The pytest plugin. The blocks of docs/testing.md use the memory, SQLite and AMQP fixtures under pytest-trio."""
 
 import tomllib
+from urllib.parse import urlsplit
 
+import psycopg
 import pytest
 
 from actors import Subscription, open_runtime
+from links.sql import Table
 from links.testing.pytest_plugin import embedded_pubsub, pubsub_broker
 from tests.support.programs import ROOT, python
 
@@ -41,3 +44,56 @@ async def test_the_pubsub_fixtures_share_a_service(pubsub_broker, embedded_pubsu
         await pubsub_broker.publisher("jobs").publish(b"job")
         await r.wait_for("jobs", acked=1, within=60)
     assert sizes == [1]
+
+
+USES_POSTGRES = """
+from actors import Subscription, open_runtime
+from links.sql import Table
+import pytest
+
+@pytest.mark.parametrize("again", range(2))
+async def test_it(postgres_broker, postgres_connection, again):
+    async def handle(delivery):
+        assert delivery.body == b"new"
+
+    await postgres_broker.create(table := Table.standard("jobs"))
+    postgres_connection.execute("CREATE TABLE notes (); INSERT INTO jobs (body) VALUES ('new')")
+    async with open_runtime(Subscription(postgres_broker.queue(table), handle)) as runtime:
+        await runtime.wait_for("jobs", acked=1, within=60)
+"""
+
+
+def run_with_postgres(folder, monkeypatch, url):
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
+    monkeypatch.setenv("TEST_POSTGRES_URL", url)
+    (folder / "test_it.py").write_text(USES_POSTGRES)
+    plugins = ["-p", "pytest_trio.plugin", "-p", "links.testing.pytest_plugin"]
+    return python(folder, "-m", "pytest", "-Werror", "--showlocals", "-o", "trio_mode=true", *plugins).stdout
+
+
+@pytest.mark.postgres
+@pytest.mark.servers
+def test_each_test_gets_a_schema_that_hides_the_existing_tables_and_is_dropped(database, tmp_path, monkeypatch):
+    with psycopg.connect(database, autocommit=True) as connection:
+        connection.execute(Table.standard("jobs").ddl("postgresql"))
+        connection.execute("INSERT INTO jobs (body) VALUES ('real')")
+        assert " 2 passed " in run_with_postgres(tmp_path, monkeypatch, database)
+        assert connection.execute("SELECT body FROM jobs").fetchall() == [(b"real",)]
+        assert connection.execute("SELECT nspname FROM pg_namespace WHERE nspname ~ '^test_'").fetchall() == []
+
+
+@pytest.mark.postgres
+@pytest.mark.servers
+@pytest.mark.parametrize(
+    ("url", "expected"),
+    [
+        ("", " 2 skipped "),
+        ("mysql://nobody:hunter2@{}/none", "postgres_server must be a URL"),
+        ("postgresql://nobody:hunter2@{}/none", 'role "nobody" does not exist'),
+    ],
+)
+def test_without_a_usable_server_no_password_is_shown(database, tmp_path, monkeypatch, url, expected):
+    output = run_with_postgres(tmp_path, monkeypatch, url.format(f"127.0.0.1:{urlsplit(database).port}"))
+    assert expected in output
+    assert "hunter2" not in output

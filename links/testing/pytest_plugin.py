@@ -10,14 +10,18 @@ Each test gets empty brokers that are not connected yet. A transport is imported
 
 from __future__ import annotations
 
+import os
 import sqlite3
+import uuid
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
 if TYPE_CHECKING:
+    import psycopg
+
     from links.amqp import AmqpBroker, EmbeddedBroker
     from links.memory import MemoryBroker
     from links.pubsub import EmbeddedPubSub, PubSubBroker
@@ -47,6 +51,45 @@ def sqlite_broker(sqlite_connection: sqlite3.Connection) -> SqlBroker:
 
     _, _, path = sqlite_connection.execute("PRAGMA database_list").fetchone()
     return SqlBroker(f"sqlite:///{path}", poll_interval=0.01)
+
+
+@pytest.fixture
+def postgres_server() -> str:
+    """The URL in `TEST_POSTGRES_URL`, without which the test is skipped. Override this fixture to supply your own."""
+    return os.environ.get("TEST_POSTGRES_URL") or pytest.skip("set TEST_POSTGRES_URL to a database for tests")
+
+
+@pytest.fixture
+def postgres_schema(postgres_server: str) -> Iterator[str]:
+    """A libpq connection string whose search path has only a new schema, which is dropped after the test."""
+    from links.errors import LinkError
+    from links.sql.postgres.scratch import scratch_schema
+
+    try:
+        with scratch_schema(postgres_server, f"test_{uuid.uuid4().hex}") as conninfo:
+            yield conninfo
+    except (LinkError, ValueError) as error:
+        problem = str(error)
+    else:
+        return
+    pytest.fail(f"postgres_schema: {problem}", pytrace=False)  # a traceback would show the password
+
+
+@pytest.fixture
+def postgres_connection(postgres_schema: str) -> Iterator[psycopg.Connection[Any]]:
+    """An autocommit connection to `postgres_schema`, for creating and inspecting tables."""
+    import psycopg
+
+    with psycopg.connect(postgres_schema, autocommit=True) as connection:
+        yield connection
+
+
+@pytest.fixture
+def postgres_broker(postgres_schema: str) -> SqlBroker:
+    """A `SqlBroker` on `postgres_schema`, which has no tables. It polls every 10 ms, and needs real time."""
+    from links.sql import SqlBroker
+
+    return SqlBroker(postgres_schema, poll_interval=0.01)
 
 
 @pytest.fixture

@@ -1,0 +1,43 @@
+"""A schema that exists for one test; see `links.testing.pytest_plugin`."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import contextmanager
+
+import psycopg
+from psycopg.conninfo import make_conninfo
+
+from links.errors import OperationFailed
+from links.sql.postgres.errors import connect_error
+from links.sql.postgres.url import PostgresUrl, parse
+from links.sql.urls import dialect_name, url_text
+
+
+@contextmanager
+def scratch_schema(server: object, name: str) -> Generator[str, None, None]:
+    """Create a schema with a plain name, and yield a connection string for it. Raises `ValueError` or `LinkError`.
+
+    `public` is left out of the search path, so that a test can never consume a table that the database already has.
+    """
+    if dialect_name(text := url_text(server)) != "postgresql":  # libpq would use its default address for an empty one
+        raise ValueError("postgres_server must be a URL such as 'postgresql://user:password@host/database'")
+    url = parse(text)
+    options = f"{url.parameters.get('options', '')} -csearch_path={name}".lstrip()
+    _run(url, f"CREATE SCHEMA {name}", "the user needs the CREATE privilege on the database")
+    try:
+        yield make_conninfo(url.conninfo, options=options)
+    finally:
+        _run(url, f"DROP SCHEMA {name} CASCADE", "the schema remains; close the test's connections, and drop it")
+
+
+def _run(url: PostgresUrl, statement: str, remedy: str) -> None:
+    try:
+        connection = psycopg.connect(url.conninfo, autocommit=True, connect_timeout=10)
+    except psycopg.OperationalError as error:
+        raise connect_error(error, url) from None
+    try:
+        with connection:
+            connection.execute(f"SET LOCAL lock_timeout = '10s'; {statement}".encode())
+    except psycopg.Error as error:
+        raise OperationFailed(f"{url.name}: {statement} failed: {str(error).splitlines()[0]}; {remedy}") from None
