@@ -17,7 +17,7 @@ from actors.reporting.health import Statistics
 from actors.reporting.recorder import LedgerRecorder
 from actors.session.link_actor import Ending, LinkActor, Services
 from actors.state import Cause, StateMachine, is_attached, is_ready, state_after
-from actors.subscription import AnySubscription
+from actors.subscription import AnySubscription, BatchSubscription
 from actors.supervision.breaker import BreakerMember
 from actors.supervision.delay_timer import DelayTimer
 from actors.supervision.drain import Drain
@@ -51,7 +51,8 @@ _SUSPENDED: Final = (Cause.PAUSED, Cause.TRIPPED)
 
 def warn_of_default_drop(subscription: AnySubscription) -> None:
     """Log a warning if the subscription drops undecodable messages without having chosen to."""
-    decodes = subscription.decode is not None or subscription.source.decodes
+    serial = not isinstance(subscription, BatchSubscription) and subscription.serial_by is not None
+    decodes = subscription.decode is not None or serial or subscription.source.decodes
     if decodes and subscription.policy.drops_undecodable_by_default:
         log.warning(
             "%s: messages that cannot be decoded will be dropped, so a decoding bug can empty the queue. To keep "

@@ -2,25 +2,35 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import math
 import re
 import typing
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
 from types import BuiltinFunctionType, FunctionType, MethodType
-from typing import Any, Generic, TypeAlias, TypeVar, overload
+from typing import Any, Final, Generic, TypeAlias, TypeVar, overload
 
 import attrs
 
-from links.abc import Publisher, Source, resources_of
+from links.abc import Publisher, SettlementMode, Source, resources_of
 from settlement.breaker import Breaker
 from settlement.callables import argument_problem, sync_call_problem
 from settlement.delivery import Delivery
 from settlement.outcomes import Duration, Outcome, seconds
 from settlement.policy import Policy, positive
 
-__all__ = ["AnyHandler", "AnySubscription", "BatchSubscription", "Middleware", "Subscription", "check_handler"]
+__all__ = [
+    "AnyHandler",
+    "AnySubscription",
+    "BatchSubscription",
+    "Middleware",
+    "Subscription",
+    "check_handler",
+    "in_flight_limit",
+    "takes_headers",
+]
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -28,6 +38,8 @@ M = TypeVar("M")
 
 AnyHandler: TypeAlias = Callable[[Any], Awaitable[Any]]
 Middleware: TypeAlias = Callable[[AnyHandler, Any], Awaitable[Any]]
+_SERIAL_ROOM: Final = 4
+"""How many times its usual default limit a source gets with `serial_by`, so that one key does not fill every slot."""
 
 
 @attrs.frozen(init=False, eq=False)
@@ -38,18 +50,19 @@ class Subscription(Generic[T]):
     when the runtime was opened. Values that a call sets are discarded when it ends.
 
     Raises:
-        TypeError: The handler is neither async nor annotated to return an awaitable, the decoder is async, either one
-            cannot be called with one argument, or `source`, `policy` or `breaker` has the wrong type.
+        TypeError: The handler is neither async nor annotated to return an awaitable, `decode` or `serial_by` is
+            async, one of them takes the wrong arguments, or `source`, `policy` or `breaker` has the wrong type.
         ValueError: A name or number is out of range, or the transport cannot apply the policy. For example, some
-            transports need `max_attempts` and `dead_letter` together.
+            transports need `max_attempts` and `dead_letter` together. `serial_by` cannot be used with row locks or
+            advisory locks.
 
     Attributes:
         source: A broker's queue, topic, table or subscription.
         handler: An async function that takes a `Delivery` and returns an outcome. None means `Ack()`.
         name: The name used in logs, errors and `Runtime.ledger`. Defaults to the source's name.
-        decode: A synchronous function that converts the body or row into `Delivery.message`. If it raises,
-            `Policy.on_undecodable` applies. If it returns a coroutine, the runtime stops and the delivery stays
-            unsettled.
+        decode: A synchronous function that converts the body or row into `Delivery.message`. If it requires a second
+            argument, that is `Delivery.headers`. If it raises, `Policy.on_undecodable` applies. If it returns a
+            coroutine, the runtime stops and the delivery stays unsettled.
         policy: The retry limit, the dead-letter destination and the response to exceptions.
         concurrency: The number of handlers that run at once. At 1, deliveries are handled and settled in arrival order.
         within: A time limit for each handler call, or None. A call that exceeds it is cancelled, and the policy handles
@@ -60,12 +73,15 @@ class Subscription(Generic[T]):
         stuck_after: How long the subscription may be unable to start a handler, with no delivery ending, before
             `Runtime.health` reports a problem. None turns this off. Nothing is cancelled; `within` does that.
         breaker: A `Breaker` that stops the handlers while a service that they need is down, or None.
+        serial_by: A synchronous function that returns a hashable key for a decoded delivery. Deliveries with equal keys
+            are handled one at a time, in arrival order, and a key of None waits for nothing. A retried message can be
+            overtaken. If the function raises, `Policy.on_undecodable` applies.
     """
 
     source: Source[Any]
     handler: Callable[[Delivery[T]], Awaitable[Outcome | None]]
     name: str
-    decode: Callable[[Any], T] | None
+    decode: Callable[..., T] | None
     policy: Policy
     concurrency: int
     within: float | None
@@ -73,6 +89,7 @@ class Subscription(Generic[T]):
     middleware: tuple[Middleware, ...]
     stuck_after: float | None
     breaker: Breaker | None
+    serial_by: Callable[[Delivery[T]], Hashable] | None
 
     @overload
     def __init__(
@@ -89,6 +106,7 @@ class Subscription(Generic[T]):
         middleware: Iterable[Middleware] = (),
         stuck_after: Duration | None = 300.0,
         breaker: Breaker | None = None,
+        serial_by: Callable[[Delivery[R]], Hashable] | None = None,
     ) -> None: ...
 
     @overload
@@ -98,7 +116,7 @@ class Subscription(Generic[T]):
         handler: Callable[[Delivery[M]], Awaitable[Outcome | None]],
         *,
         name: str | None = None,
-        decode: Callable[[R], M],
+        decode: Callable[[R], M] | Callable[[R, Mapping[str, bytes]], M],
         policy: Policy = Policy(),
         concurrency: int = 1,
         within: Duration | None = None,
@@ -106,6 +124,7 @@ class Subscription(Generic[T]):
         middleware: Iterable[Middleware] = (),
         stuck_after: Duration | None = 300.0,
         breaker: Breaker | None = None,
+        serial_by: Callable[[Delivery[M]], Hashable] | None = None,
     ) -> None: ...
 
     def __init__(
@@ -114,7 +133,7 @@ class Subscription(Generic[T]):
         handler: Callable[[Delivery[Any]], Awaitable[Outcome | None]],
         *,
         name: str | None = None,
-        decode: Callable[[Any], Any] | None = None,
+        decode: Callable[..., Any] | None = None,
         policy: Policy = Policy(),
         concurrency: int = 1,
         within: Duration | None = None,
@@ -122,6 +141,7 @@ class Subscription(Generic[T]):
         middleware: Iterable[Middleware] = (),
         stuck_after: Duration | None = 300.0,
         breaker: Breaker | None = None,
+        serial_by: Callable[[Delivery[Any]], Hashable] | None = None,
     ) -> None:
         self.__attrs_init__(  # pyright: ignore[reportUnknownMemberType, reportAttributeAccessIssue]  # attrs makes it
             source,
@@ -135,8 +155,9 @@ class Subscription(Generic[T]):
             _check_middleware(source.name, middleware),
             None if stuck_after is None else seconds("stuck_after", stuck_after, zero=False),
             _check_breaker(source.name, breaker),
+            _check_serial_by(source, serial_by),
         )
-        limit = source.limit(concurrency)  # raises if the source cannot serve this concurrency
+        limit = in_flight_limit(self)  # raises if the source cannot serve this concurrency
         for resource in resources_of(handler):
             resource.review(source, limit, batches=False)
 
@@ -176,7 +197,7 @@ class BatchSubscription(Generic[T]):
     size: int
     wait: float
     name: str
-    decode: Callable[[Any], T] | None
+    decode: Callable[..., T] | None
     policy: Policy
     concurrency: int
     within: float | None
@@ -215,7 +236,7 @@ class BatchSubscription(Generic[T]):
         size: int,
         wait: Duration = 0.01,
         name: str | None = None,
-        decode: Callable[[R], M],
+        decode: Callable[[R], M] | Callable[[R, Mapping[str, bytes]], M],
         policy: Policy = Policy(),
         concurrency: int = 1,
         within: Duration | None = None,
@@ -234,7 +255,7 @@ class BatchSubscription(Generic[T]):
         size: int,
         wait: Duration = 0.01,
         name: str | None = None,
-        decode: Callable[[Any], Any] | None = None,
+        decode: Callable[..., Any] | None = None,
         policy: Policy = Policy(),
         concurrency: int = 1,
         within: Duration | None = None,
@@ -262,12 +283,28 @@ class BatchSubscription(Generic[T]):
         )
         if not isinstance(isolate_failures, bool):
             raise ValueError(f"isolate_failures must be True or False, not {isolate_failures!r}")
-        limit = source.limit(concurrency, size)  # raises if the source cannot serve this concurrency
+        limit = in_flight_limit(self)  # raises if the source cannot serve this concurrency
         for resource in resources_of(handler):
             resource.review(source, limit, batches=True)
 
 
 AnySubscription: TypeAlias = Subscription[Any] | BatchSubscription[Any]
+
+
+def in_flight_limit(subscription: AnySubscription) -> int:
+    """Return the most deliveries that a subscription has in flight. Raises `ValueError` as `Source.limit` does."""
+    source, concurrency = subscription.source, subscription.concurrency
+    if isinstance(subscription, BatchSubscription):
+        return source.limit(concurrency, subscription.size)
+    if subscription.serial_by is not None and concurrency > 1:
+        with contextlib.suppress(ValueError):  # the source has an explicit limit, or serves one delivery per handler
+            return source.limit(concurrency, _SERIAL_ROOM)
+    return source.limit(concurrency)
+
+
+def takes_headers(decode: Callable[..., object] | None) -> bool:
+    """Return whether a decoder, which is known to be valid, requires the headers as its second argument."""
+    return decode is not None and argument_problem(decode, "message") is not None
 
 
 def check_handler(name: str, handler: object) -> None:
@@ -296,6 +333,19 @@ def _check_breaker(name: str, breaker: Breaker | None) -> Breaker | None:
     if breaker is not None and not isinstance(breaker, Breaker):
         raise TypeError(f"{name}: breaker must be a Breaker(on=...) or None, not {breaker!r}")
     return breaker
+
+
+def _check_serial_by(source: Source[Any], serial_by: Callable[..., Hashable] | None) -> Callable[..., Hashable] | None:
+    if serial_by is None:
+        return None
+    if problem := sync_call_problem(serial_by, "delivery") if callable(serial_by) else f"it is {serial_by!r}":
+        raise TypeError(f"{source.name}: serial_by must be a synchronous function of a delivery, but {problem}")
+    if source.settles is SettlementMode.ALONE:
+        raise ValueError(
+            f"{source.name}: serial_by cannot be used with row locks or advisory locks, because each delivery that "
+            "waits for its key would occupy a connection; use claim=Lease(seconds)"
+        )
+    return serial_by
 
 
 def _check_middleware(name: str, middleware: Iterable[Middleware]) -> tuple[Middleware, ...]:
@@ -340,8 +390,13 @@ def _validate(source: Source[Any], handler: object, decode: object, name: str | 
     check_handler(source.name, handler)
     if decode is not None and not callable(decode):
         raise TypeError(f"{source.name}: decode must be a function, not {decode!r}")
-    if decode is not None and (problem := sync_call_problem(decode, "message")):
-        raise TypeError(f"{source.name}: decode must be a synchronous function of one argument, but {problem}")
+    if decode is not None and (
+        problem := sync_call_problem(decode, "message") and sync_call_problem(decode, "message", "headers")
+    ):
+        raise TypeError(
+            f"{source.name}: decode must be a synchronous function of one argument, or of the message and its "
+            f"headers, but {problem}"
+        )
     if not isinstance(policy, Policy):
         raise TypeError(f"{source.name}: policy must be a Policy, not {policy!r}")
     named = source.name if name is None else name

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Any
 
 import trio
@@ -52,12 +52,13 @@ async def drive(
     handle: Callable[[Delivery[bytes]], Awaitable[Outcome | None]] = handle,
     *,
     instruments: Sequence[Instrument] = (),
+    serial_by: Callable[[Delivery[bytes]], Hashable] | None = None,
 ) -> float:
     """Consume `count` messages and return the time on `clock` from the end of start-up to the end of the drain.
 
     Progress is read from the ledger, so that the handler does no counting.
     """
-    subscription = Subscription(queue, handle, concurrency=concurrency, policy=POLICY)
+    subscription = Subscription(queue, handle, concurrency=concurrency, policy=POLICY, serial_by=serial_by)
     async with open_runtime(subscription, instruments=instruments) as runtime:
         start = clock()
         await until_finished(runtime, queue.name, count)

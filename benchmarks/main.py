@@ -21,6 +21,7 @@ from tests.servers.packages import Unavailable
 
 MODULES = {
     "memory-dispatch": "memory_dispatch",
+    "memory-serial": "memory_dispatch",
     "sqlite-lease": "sqlite_lease",
     "sqlite-growth": "sqlite_growth",
     "sqlite-scheduled": "sqlite_scheduled",

@@ -1,11 +1,16 @@
-"""`memory-dispatch`: the runtime's CPU time per message on the in-memory transport."""
+"""`memory-dispatch`, `memory-serial`: the runtime's CPU time per message on the in-memory transport.
+
+Target ratio: `serial_by` 0.6 of plain dispatch.
+"""
 
 from __future__ import annotations
 
 import gc
+import random
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
+from operator import attrgetter
 
 import trio
 
@@ -18,6 +23,7 @@ from settlement import FinalStatus, OutgoingMessage, Plan
 from settlement.memory import Accept
 
 CONCURRENCY = 32
+KEYS = 10_000
 
 
 def broker(count: int, lease: float | None) -> tuple[MemoryBroker, MemoryQueue]:
@@ -31,6 +37,14 @@ async def ours(count: int, lease: float | None) -> float:
     """Return the CPU seconds that the runtime needs for `count` messages."""
     _, queue = broker(count, lease)
     return await drive(queue, count, CONCURRENCY, time.process_time)
+
+
+async def keyed(count: int, lease: float | None, *, serial: bool = True) -> float:
+    """Like `ours`, for messages with random keys."""
+    memory, keys = MemoryBroker(), random.Random(1).choices(range(KEYS), k=count)  # noqa: S311 -- not used for security
+    memory.fill("orders", [OutgoingMessage(b"x" * 100, key=str(key)) for key in keys])
+    serial_by = attrgetter("key") if serial else None
+    return await drive(memory.queue("orders", lease=lease), count, CONCURRENCY, time.process_time, serial_by=serial_by)
 
 
 async def peer(count: int, lease: float | None) -> float:
@@ -94,3 +108,5 @@ def comparisons(*, quick: bool) -> Iterator[Comparison]:
             Peer(f"{case}-bare", "link and handler alone", partial(once, bare, count, lease)),
         ]
         yield Comparison(partial(once, ours, count, lease), peers, rounds, CPU, UNLIMITED)
+    plain = Peer("memory-serial", "ours without serial_by", partial(once, partial(keyed, serial=False), count, None))
+    yield Comparison(partial(once, keyed, count, None), [plain], rounds, CPU, UNLIMITED)

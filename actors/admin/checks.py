@@ -13,7 +13,7 @@ from actors.admin.diverted_log import diverted_warnings
 from actors.admin.queues import CLOSE_TIMEOUT, reaching, responding
 from actors.running_subscription import warn_of_default_drop
 from actors.session.attach import attach
-from actors.subscription import AnySubscription, BatchSubscription
+from actors.subscription import AnySubscription, BatchSubscription, in_flight_limit
 from actors.supervision.stored_delay_relay import relay_subscriptions
 from links.abc import CHECKING, Publisher, Source, log, resources_of, using
 from links.errors import LinkBroken, LinkError, LinkRefused
@@ -115,7 +115,7 @@ async def _start(subscription: AnySubscription, stack: AsyncExitStack) -> bool:
     """Connect, and attach unless that would have side effects. Return whether a link was attached."""
     source, name, policy = subscription.source, subscription.name, subscription.policy
     size = subscription.size if isinstance(subscription, BatchSubscription) else 1
-    limit, admin = source.limit(subscription.concurrency, size), source.broker.admin(source)
+    limit, admin = in_flight_limit(subscription), source.broker.admin(source)
     await stack.enter_async_context(reaching(source, policy.dead_letter))
     if not await admin.inspect(name, policy):
         return False

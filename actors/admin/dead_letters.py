@@ -12,7 +12,7 @@ from actors.admin.link_browser import browsing
 from actors.admin.passes import Pass, Report
 from actors.admin.queues import reaching, responding
 from actors.admin.selection import DeadMessage, Filter
-from actors.subscription import AnySubscription, BatchSubscription
+from actors.subscription import AnySubscription, in_flight_limit
 from links.abc import QueueAdmin, Source, log, log_fields
 from settlement.outcomes import Duration, seconds
 from settlement.policy import positive
@@ -163,11 +163,6 @@ class DeadLetters:
         """
         return await self._run("read" if dry_run else "delete", select, limit, rate, progress)
 
-    def _prefetch(self) -> int:
-        subscription = self._subscription
-        size = subscription.size if isinstance(subscription, BatchSubscription) else 1
-        return subscription.source.limit(subscription.concurrency, size)
-
     def _warn(self, text: str) -> None:
         log.warning("%s: %s", self._subscription.name, text, extra=log_fields(self._subscription.name))
 
@@ -204,6 +199,6 @@ class DeadLetters:
                     await current.run(current.move, rate)
                 else:
                     with responding(target.queue.broker):
-                        current.stopped = await target.begin_replay(dead, self._prefetch())
+                        current.stopped = await target.begin_replay(dead, in_flight_limit(self._subscription))
                     await current.run(partial(current.republish, await target.publisher(), idle), rate)
         return current.report

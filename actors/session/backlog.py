@@ -5,7 +5,7 @@ handlers that never block share one task switch. With `Link.spreads`, one worker
 their settlements fall into one batch.
 
 A pause, a breaker or a rate limit keeps deliveries here, where their leases are renewed and they do not count as
-started.
+started. So does a `serial_by` key that is in use.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Any
 
 import trio
 
+from actors.session.serial import SerialKeys
 from actors.supervision.throttle import Throttle
 from links.abc import Received
 
@@ -29,8 +30,10 @@ MAX_WAKING = 2
 class Backlog:
     """A FIFO queue, bounded only by the link's in-flight limit."""
 
-    def __init__(self, *, spreads: bool, throttle: Throttle | None = None, batch_size: int = 1) -> None:
-        self._batch_size = batch_size
+    def __init__(
+        self, *, spreads: bool, throttle: Throttle | None = None, batch_size: int = 1, keys: SerialKeys | None = None
+    ) -> None:
+        self._batch_size, self._keys = batch_size, keys
         self._throttle = throttle or Throttle()
         self._ready: deque[Received[Any]] = deque()
         self._lot = trio.lowlevel.ParkingLot()
@@ -41,7 +44,12 @@ class Backlog:
         self.closed = False
 
     def __len__(self) -> int:
-        return len(self._ready)
+        return len(self._ready) + self.waiting_for_keys
+
+    @property
+    def waiting_for_keys(self) -> int:
+        """The number of deliveries that may not start before another has finished."""
+        return 0 if self._keys is None else self._keys.waiting
 
     @property
     def first(self) -> Received[Any] | None:
@@ -71,9 +79,15 @@ class Backlog:
         self._ready.popleft()
 
     def put(self, batch: Iterable[Received[Any]]) -> None:
-        """Append deliveries without blocking."""
-        self._ready.extend(batch)
+        """Append deliveries without blocking. Raises `HandlerFailed`."""
+        self._ready.extend(batch if self._keys is None else self._keys.admit(batch))
         self.wake()
+
+    def free_keys(self, batch: Sequence[Received[Any]]) -> None:
+        """See `InFlight.free_keys`."""
+        if self._keys is not None and (ready := self._keys.free(batch)):
+            self._ready.extend(ready)
+            self.wake()
 
     def take(self) -> Received[Any] | None:
         """Return the next delivery, or None if there is none or it may not start yet."""
@@ -116,7 +130,7 @@ class Backlog:
         """Remove and return all waiting deliveries."""
         rest = [*self._ready]
         self._ready.clear()
-        return rest
+        return rest if self._keys is None else self._keys.withdraw(rest)
 
     def close(self) -> None:
         """Signal that no more deliveries will arrive."""
@@ -140,10 +154,16 @@ class RateLimitedBacklog(Backlog):
     Calls `starved` when a worker is idle and the rate allows a delivery, but there is none.
     """
 
-    def __init__(self, throttle: Throttle, starved: Callable[[], None]) -> None:
-        super().__init__(spreads=False, throttle=throttle)
+    def __init__(self, throttle: Throttle, starved: Callable[[], None], keys: SerialKeys | None = None) -> None:
+        super().__init__(spreads=False, throttle=throttle, keys=keys)
         self._starved = starved
         self._taken = trio.Event()
+
+    def put(self, batch: Iterable[Received[Any]]) -> None:
+        """See `Backlog.put`."""
+        super().put(batch)
+        if self.waiting_for_keys and not self._ready:  # let a worker find that it is still starved
+            self._woken += len(self._lot.unpark())
 
     def take(self) -> Received[Any] | None:
         """See `Backlog.take`."""

@@ -40,6 +40,10 @@ class Holder(Protocol):
         ...
 
 
+def _without_keys(_batch: Sequence[Received[Any]]) -> None:
+    pass
+
+
 class InFlight:
     """The in-flight table. `default_status` is the final status of a delivery that is never settled."""
 
@@ -75,6 +79,8 @@ class InFlight:
         """The deliveries that do not count towards the limit. Neither a pause nor a drain waits for them."""
         self._changed: trio.Event | None = None
         self._awaited: dict[Received[Any], trio.Event] = {}
+        self.free_keys: Callable[[Sequence[Received[Any]]], None] = _without_keys
+        """Lets the deliveries start that wait for the `serial_by` keys of these. A second call has no effect."""
 
     def bind(self, link: Link[Any]) -> None:
         """Note the session's link, once it is attached."""
@@ -123,11 +129,13 @@ class InFlight:
         """Stop counting a delivery towards the limit, unless `MAX_SET_ASIDE` others have been set aside."""
         if len(self.aside) < MAX_SET_ASIDE:
             self.aside.add(received)
+            self.free_keys([received])
             self._wake()
 
     def free(self, batch: Sequence[Received[Any]], *, released: bool = False) -> None:
         """Free the slots of deliveries that are no longer being processed. Call this once per delivery."""
         self.taken -= len(batch)
+        self.free_keys(batch)
         if self.aside:
             self.aside.difference_update(batch)
         if not released:
@@ -279,3 +287,4 @@ class InFlight:
             self.release(received)
         self.ended(FinalStatus.UNKNOWN, [settlement.received for settlement in sent])
         self.ended(self.default_status, list(self._states))
+        self.free_keys = _without_keys  # the backlog may refer to this table

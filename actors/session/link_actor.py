@@ -36,16 +36,18 @@ from actors.session.batch_worker import BatchWorker
 from actors.session.collector import BatchCollector
 from actors.session.confirmer import Confirmer
 from actors.session.dead_letter_publisher import DeadLetterPublisher
+from actors.session.decoding import Decoder
 from actors.session.in_flight import InFlight
 from actors.session.lease_keeper import LeaseKeeper
 from actors.session.postponer import Postponer
 from actors.session.pre_settlement import PreSettlement
 from actors.session.prober import probe
 from actors.session.progress import Load, watch_progress
+from actors.session.serial import SerialKeys
 from actors.session.settler import Settler
 from actors.session.worker import SingleWorker, Worker, WorkerContext
 from actors.state import Cause, StateMachine
-from actors.subscription import AnySubscription, BatchSubscription
+from actors.subscription import AnySubscription, BatchSubscription, in_flight_limit
 from actors.supervision.breaker import BreakerMember
 from actors.supervision.delay_timer import DelayTimer
 from actors.supervision.drain import Drain
@@ -56,6 +58,7 @@ from actors.supervision.throttle import Throttle
 from links.abc import Link, Received, SettlementMode, log, log_fields
 from links.errors import LinkBroken, OperationFailed
 from settlement.circuit import Phase
+from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
 
 __all__ = ["Ending", "LinkActor", "Services"]
@@ -134,7 +137,7 @@ class LinkActor:
         self._for_probe = self._throttle.phase is Phase.PROBING and self._throttle.postpones
         single = isolated or self._for_probe
         size = subscription.size if isinstance(subscription, BatchSubscription) and not single else 1
-        limit = 1 if single else source.limit(subscription.concurrency, size)
+        limit = 1 if single else in_flight_limit(subscription)
         self._size = size
         default_status = FinalStatus.REFUSED if source.at_most_once else FinalStatus.UNSETTLED
         held = source.held if isinstance(source.held, int) else None  # an older transport may use this name itself
@@ -222,13 +225,15 @@ class LinkActor:
         if self._drain.requested.is_set() or (backlog.stopped and idle_workers):
             return None
         in_flight, now = self.in_flight, self.in_flight.now()
+        crowd = max(in_flight.limit - self._subscription.concurrency, in_flight.limit / 2)
         return Load(
             idle_workers=idle_workers,
             running=self._running_handlers,
-            waiting=len(backlog),
+            waiting=len(backlog) - backlog.waiting_for_keys,
             may_receive=self._ending is None and in_flight.free_slots > 0,
             since_work=now - max([in_flight.last_freed, *(worker.since for worker in self._workers)]),
             since_arrival=now - in_flight.last_arrival,
+            crowded=idle_workers > 0 and backlog.waiting_for_keys >= crowd,
         )
 
     # --- the session
@@ -291,27 +296,38 @@ class LinkActor:
             )
             background.start_soon(dead_letters.run)
             batch_size = min(self._size, self.in_flight.limit)  # a larger batch could never fill
-            backlog = self._new_backlog(background, batch_size)
+            link, subscription = self._link, self._subscription
+            decoder, keys = Decoder(subscription, lambda: link.counts_crashes is True), None
+            if not isinstance(subscription, BatchSubscription) and subscription.serial_by is not None:
+                keys = SerialKeys(subscription.serial_by, decoder)
+            backlog = self._new_backlog(background, batch_size, keys)
+            if keys is not None:
+                self.in_flight.free_keys = backlog.free_keys
             background.start_soon(self._watch_pause, backlog)
             if stuck_after is not None:
                 load = partial(self._load, backlog)
                 background.start_soon(watch_progress, stuck_after, load, self.in_flight, services.recorder)
-            await self._work(backlog, batch_size, dead_letters, progressed)
+            await self._work(backlog, batch_size, (keys or decoder).read, dead_letters, progressed)
             background.cancel_scope.cancel()
 
-    def _new_backlog(self, background: trio.Nursery, batch_size: int) -> Backlog:
+    def _new_backlog(self, background: trio.Nursery, batch_size: int, keys: SerialKeys | None) -> Backlog:
         rate, source, maximum = self._subscription.rate, self._subscription.source, self.in_flight.limit
         if rate is None:
-            return Backlog(spreads=self._link.spreads, throttle=self._throttle, batch_size=batch_size)
+            return Backlog(spreads=self._link.spreads, throttle=self._throttle, batch_size=batch_size, keys=keys)
         if source.lease is None and source.settles is SettlementMode.TOGETHER:
             # Nothing renews these deliveries, and the broker may time them out. Start with one second's worth.
             self.in_flight.limit = min(maximum, self._size * math.ceil(rate / self._size))
-        backlog = RateLimitedBacklog(self._throttle, partial(self.in_flight.grow, self._size, maximum))
+        backlog = RateLimitedBacklog(self._throttle, partial(self.in_flight.grow, self._size, maximum), keys)
         background.start_soon(backlog.run)
         return backlog
 
     async def _work(
-        self, backlog: Backlog, batch_size: int, dead_letters: DeadLetterPublisher, progressed: Callable[[], None]
+        self,
+        backlog: Backlog,
+        batch_size: int,
+        read: Callable[[Received[Any]], Delivery[Any] | Exception],
+        dead_letters: DeadLetterPublisher,
+        progressed: Callable[[], None],
     ) -> None:
         subscription, link, recorder = self._subscription, self._link, self._services.recorder
         serial, breaker = subscription.concurrency == 1, self._services.breaker
@@ -334,9 +350,8 @@ class LinkActor:
             self._drain,
             pre_settlement,
             self._release,
-            # An older link may use these names for something else.
-            awaits_settlement=serial and link.pipelines is not True,
-            counts_crashes=lambda: link.counts_crashes is True,
+            awaits_settlement=serial and link.pipelines is not True,  # an older link may use the name
+            read=read,
             breaker=breaker,
             postponer=postponer,
         )

@@ -1,4 +1,7 @@
-"""Reports a link session that cannot start another handler, and has not finished a delivery for a long time."""
+"""Reports a link session that cannot start another handler, and has not finished a delivery for a long time.
+
+It also reports one whose workers have long been idle because a few `serial_by` keys have filled its slots.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,11 @@ __all__ = ["Load", "obstacle", "watch_progress"]
 OPERATION: Final = "progress"
 CHECKS: Final = 10
 """How many times within `stuck_after` a session with deliveries in flight is checked."""
+_CROWDED: Final = (
+    "for {:g} s, deliveries that wait for their serial_by keys have taken the room for others, so some workers are "
+    "idle and messages with other keys may be waiting in the queue. Raise the source's limit on unsettled deliveries, "
+    "or raise stuck_after= if there are only a few keys"
+)
 
 
 @attrs.frozen
@@ -30,6 +38,7 @@ class Load:
         may_receive: Whether the link has room, and has not been stopped.
         since_work: Seconds since a handler last started or a delivery last ended.
         since_arrival: Seconds since a delivery last arrived.
+        crowded: Whether a worker is idle, while deliveries that wait for their keys have most of the slots.
     """
 
     idle_workers: int
@@ -38,12 +47,13 @@ class Load:
     may_receive: bool
     since_work: float
     since_arrival: float
+    crowded: bool
 
 
-def obstacle(load: Load, stuck_after: float) -> str | None:
+def obstacle(load: Load, stuck_after: float, crowded_for: float) -> str | None:
     """Describe what has stopped the session for `stuck_after` seconds, if anything has."""
     if load.since_work < stuck_after:
-        return None
+        return _CROWDED.format(stuck_after) if crowded_for >= stuck_after else None
     if load.idle_workers and (load.may_receive or load.waiting or load.since_arrival < stuck_after):
         return None  # a delivery that waits beside an idle worker is held back by the rate, or by a batch's `wait`
     stopped = f"no delivery has ended for {stuck_after:g} s, and no other can start"
@@ -62,10 +72,12 @@ async def watch_progress(
 
     Cancellation: the report is withdrawn.
     """
+    crowded_since = math.inf
     try:
         while True:
-            now = load()
-            problem = None if now is None or not in_flight.taken else obstacle(now, stuck_after)
+            now, time = load(), trio.current_time()
+            crowded_since = min(crowded_since, time) if now is not None and now.crowded else math.inf
+            problem = None if now is None or not in_flight.taken else obstacle(now, stuck_after, time - crowded_since)
             if problem is not None:
                 recorder.degrade(OPERATION, recorder.degraded.get(OPERATION, problem), in_flight, retrying=False)
             elif now is None:

@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextvars import copy_context
 from datetime import UTC, datetime
 from functools import partial
-from types import CoroutineType
 from typing import Any, NoReturn, cast
 
 import attrs
@@ -34,7 +33,7 @@ from actors.supervision.breaker import BreakerMember
 from actors.supervision.drain import Drain
 from links.abc import Received, Settlement, log, log_fields
 from settlement.circuit import Charge
-from settlement.delivery import Delivery, decoded
+from settlement.delivery import Delivery
 from settlement.failures import failure_of
 from settlement.groups import raise_bare
 from settlement.ledger import FinalStatus
@@ -52,7 +51,6 @@ _ALWAYS_VALID = frozenset({Ack, Retry, Drop})
 
 _UNDECODABLE = "it cannot be decoded: fix the decoder or the message, or change on_undecodable in the Policy"
 _SPARED = "the service may be down, so the message will be tried again without using an attempt"
-_ASYNC_DECODER = "make decode synchronous, and await in the handler instead"
 _BROKEN_POLICY = "fix the Policy function (on_error, on_undecodable or failures) that raised or returned a wrong value"
 
 
@@ -71,7 +69,7 @@ class WorkerContext:
         pre_settlement: Runs the steps that precede a settlement.
         release: Returns deliveries to the broker unsettled.
         awaits_settlement: Whether the next handler call waits for the previous settlement.
-        counts_crashes: Returns `Link.counts_crashes`, which can change while the link is attached.
+        read: Works as `Decoder.read`.
         breaker: The subscription's part in its breaker, if it has one.
         postponer: Deals with the deliveries whose failures the breaker does not count.
     """
@@ -86,7 +84,7 @@ class WorkerContext:
     pre_settlement: PreSettlement
     release: Callable[[Sequence[Received[Any]]], Awaitable[None]]
     awaits_settlement: bool
-    counts_crashes: Callable[[], bool]
+    read: Callable[[Received[Any]], Delivery[Any] | Exception]
     breaker: BreakerMember | None
     postponer: Postponer
 
@@ -132,7 +130,7 @@ class Worker:
         self._awaits_settlement = context.awaits_settlement
         self._last_attempt = self._policy.max_attempts or math.inf
         self._refunds = self._source.refunds is True  # an older transport may use this name itself
-        self._counts_crashes = context.counts_crashes
+        self._read = context.read
         self._breaker, self._postponer = context.breaker, context.postponer
         self._charges: dict[Received[Any], Charge] = {}
         """The breaker's decisions about the latest call, if that raised a matching exception."""
@@ -191,28 +189,12 @@ class Worker:
 
     def _decode(self, received: Received[Any]) -> Delivery[Any] | Handled:
         """Return the decoded delivery, or the policy's outcome if decoding fails. Raises `HandlerFailed`."""
-        delivery, decode = received.delivery, self._subscription.decode
-        if delivery.attempt > self._last_attempt and self._policy.overrun(delivery) > 1 and self._counts_crashes():
-            crash = HandlerCrashed(
-                f"attempt {delivery.attempt} exceeds max_attempts={self._last_attempt} and the one extra attempt in "
-                "isolation, so the message probably kills its process; the handler was not called again"
-            )
-            return Handled(received, DeadLetter(), crash)
-        error = received.unreadable
-        if error is None:
-            if decode is None:
-                return delivery
-            try:
-                message = copy_context().run(decode, delivery.message)
-            except Exception as failure:  # noqa: BLE001 -- the policy handles any exception
-                error = failure
-            else:
-                if type(message) is not CoroutineType:
-                    return decoded(delivery, message)
-                message.close()  # the message is not at fault, so the policy gets no chance to drop it
-                error = TypeError("decode returned a coroutine instead of a message")
-                raise HandlerFailed(self._subscription.name, delivery, advice=_ASYNC_DECODER) from error
-        return self._apply_policy(self._policy.undecodable, [received], error, "decoding", _UNDECODABLE)[0]
+        result = self._read(received)
+        if not isinstance(result, Exception):
+            return result
+        if type(result) is HandlerCrashed:
+            return Handled(received, DeadLetter(), result)
+        return self._apply_policy(self._policy.undecodable, [received], result, "decoding", _UNDECODABLE)[0]
 
     def _apply_policy(
         self,
@@ -290,7 +272,9 @@ class Worker:
                         continue
                 conclude = partial(self._conclude, handled, plan) if self._pre_settlement.tentative(plan) else None
                 self._pre_settlement.start(Settlement(received, plan), conclude)
-                if self._serial and not waits:
+                if waits:
+                    self._in_flight.free_keys([received])
+                elif self._serial:
                     unblocked.append(self._in_flight.unblocked(received))
                 continue
             if plan.after:
@@ -476,6 +460,7 @@ class SingleWorker(Worker):
     def __init__(self, context: WorkerContext) -> None:
         super().__init__(context)
         self._handler = self._wrapped(self._subscription.handler)
+        self._undecoded = self._subscription.decode is None and self._subscription.serial_by is None
 
     async def run(self) -> None:
         """See `Worker.run`."""
@@ -497,7 +482,7 @@ class SingleWorker(Worker):
         Return the delivery, if any, that was taken from the backlog but not started.
         """
         handler, batched, drain = self._handler, not self._awaits_settlement, self._drain.requested
-        start, now, undecoded = self._in_flight.start, self._in_flight.now, self._subscription.decode is None
+        start, now, undecoded = self._in_flight.start, self._in_flight.now, self._undecoded
         opened, decide, policy, keeper = self._in_flight.open, self._source.decide, self._policy, self._keeper
         delivery = self._decode(received)
         called: tuple[object, Exception | None] | None = None

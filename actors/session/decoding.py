@@ -1,0 +1,61 @@
+"""Calls a subscription's decoder, unless the message may be what kills the process."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextvars import copy_context
+from types import CoroutineType
+from typing import Any, Final, NoReturn
+
+from actors.errors import HandlerCrashed, HandlerFailed
+from actors.subscription import AnySubscription, takes_headers
+from links.abc import Received
+from settlement.delivery import Delivery, decoded
+
+__all__ = ["Decoder"]
+
+_MAKE_SYNCHRONOUS: Final = "make {} synchronous, and await in the handler instead"
+
+
+class Decoder:
+    """The decoder of one link session. `counts_crashes` returns `Link.counts_crashes`, which can change."""
+
+    def __init__(self, subscription: AnySubscription, counts_crashes: Callable[[], bool]) -> None:
+        self._name, self._policy, self._counts_crashes = subscription.name, subscription.policy, counts_crashes
+        self._decode: Callable[..., Any] | None = subscription.decode
+        self._with_headers = takes_headers(self._decode)
+        self._last_attempt = self._policy.max_attempts or math.inf
+
+    def is_suspect(self, delivery: Delivery[Any]) -> bool:
+        """Return whether the message is to be handled alone, and so must not be decoded before then."""
+        return delivery.attempt > self._last_attempt and self._policy.overrun(delivery) == 1 and self._counts_crashes()
+
+    def read(self, received: Received[Any]) -> Delivery[Any] | Exception:
+        """Return the decoded delivery, the decoder's exception, or `HandlerCrashed`. Raises `HandlerFailed`."""
+        delivery, decode = received.delivery, self._decode
+        if delivery.attempt > self._last_attempt and self._policy.overrun(delivery) > 1 and self._counts_crashes():
+            return HandlerCrashed(
+                f"attempt {delivery.attempt} exceeds max_attempts={self._last_attempt} and the one extra attempt in "
+                "isolation, so the message probably kills its process; the handler was not called again"
+            )
+        if received.unreadable is not None:
+            return received.unreadable
+        if decode is None:
+            return delivery
+        try:
+            if self._with_headers:
+                message = copy_context().run(decode, delivery.message, delivery.headers)
+            else:
+                message = copy_context().run(decode, delivery.message)
+        except Exception as error:  # noqa: BLE001 -- the policy handles any exception
+            return error
+        if type(message) is CoroutineType:
+            self.refuse_coroutine(message, "decode", "message", delivery)
+        return decoded(delivery, message)
+
+    def refuse_coroutine(self, result: Any, function: str, wanted: str, delivery: Delivery[Any]) -> NoReturn:
+        """Raise `HandlerFailed`. The message is not at fault, so the policy gets no chance to drop it."""
+        result.close()
+        error = TypeError(f"{function} returned a coroutine instead of a {wanted}")
+        raise HandlerFailed(self._name, delivery, advice=_MAKE_SYNCHRONOUS.format(function)) from error

@@ -1,0 +1,96 @@
+"""`serial_by`: of the deliveries with equal keys, only the oldest is in the backlog's queue or with a worker.
+
+A delivery is decoded and given its key on arrival, without a checkpoint, so nothing can overtake it. The others of its
+key wait here. When it has finished, the next joins the end of the backlog, so keys take turns. A key is remembered only
+while it has a delivery in flight.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from contextvars import copy_context
+from types import CoroutineType
+from typing import Any
+
+from actors.session.decoding import Decoder
+from links.abc import Received
+from settlement.delivery import Delivery
+
+__all__ = ["SerialKeys"]
+
+
+class SerialKeys:
+    """The keys of one link session. Every method is synchronous."""
+
+    def __init__(self, serial_by: Callable[[Delivery[Any]], Hashable], decoder: Decoder) -> None:
+        self._serial_by, self._decoder = serial_by, decoder
+        self._keys: dict[Received[Any], Hashable] = {}
+        """The key or None of each delivery that has not finished, in arrival order."""
+        self._followers: dict[Hashable, deque[Received[Any]] | None] = {}
+        """For each key that is in use, the deliveries that wait for it."""
+        self._decoded: dict[Received[Any], Delivery[Any] | Exception] = {}
+        self.waiting = 0
+        """How many deliveries wait for their keys."""
+
+    def admit(self, batch: Iterable[Received[Any]]) -> list[Received[Any]]:
+        """Take in deliveries, and return those that need not wait. Raises `HandlerFailed`."""
+        ready: list[Received[Any]] = []
+        for received in batch:
+            if received not in self._keys:  # otherwise it is to be handled again, and has kept its key
+                key = self._keys[received] = self._key_of(received)
+                if key in self._followers:
+                    followers = self._followers[key] = self._followers[key] or deque()
+                    followers.append(received)
+                    self.waiting += 1
+                    continue
+                if key is not None:
+                    self._followers[key] = None
+            ready.append(received)
+        return ready
+
+    def _key_of(self, received: Received[Any]) -> Hashable:
+        if self._decoder.is_suspect(received.delivery):
+            return None
+        delivery = self._decoded[received] = self._decoder.read(received)
+        if isinstance(delivery, Exception):
+            return None
+        try:
+            key: Any = copy_context().run(self._serial_by, delivery)
+            hash(key)
+        except Exception as error:  # noqa: BLE001 -- the policy handles any exception
+            error.add_note("This happened while getting the key that serial_by returns, which must be hashable.")
+            self._decoded[received] = error
+            return None
+        if type(key) is CoroutineType:
+            self._decoder.refuse_coroutine(key, "serial_by", "key", delivery)
+        return key
+
+    def read(self, received: Received[Any]) -> Delivery[Any] | Exception:
+        """Like `Decoder.read`, but the first call returns what was decoded on arrival."""
+        result = self._decoded.pop(received, None)
+        return self._decoder.read(received) if result is None else result
+
+    def free(self, batch: Iterable[Received[Any]]) -> list[Received[Any]]:
+        """Note that these deliveries have finished, unless that is known. Return those that no longer have to wait."""
+        ready: list[Received[Any]] = []
+        for received in batch:
+            self._decoded.pop(received, None)
+            if (key := self._keys.pop(received, None)) is None:
+                continue
+            if followers := self._followers[key]:
+                ready.append(followers.popleft())
+            else:
+                del self._followers[key]
+        self.waiting -= len(ready)
+        return ready
+
+    def withdraw(self, ready: Sequence[Received[Any]]) -> list[Received[Any]]:
+        """Forget these unstarted deliveries and all that wait for a key, and return both in arrival order."""
+        waiting = {each for followers in self._followers.values() for each in followers or ()}
+        unstarted = waiting.union(ready)
+        in_order = [each for each in self._keys if each in unstarted]
+        self._followers, self.waiting = dict.fromkeys(self._followers), 0
+        self._keys.update(dict.fromkeys(waiting))
+        self.free(in_order)
+        return in_order
