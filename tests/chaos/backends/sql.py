@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 import psycopg
 import pymysql
+from pymysql.constants import ER
 
 from links.sql import Outbox, SqlBroker
 from tests.chaos.app.sql import GROUP, effects_table, queue_table, relay_table
@@ -19,6 +20,8 @@ from tests.chaos.history import Leftovers
 from tests.chaos.messages import HEADER, id_in
 from tests.servers import mysql, postgres
 from tests.servers.folders import temporary_folder
+
+LOCK_ATTEMPTS = 20
 
 
 def _header(column):
@@ -177,16 +180,39 @@ class MySql(Sql):
     @contextmanager
     def slow_commits(self, _seconds):
         """Make all writes and commits wait, as a backup does."""
-        with self.session() as execute:
-            for last in (*[False] * 9, True):
-                try:
-                    execute("FLUSH TABLES WITH READ LOCK")
-                    break
-                except pymysql.OperationalError as error:  # the server can choose it as the victim of a deadlock
-                    if last or error.args[0] != pymysql.constants.ER.LOCK_DEADLOCK:
-                        raise
-                    time.sleep(0.3)
-            yield
+        for _ in range(LOCK_ATTEMPTS):
+            with self.session() as execute:
+                if self._take_read_lock(execute):
+                    yield
+                    return
+            time.sleep(0.3)  # for the statements that have waited behind the attempt
+        raise TimeoutError(f"{self.name} did not grant the global read lock in {LOCK_ATTEMPTS} attempts")
+
+    def _take_read_lock(self, execute):
+        """Try for a second to take the global read lock, and return whether the session has it.
+
+        The request waits for running writes, and stops new ones. If a running write waits for a row of a transaction
+        that is stopped, the server sees no deadlock, and only a timeout ends the stall.
+
+        With the lock taken, the statement waits for open tables to close. A claim can have its table open while it
+        waits for the lock. If that session has a named lock, such as a FIFO group's guard, MySQL ends the flush with a
+        deadlock error. It keeps the lock all the same, so repeating the statement would only meet the same claim.
+        """
+        execute("SET lock_wait_timeout = 1")
+        try:
+            execute("FLUSH TABLES WITH READ LOCK")
+        except pymysql.OperationalError as error:
+            if error.args[0] not in (ER.LOCK_DEADLOCK, ER.LOCK_WAIT_TIMEOUT):
+                raise
+            return error.args[0] == ER.LOCK_DEADLOCK and self._has_read_lock(execute)
+        return True
+
+    def _has_read_lock(self, execute):
+        try:
+            execute(f"DELETE FROM {effects_table(next(iter(self.configurations.values())))} WHERE FALSE")
+        except pymysql.OperationalError as error:
+            return error.args[0] == ER.CANT_UPDATE_WITH_READLOCK
+        return False
 
 
 class Sqlite(Sql):
