@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 
@@ -35,6 +35,10 @@ class Action:
 
 
 ACTIONS: dict[str, Action] = {}
+ONLY_WITH_INBOX = {"ids", "within", "lock_database", "slow_database", "lose_transaction", "interrupt_commit"}
+"""The arguments and actions that only a history with an inbox has."""
+ONLY_WITHOUT_INBOX = {"size", "wait", "isolate"}
+"""An inbox refuses batches."""
 
 
 def action(weight: float, **choices: Sequence[Any]) -> Callable[[Any], Any]:
@@ -59,9 +63,13 @@ def action(weight: float, **choices: Sequence[Any]) -> Callable[[Any], Any]:
     result=(*["ack"] * 8, "raise", "retry", "delay", "throttled", "refused", "drop", *["dead letter", "crash"] * 2),
     times=(1, 2, 99),
     process=(None, None, None, 0, 1),
+    ids=("new", "new", "twice", "earlier"),
 )
 async def publish(world: World, step: Any) -> None:
-    """Publish from another program, or through the broker object of a process, which may be closed."""
+    """Publish from another program, or through the broker object of a process, which may be closed.
+
+    Each message has a new event id, or is published `twice` with one, or repeats that of an `earlier` message.
+    """
 
     async def send(broker: Client, messages: list[Message]) -> None:
         for message in messages:
@@ -69,10 +77,14 @@ async def publish(world: World, step: Any) -> None:
                 await broker.publisher(step.queue).send(message.sent)
                 message.confirmed = not broker.crashed
 
-    messages = []
-    for _ in range(step.count):
-        name = f"m{len(world.messages)}"
-        sent = OutgoingMessage(name.encode(), {"name": name.encode()}, f"key-{name}")
+    messages, earlier = [], [*world.messages.values()]
+    for number in range(step.count * (2 if step.ids == "twice" else 1)):
+        event = name = f"m{len(world.messages)}"
+        if step.ids == "twice" and number % 2:
+            event = messages[-1].event
+        elif step.ids == "earlier" and earlier:
+            event = earlier.pop().event
+        sent = OutgoingMessage(name.encode(), {"name": name.encode(), "event": event.encode()}, f"key-{name}")
         messages.append(Message(step.queue, sent, step.seconds, step.result, step.times, step.process is None))
         world.messages[sent.body] = messages[-1]
     if step.process is None:
@@ -103,6 +115,7 @@ async def publish(world: World, step: Any) -> None:
     stuck_after=(300, 40),
     breaker=(False, True, True),
     isolate=(False, True),
+    within=(None, None, 8, 50),
 )
 async def start(world: World, step: Any) -> None:
     await world.start(step)
@@ -130,17 +143,20 @@ async def drain(world: World, step: Any) -> None:
         begin_drain(worker)
 
 
-@action(3, worker=WORKERS)
-async def restart(world: World, step: Any) -> None:
-    """Drain a worker, and replace it when it has stopped."""
-
-    async def replace(worker: Worker) -> None:
+def _restart(world: World, worker: Worker) -> None:
+    async def replace() -> None:
         await worker.runtime.finished()
         await world.start(worker.options)
 
+    begin_drain(worker)
+    world.nursery.start_soon(replace)
+
+
+@action(3, worker=WORKERS)
+async def restart(world: World, step: Any) -> None:
+    """Drain a worker, and replace it when it has stopped."""
     if worker := _worker(world, step):
-        begin_drain(worker)
-        world.nursery.start_soon(replace, worker)
+        _restart(world, worker)
 
 
 @action(1, process=PROCESSES)
@@ -288,6 +304,50 @@ async def stop_service(world: World, step: Any) -> None:
 async def refuse_dead_letters(world: World, step: Any) -> None:
     server, dead, fault = world.server, DEAD[step.queue], Fault(step.queue, None, costly=False)
     _inject(world, fault, step.seconds, partial(server.close, dead), partial(server.reopen, dead))
+
+
+@action(1.5, seconds=(5, 0.5, 100))
+async def lock_database(world: World, step: Any) -> None:
+    """Let another program hold the write lock of the inbox's database."""
+    stack, fault = ExitStack(), Fault(None, None, costly=False)
+    _inject(world, fault, step.seconds, partial(stack.enter_context, world.database.locked()), stack.close)
+
+
+@action(1.5, seconds=(100, 5, 900), latency=(0.3, 2))
+async def slow_database(world: World, step: Any) -> None:
+    """Delay the database's replies, so that other steps fall between a commit and its acknowledgement."""
+    change, fault = partial(setattr, world.database, "latency"), Fault(None, None, costly=False)
+    _inject(world, fault, step.seconds, partial(change, step.latency), partial(change, 0))
+
+
+@action(2, after=(0, 0.5, 10))
+async def lose_transaction(world: World, step: Any) -> None:
+    async def lose() -> None:
+        await world.sleep(step.after)
+        world.database.lose_transaction()
+
+    world.nursery.start_soon(lose)
+
+
+@action(4, how=("kill", "sever", "expire", "restart", "pause"), times=(1, 3))
+async def interrupt_commit(world: World, step: Any) -> None:
+    """Disturb the workers that commit the next writes, before they can acknowledge their messages."""
+
+    def interrupt() -> None:
+        consumer = world.writer
+        if world.ending.is_set() or not consumer.worker.live:
+            return
+        if step.how == "kill":
+            world.crash(consumer.worker.process)
+        elif step.how == "restart":
+            _restart(world, consumer.worker)
+        elif step.how == "pause":
+            set_paused(consumer, True)
+        else:
+            world.faults.append(Fault(consumer.queue, None, costly=True, ended=now()))
+            getattr(world.server, step.how)(consumer.queue)
+
+    world.database.after_commits += [interrupt] * step.times
 
 
 # --- operator calls

@@ -21,7 +21,7 @@ from typing import Any
 from actors import LinkGaveUp
 from links.errors import LinkError, LinkRefused
 from links.memory import Returned, Settled
-from settlement import OutgoingMessage
+from settlement import Ack, OutgoingMessage
 from settlement.groups import leaves
 from tests.simulation.actions import visible_state
 from tests.simulation.world import (
@@ -91,6 +91,12 @@ def troubled(world: World, consumer: Consumer) -> bool:
     return world.troubled(consumer.queue, consumer.worker.process, now() - RECOVERY)
 
 
+def awaits_its_database(consumer: Consumer) -> bool:
+    """Whether health says that its worker's start waits for the inbox's database. Connecting needs the file's lock."""
+    database, health = consumer.worker.process.database, consumer.worker.health
+    return health.state == "starting" and any(database and each.name == database.name for each in health.problems)
+
+
 def was_hit(world: World, visit: Visit) -> bool:
     """Whether a crash or a fault that can use up attempts happened while this delivery was held."""
     if visit.consumer is None:
@@ -105,6 +111,12 @@ def was_hit(world: World, visit: Visit) -> bool:
 
 def is_finished(visit: Visit) -> bool:
     return visit.result in ("ack", "drop") and isinstance(visit.end, Settled)
+
+
+def is_acknowledged(visit: Visit) -> bool:
+    """Whether the server has removed the message as handled, whatever the handler did."""
+    accepted = isinstance(visit.end, Settled) and type(visit.end.verb).__name__ == "Accept"
+    return accepted and visit.consumer is not None and not visit.dead_lettered
 
 
 def may_have_the_copy(visit: Visit) -> bool:
@@ -122,7 +134,8 @@ def nothing_is_lost(world: World) -> None:
     for message in world.messages.values():
         if message.confirmed and not message.stored:
             visits = message.visits
-            assert any(map(is_finished, visits)) or any(map(may_have_the_copy, visits)), f"{message} is gone"
+            if world.database is None or not any(map(is_acknowledged, visits)):  # otherwise its write is checked
+                assert any(map(is_finished, visits)) or any(map(may_have_the_copy, visits)), f"{message} is gone"
 
 
 @check("exit")
@@ -216,7 +229,7 @@ def one_message_stops_at_most_one_worker(world: World) -> None:
             troubled(world, sibling) for sibling in each.worker.consumers
         )
         excused = is_full(each) or holds_suspect(world, each) or troubled(world, each) or has_lost_a_lease(each)
-        return could_start(world, each) and not (excused or blocked or is_tripped(each))
+        return could_start(world, each) and not (excused or blocked or is_tripped(each) or awaits_its_database(each))
 
     for consumer, since in lasting(world, "unexplained", unexplained):
         assert not overdue(world, consumer, since), (
@@ -369,7 +382,7 @@ def only_failures_use_up_attempts(world: World) -> None:
         if isinstance(visit.end, Returned) and visit.end.counted and not was_hit(world, visit):
             drained = visit.consumer is not None and visit.ended >= visit.consumer.worker.drained
             cancelled = drained and visit.started is not None and visit.attempt < world.max_attempts
-            failed = visit.result not in (None, "ack", "drop")
+            failed = visit.result not in (None, "ack", "drop", "skipped", "postponed")
             assert cancelled or failed, f"{visit} was counted at {visit.ended:g} s: {visit.end.why}"
 
 
@@ -377,7 +390,7 @@ def only_failures_use_up_attempts(world: World) -> None:
 def an_uncounted_delay_uses_no_attempt(world: World) -> None:
     for message in world.messages.values():
         for visit, following in pairwise(message.visits):
-            delayed = visit.result == "throttled" and visit.attempt <= world.max_attempts
+            delayed = visit.result in ("throttled", "postponed") and visit.attempt <= world.max_attempts
             if delayed and not any(was_hit(world, each) or each.consumer is None for each in message.visits):
                 settled = isinstance(visit.end, Settled)
                 assert not settled or following.attempt == visit.attempt, f"{visit} returned as {following}"
@@ -429,7 +442,7 @@ def only_a_fault_repeats_work(world: World, _consumer: Consumer, batch: list[Vis
     for visit in batch:
         assert visit.started is None or was_hit(world, visit), f"{visit} was handled twice"
         others = [each for each in visit.message.visits if each is not visit]
-        done = [each for each in others if each.result in ("ack", "drop") or each.end is None]
+        done = [each for each in others if each.result in ("ack", "drop", "skipped") or each.end is None]
         if done and not any(was_hit(world, each) or was_interrupted(each) for each in visit.message.visits):
             raise AssertionError(f"{visit} repeats {done[0]}")
 
@@ -437,6 +450,43 @@ def only_a_fault_repeats_work(world: World, _consumer: Consumer, batch: list[Vis
 def was_interrupted(visit: Visit) -> bool:
     """Whether a replay has published the message, and has yet to remove the dead letter."""
     return visit.consumer is None and visit.end is None
+
+
+def committed(world: World) -> list[tuple[str, int]]:
+    return [] if world.database is None else world.database.writes()
+
+
+@check("idle")
+@check("end")
+def a_write_commits_at_most_once(world: World) -> None:
+    for event, count in Counter(event for event, _ in committed(world)).items():
+        assert count == 1, f"the write of {event} was committed {count} times"
+
+
+@check("idle")
+@check("end")
+def an_acknowledged_message_has_its_write(world: World) -> None:
+    if world.database is not None:
+        written = dict(committed(world))
+        for message in world.messages.values():
+            if message.event not in written:
+                assert not any(map(is_acknowledged, message.visits)), f"{message} was acknowledged without its write"
+
+
+@check("idle")
+@check("end")
+def only_an_ack_commits_a_write(world: World) -> None:
+    for event, call in committed(world):
+        outcome = world.returned[call]
+        assert isinstance(outcome, Ack), f"the write of {event} was committed, but its call returned {outcome}"
+
+
+@check("idle")
+@check("end")
+def records_agree_with_the_writes(world: World) -> None:
+    if world.database is not None:
+        odd = world.database.records() ^ dict(committed(world)).keys()
+        assert not odd, f"{min(odd)} has a record or a write, but not both"
 
 
 # --- Reports are true
@@ -489,6 +539,9 @@ def states_agree_with_the_server(world: World) -> None:
         assert paused == consumer.paused, f"{consumer} reports paused={paused}"
         assert consumer.watched in (None, seen), f"wait_until saw {consumer.watched}, but {consumer} is {seen}"
         assert state == consumer.announced, f"{consumer} is {state}, but the last event said {consumer.announced}"
+        # A subscription reports a broken link only after its cancelled handlers have ended. They wait for a slow reply.
+        if not linked and consumer.calls and world.database is not None and world.database.replies_due:
+            continue
         if state != "isolating":
             assert attached == linked, f"{consumer} is {state} with attached={attached}, and the server disagrees"
         assert state != "consuming" or linked, f"{consumer} is consuming without a link"
@@ -497,7 +550,7 @@ def states_agree_with_the_server(world: World) -> None:
 @check("idle")
 def health_recovers(world: World) -> None:
     def has_no_cause(each: Consumer) -> bool:
-        busy = each.calls or each.held
+        busy = each.calls or each.held or awaits_its_database(each)
         return not busy and not any(troubled(world, sibling) for sibling in each.worker.consumers)
 
     def awaits_its_turn(each: Consumer) -> bool:
@@ -517,7 +570,7 @@ def health_recovers(world: World) -> None:
 @check("idle")
 def problems_are_logged(world: World) -> None:
     for consumer, since in lasting(world, "degraded", problems):
-        if since == now():
+        if since == now() and not awaits_its_database(consumer):  # start-up collects all refusals, and then raises them
             names = [each.name for each in problems(consumer)]
             assert any(name in line for line in world.log for name in names), f"not logged: {problems(consumer)[0]}"
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import traceback
 from collections.abc import Callable, Collection
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,7 +13,7 @@ import attrs
 import trio
 
 from tests.faults.schedule import same_schedule, seeded_rng
-from tests.simulation.actions import ACTIONS, wind_up
+from tests.simulation.actions import ACTIONS, ONLY_WITH_INBOX, ONLY_WITHOUT_INBOX, wind_up
 from tests.simulation.checks import CHECKS
 from tests.simulation.world import World
 
@@ -31,10 +32,12 @@ class History:
     seed: int
     max_attempts: int
     steps: list[Step]
+    inbox: bool = False
+    """Whether every handler writes to a database through an inbox."""
 
     def __str__(self) -> str:
         steps = "".join(f"    {step!r},\n" for step in self.steps)
-        return f"History({self.seed}, {self.max_attempts}, [\n{steps}])"
+        return f"History({self.seed}, {self.max_attempts}, [\n{steps}]{', inbox=True' if self.inbox else ''})"
 
 
 @attrs.frozen
@@ -47,13 +50,14 @@ class Failure:
         return f"{self.check} failed at {self.time:g} s: {self.text}"
 
 
-def draw(seed: int) -> History:
+def draw(seed: int, *, inbox: bool = False) -> History:
     """Draw a history. Each leaves out some actions and options, so that the others meet more often."""
     rng = seeded_rng(seed)
-    names = [name for name in ACTIONS if name in ("start", "publish") or rng.random() < 0.55]
+    unused = ONLY_WITHOUT_INBOX if inbox else ONLY_WITH_INBOX
+    names = [name for name in ACTIONS if name not in unused and (name in ("start", "publish") or rng.random() < 0.55)]
     weights = [ACTIONS[name].weight for name in names]
     options = ("size", "rate", "limit", "lease", "alone", "copies", "process", "breaker")
-    plain = {key for key in options if rng.random() < 0.3}
+    plain = {key for key in options if rng.random() < 0.3} | unused
     chosen = rng.choices(names, weights, k=rng.randint(6, 36))
     for _ in range(rng.randint(1, 3)):
         chosen.insert(rng.randrange(4), "start")
@@ -62,7 +66,7 @@ def draw(seed: int) -> History:
         choices = ACTIONS[name].choices
         drawn = {key: rng.choice(values) for key, values in choices.items() if key not in plain}
         steps.append((name, {key: value for key, value in drawn.items() if value != choices[key][0]}))
-    return History(seed, rng.choice([1, 1, 2, 3]), steps)
+    return History(seed, rng.choice([1, 1, 2, 3]), steps, inbox)
 
 
 class Clock(trio.abc.Clock):
@@ -95,6 +99,14 @@ def _arguments(name: str, given: dict[str, Any]) -> Any:
     return SimpleNamespace(**{key: values[0] for key, values in ACTIONS[name].choices.items()} | given)
 
 
+def _database(history: History) -> Any:
+    if not history.inbox:
+        return nullcontext()
+    from tests.simulation.database import open_database  # noqa: PLC0415 -- known_faults.py runs on a release without it
+
+    return open_database()
+
+
 def play(history: History, only: Collection[str] | None = None) -> Failure | None:
     """Play a history with all checks, or `only` the named ones, and return the first failure."""
     clock, failures = Clock(), []
@@ -111,7 +123,7 @@ def play(history: History, only: Collection[str] | None = None) -> Failure | Non
                         nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
-            world = World(nursery, history.max_attempts, log, notify)
+            world = World(nursery, history.max_attempts, log, notify, database)
             clock.idle = world.idle
             for name, given in history.steps:
                 step = _arguments(name, given)
@@ -131,7 +143,7 @@ def play(history: History, only: Collection[str] | None = None) -> Failure | Non
         finally:
             clock.finished = True
 
-    with same_schedule(history.seed) as log:
+    with same_schedule(history.seed) as log, _database(history) as database:
         try:
             trio.run(guarded, log, clock=clock)
         except Exception as error:  # noqa: BLE001 -- it is shrunk and reported like any other failure

@@ -5,16 +5,19 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from links.abc import Depth
+from links.sql.engine.handler_tx import InboxTransaction
+from links.sql.engine.inbox_store import InboxStore
 from settlement import FinalStatus, OutgoingMessage
 from settlement.memory import Accept, PutBack
 from settlement.plans import Plan
 from tests.faults.schedule import chosen, sized
 from tests.simulation.actions import ACTIONS
-from tests.simulation.checks import CHECKS
+from tests.simulation.checks import CHECKS, is_acknowledged
 from tests.simulation.history import History, draw, explain, play, shrink
 from tests.simulation.known_faults import RELEASE, RELEASED, UNRELEASED
 from tests.simulation.world import World
@@ -25,11 +28,21 @@ pytestmark = pytest.mark.memory
 
 FULL = 150
 SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=10, full=FULL, long=10_000)))
+FULL_WITH_INBOX = 40
+SEEDS_WITH_INBOX = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_INBOX, long=2000)))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_the_promises_hold(seed: int) -> None:
     history = draw(seed)
+    if failure := play(history):
+        pytest.fail(explain(history, failure), pytrace=False)
+
+
+@pytest.mark.sqlite
+@pytest.mark.parametrize("seed", SEEDS_WITH_INBOX)
+def test_the_promises_hold_with_an_inbox(seed: int) -> None:
+    history = draw(seed, inbox=True)
     if failure := play(history):
         pytest.fail(explain(history, failure), pytrace=False)
 
@@ -87,25 +100,71 @@ def test_a_planted_bug_is_found_in_an_outage(check: str, monkeypatch: pytest.Mon
     assert play(History(0, 2, steps), [check]).check == check
 
 
+async def no_record(_store: object, _id: str, session: Any) -> bool:
+    await session.enter_handler()
+    return True
+
+
+async def commit_nothing(transaction: InboxTransaction) -> bool:
+    return await transaction.rollback()
+
+
+async def commit_anyway(transaction: InboxTransaction) -> bool:
+    return await transaction.commit()
+
+
+PLANTED_IN_INBOX = {
+    "a_write_commits_at_most_once": (InboxStore, "record", no_record),
+    "an_acknowledged_message_has_its_write": (InboxTransaction, "commit", commit_nothing),
+    "only_an_ack_commits_a_write": (InboxTransaction, "rollback", commit_anyway),
+    "records_agree_with_the_writes": (InboxStore, "record", no_record),
+}
+
+
+@pytest.mark.sqlite
+@pytest.mark.parametrize("check", PLANTED_IN_INBOX)
+def test_a_planted_bug_is_found_in_an_inbox(check: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    steps = [("publish", {"ids": "twice"}), ("publish", {"result": "dead letter"}), ("start", {})]
+    assert play(History(0, 3, steps, inbox=True)) is None
+    monkeypatch.setattr(*PLANTED_IN_INBOX[check])
+    assert play(History(0, 3, steps, inbox=True), [check]).check == check
+
+
+@pytest.mark.sqlite
+@pytest.mark.parametrize("how", ["kill", "sever", "expire"])
+def test_a_fault_after_the_commit_leads_to_a_skipped_redelivery(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def the_redelivery_is_skipped(world: World) -> None:
+        (message,) = world.messages.values()
+        assert [is_acknowledged(visit) for visit in message.visits] == [False, True]
+        assert message.visits[1].result == "skipped"
+
+    monkeypatch.setitem(CHECKS, "end", [*CHECKS["end"], the_redelivery_is_skipped])
+    steps = [("interrupt_commit", {"how": how}), ("publish", {}), ("start", {"lease": 60, "then": 100})]
+    assert play(History(0, 3, steps, inbox=True)) is None
+
+
 def test_a_full_run_makes_every_choice_of_every_action() -> None:
     steps = [step for seed in range(FULL) for step in draw(seed).steps]
+    steps += [step for seed in range(FULL_WITH_INBOX) for step in draw(seed, inbox=True).steps]
     for name, action in ACTIONS.items():
         for key in action.choices.keys() - {"then", "ticks"}:
             values = action.choices[key]
             assert {given.get(key, values[0]) for each, given in steps if each == name} == set(values), (name, key)
 
 
-def test_a_history_repeats_exactly(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("inbox", [False, pytest.param(True, marks=pytest.mark.sqlite)])
+def test_a_history_repeats_exactly(inbox: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     def record(world: World) -> None:
         visits = [visit for message in world.messages.values() for visit in message.visits]
         records.append([(str(visit), visit.received, visit.started, visit.ended) for visit in visits])
+        records.append(inbox and world.database.writes())
 
     records: list[object] = []
     monkeypatch.setitem(CHECKS, "end", [record])
     for seed in [*range(5)] * 2:
-        play(draw(seed), ["record"])
+        play(draw(seed, inbox=inbox), ["record"])
     assert any(records)
-    assert records[:5] == records[5:]
+    assert records[:10] == records[10:]
 
 
 def test_a_failure_shrinks_to_its_cause(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from functools import wraps
 from typing import Any
 
 import attrs
@@ -15,6 +17,7 @@ import settlement
 from actors import BatchSubscription, Health, Runtime, Subscription
 from actors.events import Disconnected
 from links.abc import SettlementMode
+from links.errors import OperationFailed
 from links.memory import Delivered, Entry, MemoryLink, Returned, Settled
 from settlement import Ack, Copies, DeadLetter, Delivery, Drop, Native, OutgoingMessage, Policy, Retry, RetryAfter
 from tests.simulation.server import Client, Server
@@ -30,6 +33,8 @@ if HAS_STATES:
     OUTCOMES["throttled"] = RetryAfter(10, counted=False)
 MAX_WAIT = 50.0
 """The longest wait of a breaker."""
+IN_TRANSACTION = 30.0
+"""Seconds for which a handler without a time limit may lock an inbox's file. It spends the rest of its time before."""
 
 now = trio.current_time
 
@@ -59,6 +64,11 @@ class Message:
     def __str__(self) -> str:
         return self.sent.body.decode()
 
+    @property
+    def event(self) -> str:
+        """The id that it shares with its duplicates."""
+        return self.sent.headers["event"].decode()
+
 
 @attrs.define(eq=False)
 class Visit:
@@ -71,10 +81,12 @@ class Visit:
     received: float = attrs.Factory(now)
     started: float | None = None
     result: str | None = None
-    """What the handler did, or None if it has not finished."""
+    """What the handler did, or None if it has not finished. An inbox adds `skipped` and `postponed`."""
     finished: float = math.inf
     split: bool = False
     """Whether it was in a batch that failed, and is therefore handled alone."""
+    dead_lettered: bool = False
+    """Whether the server stored a dead letter of its message while it was held."""
     ended: float = math.inf
     end: Settled | Returned | None = None
 
@@ -121,6 +133,8 @@ class Process:
     nursery: trio.Nursery
     breaker: Any = None
     """Shared by its subscriptions that have one."""
+    database: Any = None
+    """The broker object of its inboxes."""
 
 
 @attrs.define(eq=False)
@@ -173,7 +187,15 @@ class Fault:
 class World:
     """Everything in one history. `notify(moment, *arguments)` runs the checks of a moment."""
 
-    def __init__(self, nursery: trio.Nursery, max_attempts: int, log: list[str], notify: Callable[..., None]) -> None:
+    def __init__(
+        self, nursery: trio.Nursery, max_attempts: int, log: list[str], notify: Callable[..., None], database: Any
+    ) -> None:
+        self.database = database
+        """The `Database` if every handler is behind an inbox, and otherwise None."""
+        self.returned: list[Any] = []
+        """For each handler call behind an inbox, the outcome that it has returned, or None."""
+        self.writer: Consumer | None = None
+        """The subscription that made the latest of those calls."""
         self.nursery, self.max_attempts, self.log, self.notify = nursery, max_attempts, log, notify
         self.server = Server([*QUEUES, *DEAD.values()], self._stored, self._logged)
         self.messages: dict[bytes, Message] = {}
@@ -353,11 +375,61 @@ class World:
 
         if options.size > 1:
             return BatchSubscription(source, many, size=options.size, wait=options.wait, **common)
+        if self.database is not None:
+            return Subscription(source, self._behind_inbox(consumer), within=options.within, **common)
         return Subscription(source, one, **common)
 
+    def _behind_inbox(self, consumer: Consumer) -> Any:
+        """Return a handler that writes a row. Its recorded calls include the inbox's work."""
+        process, within = consumer.worker.process, consumer.worker.options.within or math.inf
+        process.database = process.database or self.database.broker()
+        longest = IN_TRANSACTION if within == math.inf else math.inf
+        visits: dict[trio.lowlevel.Task, Visit] = {}
+        called: set[Visit] = set()
+
+        async def write(delivery: Delivery[bytes]) -> Any:
+            visit, call, self.writer = visits[trio.lowlevel.current_task()], len(self.returned), consumer
+            called.add(visit)
+            self.returned.append(None)
+            await self.database.write(delivery, call)
+            (self.returned[call],) = await self._work(consumer, [visit], min(visit.message.seconds, longest))
+            return self.returned[call]
+
+        tracked = self.database.tracked(process.database, write)
+
+        @wraps(tracked)
+        async def recorded(delivery: Delivery[bytes]) -> Any:
+            async with self._calling(consumer, [delivery]) as (visit,):
+                visits[trio.lowlevel.current_task()] = visit
+                try:
+                    if visit.message.seconds > longest:
+                        await self.sleep(visit.message.seconds - longest)
+                    outcome = await tracked(delivery)
+                    await trio.lowlevel.checkpoint_if_cancelled()
+                except trio.Cancelled:
+                    if visit.result != "crash":
+                        too_slow = visit in called and now() >= visit.started + within
+                        visit.result, visit.finished = ("raise", now()) if too_slow else (None, math.inf)
+                    raise
+                except OperationFailed:
+                    visit.result, visit.finished = "raise", now()
+                    raise
+                if outcome is settlement.outcomes.SKIPPED or outcome is settlement.outcomes.WAITED:
+                    visit.result, visit.finished = "skipped" if isinstance(outcome, Ack) else "postponed", now()
+                return outcome
+
+        return recorded
+
     async def _handle(self, consumer: Consumer, deliveries: list[Delivery[bytes]]) -> list[Any]:
-        process = consumer.worker.process
-        if process.broker.crashed:
+        async with self._calling(consumer, deliveries) as batch:
+            return await self._work(consumer, batch, max(visit.message.seconds for visit in batch))
+
+    @asynccontextmanager
+    async def _calling(
+        self, consumer: Consumer, deliveries: list[Delivery[bytes]]
+    ) -> AsyncGenerator[list[Visit], None]:
+        """Record a handler call."""
+        if consumer.worker.process.broker.crashed:
             await trio.sleep_forever()
         batch = [consumer.visits[delivery.id] for delivery in deliveries]
         self.notify("start", consumer, batch)
@@ -366,29 +438,33 @@ class World:
         consumer.last_batch = batch
         consumer.calls.append(batch)
         try:
-            if seconds := max(visit.message.seconds for visit in batch):
-                await self.sleep(seconds)
-            await trio.lowlevel.checkpoint_if_cancelled()  # a cancelled handler has no outcome
-            if process.broker.crashed:
-                await trio.sleep_forever()
-            results = [visit.message.result if visit.message.times > 0 else "ack" for visit in batch]
-            shared = next((each for each in ("crash", "raise", "refused") if each in results), None)
-            shared = "outage" if self.outages and shared != "crash" else shared
-            for visit, result in zip(batch, results, strict=True):
-                if shared not in (None, "crash") and consumer.worker.options.isolate and len(batch) > 1:
-                    visit.started, visit.split = None, True
-                else:
-                    visit.result, visit.finished = shared or result, now()
-                    visit.message.times -= shared != "outage"
-            if shared == "crash":
-                self.crash(process)
-                await trio.sleep_forever()
-            if shared is not None:
-                raise HandlerError if shared == "raise" else ServiceError
-            return [OUTCOMES[result] for result in results]
+            yield batch
         finally:
             consumer.calls.remove(batch)
             self.eventful = True
+
+    async def _work(self, consumer: Consumer, batch: list[Visit], seconds: float) -> list[Any]:
+        process = consumer.worker.process
+        if seconds:
+            await self.sleep(seconds)
+        await trio.lowlevel.checkpoint_if_cancelled()  # a cancelled handler has no outcome
+        if process.broker.crashed:
+            await trio.sleep_forever()
+        results = [visit.message.result if visit.message.times > 0 else "ack" for visit in batch]
+        shared = next((each for each in ("crash", "raise", "refused") if each in results), None)
+        shared = "outage" if self.outages and shared != "crash" else shared
+        for visit, result in zip(batch, results, strict=True):
+            if shared not in (None, "crash") and consumer.worker.options.isolate and len(batch) > 1:
+                visit.started, visit.split = None, True
+            else:
+                visit.result, visit.finished = shared or result, now()
+                visit.message.times -= shared != "outage"
+        if shared == "crash":
+            self.crash(process)
+            await trio.sleep_forever()
+        if shared is not None:
+            raise HandlerError if shared == "raise" else ServiceError
+        return [OUTCOMES[result] for result in results]
 
     # --- the server's reports
 
@@ -396,6 +472,8 @@ class World:
         message = self.messages[outgoing.body]
         message.stored.add(id)
         self.stored[id] = queue, message
+        for visit in message.visits:
+            visit.dead_lettered |= queue in DEAD.values() and visit.end is None
         self.notify("store", queue, message, outgoing)
 
     def _logged(self, entry: Entry) -> None:
