@@ -329,6 +329,10 @@ def a_runtime_stops_only_for_a_reason(world: World, worker: Worker) -> None:
         named = [each for each in worker.consumers if each.name in str(error)]
         if isinstance(error, LinkGaveUp):
             assert not (worker.options.patient and HAS_STATES), f"{worker.name} has no limits, but raised {error!r}"
+            if worker.process.database and str(error).startswith(worker.process.database.name):
+                assert not any(each.visits for each in worker.consumers), f"{worker.name} had started: {error!r}"
+                assert "kept the database locked" in str(error), f"{worker.name} raised {error!r}"
+                continue  # other processes' handlers had the lock whenever it tried to connect
             if worker.process.broker.name not in str(error).partition(":")[0]:
                 awake = [each for each in named if not each.paused or each.changed >= now() - 2 * CLOSE_TIMEOUT]
                 assert awake, f"a paused subscription gave up: {error!r}"

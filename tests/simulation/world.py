@@ -412,8 +412,11 @@ class World:
                         visit.result, visit.finished = ("raise", now()) if too_slow else (None, math.inf)
                     raise
                 except OperationFailed:
-                    visit.result, visit.finished = "raise", now()
+                    visit.result = "raise"
                     raise
+                finally:
+                    if visit.result is not None:
+                        visit.finished = now()  # the runtime learns the result only when the transaction has ended
                 if outcome is settlement.outcomes.SKIPPED or outcome is settlement.outcomes.WAITED:
                     visit.result, visit.finished = "skipped" if isinstance(outcome, Ack) else "postponed", now()
                 return outcome
