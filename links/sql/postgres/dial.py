@@ -24,7 +24,7 @@ R = TypeVar("R")
 _CONNECT_TIMEOUT: Final = 130
 """Seconds allowed for an address when `connect_timeout` is 0 or not set; the same as psycopg's default."""
 _HEAD_START: Final = 2.0
-"""Without `connect_timeout`, the seconds after which the next address is tried as well."""
+"""The seconds after which the next address is tried as well."""
 _NEXT_ROUND: Final = 8.0
 """The seconds after which all addresses are looked up and tried again, in case the network has lost an attempt."""
 _LATER_TIMEOUT: Final = 30
@@ -36,8 +36,8 @@ _DEFAULT, _VERBOSE = 1, 2
 async def dial(conninfo: str, **parameters: Any) -> PGconn:
     """Connect, trying each address of each host in order. `parameters` override `conninfo`.
 
-    With `connect_timeout`, each address is tried once, alone and for that long. Without it, an attempt that gets no
-    answer goes on while later ones begin, and the first to succeed is used. Raises a `dial_error`.
+    An attempt that gets no answer goes on while later ones begin, and the first to succeed is used. With
+    `connect_timeout`, each address is tried once, for that long. Raises a `dial_error`.
 
     Cancellation: there is no connection.
     """
@@ -97,7 +97,7 @@ class _Dial:
             ended.set()
 
         nursery.start_soon(run)
-        with trio.move_on_after(math.inf if self._timeout else _HEAD_START):
+        with trio.move_on_after(_HEAD_START):
             await ended.wait()
 
     async def _try_host(self, host: dict[str, Any]) -> None:

@@ -183,4 +183,4 @@ async def test_an_explicit_timeout_gives_each_host_one_attempt(mock_clock: trio.
     async with stand_in(swallow) as first, stand_in(swallow) as second:
         with pytest.raises(psycopg.OperationalError, match="timed out after 20 s"):
             await TrioConnection.open(f"postgresql://app@127.0.0.1:{first},127.0.0.1:{second}/x?connect_timeout=20")
-    assert (times, trio.current_time()) == ([0, 20], 40)
+    assert (times, trio.current_time()) == ([0, 2], 22)
