@@ -6,6 +6,7 @@ shield by calling `Connection.finish` in a `finally` block.
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 
@@ -17,7 +18,7 @@ from actors.supervision.restart_policy import RestartLimits
 from actors.supervision.startup import StartUp
 from actors.supervision.supervisor import Supervisor, unless_broken
 from links.abc import Broker, ConnectionState, connection_of, require_trio
-from links.errors import LinkError, LinkRefused
+from links.errors import ConnectionBroken, LinkError, LinkRefused
 from settlement.aliases import keyword_aliases
 from settlement.groups import alone, raise_bare
 from settlement.outcomes import Duration
@@ -75,22 +76,30 @@ class Connection:
 
     async def _supervise(self, startup: StartUp) -> None:
         """Cancellation: deferred until `finish`."""
-
-        def connected() -> None:
-            self._supervisor.attached()
-            self._supervisor.history.progressed()  # connecting is all the progress that a connection has to make
-            startup.attached(self._broker)
-
         with self._scope:
             await trio.lowlevel.checkpoint_if_cancelled()
             await self._follow(startup)
             self._supervisor.reset()
-            while (error := await unless_broken(self._shared.hold(self._close_timeout, connected))) is not None:
+            while (error := await unless_broken(self._hold(startup))) is not None:
                 if startup.gate.is_set():
                     self._on_failure(error)
                 else:
                     await self._fail_start_up(startup, error)
                 await self._back_off(self._supervisor.failed(error, paused=startup.gate.is_set() and self._paused()))
+
+    async def _hold(self, startup: StartUp) -> None:
+        """Connect, and raise what ends the connection. Cancellation: it stays as it is."""
+
+        def connected() -> None:
+            attempt.deadline = math.inf
+            self._supervisor.attached()
+            self._supervisor.history.progressed()  # connecting is all the progress that a connection has to make
+            startup.attached(self._broker)
+
+        began = trio.current_time()
+        with trio.move_on_at(self._supervisor.history.attempt_deadline(began)) as attempt:
+            return await self._shared.hold(self._close_timeout, connected)
+        raise ConnectionBroken(f"{self._broker.name}: not connected after {trio.current_time() - began:.0f} s")
 
     async def _follow(self, startup: StartUp) -> None:
         """Wait for as long as an earlier user keeps the broker connected."""

@@ -19,6 +19,8 @@ __all__ = ["MAX_BACKOFF", "Decision", "GiveUp", "Restart", "RestartLimits", "Res
 
 MAX_BACKOFF = 30.0
 """The longest wait between retries, in seconds."""
+SHORTEST_ATTEMPT = 30.0
+"""The seconds that an attempt to connect gets, however short the outage timeout is."""
 
 
 @attrs.frozen
@@ -107,6 +109,10 @@ class RestartPolicy:
     def stalled(self) -> bool:
         """Whether the previous session attached and failed without progress, so that attaching shows no recovery."""
         return self._stalled
+
+    def attempt_deadline(self, now: float) -> float:
+        """Return when an attempt to connect that begins now has failed, so that it cannot hide an outage."""
+        return max(self._last_healthy + self.outage_timeout + 0.001, now + SHORTEST_ATTEMPT)
 
     def attached(self) -> None:
         """Note that the current session has attached."""
