@@ -172,7 +172,7 @@ class RunningSubscription:
 
     async def _run_session(self, startup: StartUp, *, isolated: bool) -> Ending:
         async with self._services.isolation.turn() if isolated else nullcontext():
-            self._session = LinkActor(self._services, isolated=isolated)
+            self._session = LinkActor(self._services, self._failing, isolated=isolated)
             try:
                 return await self._session.run(partial(self._attached, startup), self._progressed, startup.gate)
             finally:
@@ -188,6 +188,10 @@ class RunningSubscription:
         if self._supervisor.history.stalled:
             self.recorder.recover(LINK)
         self._supervisor.history.progressed()
+
+    def _failing(self, error: LinkError) -> None:
+        self._state.enter(Cause.FAILED)
+        self.recorder.degrade(LINK, error, self)
 
     async def _failed(self, error: LinkError, startup: StartUp) -> float:
         """Report a session's failure, and return the seconds until the next. Raises `LinkGaveUp`."""

@@ -27,6 +27,7 @@ from actors.supervision.supervisor import Supervisor
 from links.abc import (
     OPEN_BROKER,
     Broker,
+    CleanupLimit,
     ConnectionState,
     connection_of,
     log,
@@ -107,6 +108,7 @@ class Runtime:
     ) -> None:
         if not subscriptions:
             raise ValueError("a runtime needs at least one subscription")
+        self._cleanup = CleanupLimit()
         self._drain = Drain(grace, close_timeout)
         self._relays: list[StoredDelayRelay] = []
         self._limits = RestartLimits.of(max_restarts, outage_timeout)
@@ -348,7 +350,8 @@ class Runtime:
         startup = StartUp([*self._subscriptions, *self.brokers])
         failed = True
         try:
-            await self._run(startup, task_status.started)
+            with self._cleanup.applied():
+                await self._run(startup, task_status.started)
             if self._dispatch.failure is not None:  # an observer failed during the shutdown
                 raise ExceptionGroup("an observer failed", [self._dispatch.failure])
             failed = False
@@ -385,7 +388,11 @@ class Runtime:
     async def _run_subscriptions(self, startup: StartUp, started: Callable[[], None]) -> None:
         async def run(running: RunningSubscription) -> None:
             self._tasks[trio.lowlevel.current_task()] = running.subscription.name
-            await running.run(startup)
+            try:
+                await running.run(startup)
+            except BaseException:
+                self._hurry()
+                raise
 
         async with trio.open_nursery() as watchers:
             watchers.start_soon(self._dispatch.until_failed)
@@ -415,14 +422,21 @@ class Runtime:
     def _busy_since(self, time: float) -> list[str]:
         return [name for name, running in self._subscriptions.items() if running.was_busy_since(time)]
 
+    def _hurry(self) -> None:
+        """Keep the shutdown within its limit, although several cancelled statements may follow one another."""
+        self._cleanup.lower(self._drain.close_timeout / 4)
+
     async def _watch_drain(self, startup: StartUp, starting: trio.CancelScope) -> None:
         drain = self._drain
-        await drain.requested.wait()
-        log.info("draining %s: running handlers have %g s to finish", ", ".join(self._subscriptions), drain.grace)
-        if not startup.gate.is_set():
-            starting.cancel()
-            return
-        await trio.sleep(drain.grace)
+        try:
+            await drain.requested.wait()
+            log.info("draining %s: running handlers have %g s to finish", ", ".join(self._subscriptions), drain.grace)
+            if not startup.gate.is_set():
+                starting.cancel()
+                return
+            await trio.sleep(drain.grace)
+        finally:  # also if the runtime is cancelled
+            self._hurry()
         drain.grace_over.set()
         await trio.sleep(drain.close_timeout)
         for running in self._subscriptions.values():

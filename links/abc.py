@@ -31,6 +31,8 @@ import attrs
 import trio
 
 from links.background import in_background
+from links.cleanup import CleanupLimit as CleanupLimit  # noqa: PLC0414 -- for the runtime and the transports
+from links.cleanup import cleaning_up as cleaning_up  # noqa: PLC0414 -- the same
 from links.errors import NotConnected, SettlementError
 from links.logs import log, log_fields
 from links.sharing import ConnectionState, SharedConnection

@@ -19,7 +19,7 @@ the link returns them to the broker.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum, auto
 from functools import partial
 from typing import Any, Final
@@ -54,11 +54,13 @@ from actors.supervision.drain import Drain
 from actors.supervision.isolation import QUIET, WIND_DOWN, Isolation, split
 from actors.supervision.publishing import Publishers
 from actors.supervision.restart_policy import backoff
+from actors.supervision.supervisor import TRANSIENT
 from actors.supervision.throttle import Throttle
 from links.abc import Link, Received, SettlementMode, log, log_fields
-from links.errors import LinkBroken, OperationFailed
+from links.errors import LinkBroken, LinkError, OperationFailed
 from settlement.circuit import Phase
 from settlement.delivery import Delivery
+from settlement.groups import leaves
 from settlement.ledger import FinalStatus
 
 __all__ = ["Ending", "LinkActor", "Services"]
@@ -123,13 +125,16 @@ class Services:
 
 
 class LinkActor:
-    """One link session, from attach to detach. With `isolated`, or for a probe, it has room for one delivery."""
+    """One link session, from attach to detach. With `isolated`, or for a probe, it has room for one delivery.
+
+    `failing` is called at once if the link fails while handlers are running, because they may be slow to end.
+    """
 
     _link: Link[Any]
     """Set when attached."""
 
-    def __init__(self, services: Services, *, isolated: bool) -> None:
-        self._services = services
+    def __init__(self, services: Services, failing: Callable[[LinkError], None], *, isolated: bool) -> None:
+        self._services, self._failing, self._failed = services, failing, False
         self._subscription = subscription = services.subscription
         self._drain, self._throttle = services.drain, services.throttle
         self._isolated = isolated
@@ -172,6 +177,8 @@ class LinkActor:
 
     def update_state(self) -> None:
         """Act on a pause, the breaker or a drain, and set the subscription's state. The session must be attached."""
+        if self._failed:
+            return
         phase = self._throttle.phase
         if self._for_probe and self._ending is None and phase is not Phase.PROBING:
             self._link.stop()  # now, or the probe's settlement would make room for another delivery
@@ -265,7 +272,7 @@ class LinkActor:
                 attached()
                 try:
                     async with trio.open_nursery() as nursery:
-                        nursery.start_soon(self._link.until_broken)
+                        nursery.start_soon(self._reporting_failure, self._link.until_broken)
                         await gate.wait()
                         if ending := self._detaching:
                             self._end(ending)
@@ -279,6 +286,15 @@ class LinkActor:
             recorder.link_closed(link)  # only now, or health would be clean while a link that has failed is closing
             self._workers, self._pre_settlement = [], None  # they refer to this actor
         return self._ending or Ending.ISOLATED
+
+    async def _reporting_failure(self, uses_link: Callable[[], Awaitable[object]]) -> None:
+        try:
+            await uses_link()
+        except Exception as error:
+            if self._running_handlers and not self._failed and isinstance(first := leaves(error)[0], TRANSIENT):
+                self._failed = True
+                self._failing(first)
+            raise
 
     async def _consume(self, progressed: Callable[[], None]) -> None:
         services, stuck_after = self._services, self._subscription.stuck_after
@@ -378,11 +394,11 @@ class LinkActor:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(run_workers)
                 nursery.start_soon(pre_settlement.run)
-                nursery.start_soon(settler.run)
+                nursery.start_soon(self._reporting_failure, settler.run)
                 if link.proves:
                     nursery.start_soon(Confirmer(link, self.in_flight).run, unconfirmed)
                 try:
-                    await self._feed(backlog, postponer, progressed)
+                    await self._reporting_failure(partial(self._feed, backlog, postponer, progressed))
                 except BaseException:
                     nursery.cancel_scope.cancel()  # trio would too, but leave the tasks' frames in a reference cycle
                     raise

@@ -18,7 +18,7 @@ from links.abc import log, log_fields
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused
 from settlement.groups import leaves, raise_bare
 
-__all__ = ["Supervisor", "unless_broken"]
+__all__ = ["TRANSIENT", "Supervisor", "unless_broken"]
 
 T = TypeVar("T")
 

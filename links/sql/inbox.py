@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
 from functools import partial, wraps
 from itertools import count
 from typing import Any, Final, Generic, TypeAlias, TypeVar
@@ -17,7 +16,7 @@ from uuid import UUID
 
 import trio
 
-from links.abc import PROBLEMS, Source, keep_open, log, log_fields, resources_of, with_resources
+from links.abc import PROBLEMS, CleanupLimit, Source, keep_open, log, log_fields, resources_of, with_resources
 from links.errors import LinkError, LinkRefused, OperationFailed, TransactionEnded
 from links.sql.broker import SqlBroker
 from links.sql.engine.handler_tx import ClaimHandle, InboxTransaction, check_one_delivery, handle_of
@@ -247,8 +246,13 @@ class _Consumer(Generic[T]):
         raise AssertionError("unreachable")
 
     async def _begin_in_time(self, begin: Callable[[], Awaitable[None]]) -> bool:
-        deadline = trio.current_effective_deadline()
-        with nullcontext() if deadline == math.inf else trio.move_on_at(wait_until(trio.current_time(), deadline)):
+        if (deadline := trio.current_effective_deadline()) == math.inf:
+            await self._database.patiently(begin, self._name)
+            return True
+        now = trio.current_time()
+        end = wait_until(now, deadline)
+        # Stopping a statement on a silent connection must not take the rest of the time.
+        with CleanupLimit(max(end - now, 0) / 4).applied(), trio.move_on_at(end):
             await self._database.patiently(begin, self._name)
             return True
         return False

@@ -6,7 +6,7 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from actors import Subscription, open_runtime
+from actors import LinkGaveUp, Subscription, connected, open_runtime
 from links.memory import MemoryBroker, MemoryQueue
 from settlement import Ack, Copies, FinalStatus, Plan, Policy, Retry, RetryAfter, Wait
 from tests.actors.doubles import ScriptedBroker, ScriptedLink, ScriptedQueue, answers, bodies, ledger_counts
@@ -174,3 +174,33 @@ async def test_cancelled_dead_letter_publisher_leaves_the_delivery_unsettled(bro
     subscription = Subscription(broker.queue("q"), answers(Retry()), policy=DEAD_LETTER)
     await assert_unsettled_when_cancelled_in("DeadLetterPublisher._publish", subscription)
     assert broker.ready("dead") == []
+
+
+@pytest.mark.parametrize(("outage_timeout", "expected"), [(100, 100), (0, 30)])
+async def test_an_attempt_to_connect_cannot_outlast_the_outage_timeout(outage_timeout, expected, autojump_clock):
+    class Silent(MemoryBroker):
+        async def run(self, *_, **__):
+            await trio.sleep_forever()
+
+    with pytest.raises(LinkGaveUp, match=f"not connected after {expected} s"):
+        async with connected(Silent(), outage_timeout=outage_timeout):
+            pytest.fail("it has not connected")
+    assert trio.current_time() == pytest.approx(expected, abs=0.1)
+
+
+async def test_a_lost_link_is_reported_before_its_handlers_have_ended(autojump_clock):
+    async def slow_to_end(_delivery):
+        with trio.CancelScope(shield=True):
+            await trio.sleep(10)
+
+    broker = MemoryBroker()
+    broker.fill("q", [b"a"])
+    async with open_runtime(Subscription(broker.queue("q"), slow_to_end)) as runtime:
+        await trio.sleep(1)
+        broker.sever("q")
+        await trio.sleep(1)
+        runtime.resume()
+        assert (runtime.health().ready, runtime.health().degraded) == (False, True)
+        assert not runtime.statistics()["q"].attached
+        await runtime.wait_for("q", acked=1, within=60)
+        assert (runtime.health().ready, runtime.health().degraded) == (True, False)

@@ -543,9 +543,6 @@ def states_agree_with_the_server(world: World) -> None:
         assert paused == consumer.paused, f"{consumer} reports paused={paused}"
         assert consumer.watched in (None, seen), f"wait_until saw {consumer.watched}, but {consumer} is {seen}"
         assert state == consumer.announced, f"{consumer} is {state}, but the last event said {consumer.announced}"
-        # A subscription reports a broken link only after its cancelled handlers have ended. They wait for a slow reply.
-        if not linked and consumer.calls and world.database is not None and world.database.replies_due:
-            continue
         if state != "isolating":
             assert attached == linked, f"{consumer} is {state} with attached={attached}, and the server disagrees"
         assert state != "consuming" or linked, f"{consumer} is consuming without a link"

@@ -32,7 +32,6 @@ class Database:
         self._runners: list[ThreadRunner] = []
         self.latency = 0.0
         """Seconds between a piece of work and its reply."""
-        self.replies_due = 0
         self.after_commits: list[Callable[[], None]] = []
         """Each follows one commit of a write, before the worker learns of that."""
         connection.execute("PRAGMA journal_mode = WAL")
@@ -87,10 +86,8 @@ class Database:
             if self.after_commits and len(self.writes()) > before:
                 self.after_commits.pop(0)()
             if self.latency:
-                self.replies_due += 1
                 with trio.CancelScope(shield=True):
                     await trio.sleep(self.latency)
-                self.replies_due -= 1
             await trio.lowlevel.cancel_shielded_checkpoint()
             done(result)
 

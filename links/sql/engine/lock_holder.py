@@ -10,7 +10,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 import trio
 
-from links.abc import Verdict
+from links.abc import Verdict, cleaning_up
 from links.errors import (
     ConnectionBroken,
     LeaseLost,
@@ -242,7 +242,7 @@ class SharedHolder:
         try:
             await self._executor.execute(job)
         except trio.Cancelled:
-            with trio.move_on_after(TIMING.cancellation, shield=True):
+            with cleaning_up(TIMING.cancellation):
                 await job.done.wait()
                 await self.release(dict.fromkeys(claim.rows, False), last=True)
             raise

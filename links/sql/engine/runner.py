@@ -12,6 +12,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 
 import trio
 
+from links.abc import cleaning_up
 from links.errors import ConnectionBroken, TransactionUsageError
 from links.sql.engine.forking import OPEN_SESSIONS
 from links.sql.engine.session import Busy, Disconnected, ProxyCursor, Session, SessionError, StatementFailed
@@ -183,17 +184,28 @@ class ThreadRunner(Runner):
             try:
                 await finished.wait()
             except trio.Cancelled:
-                running = not finished.is_set()
-                self.session.interrupt()
-                with trio.move_on_after(0 if abandon else TIMING.cancellation, shield=True):
-                    await finished.wait()
-                    if running and not abandon:
-                        await self._wait_for(lambda: run_blocking(self.session.stop_on_server()))
-                if self.session.closed or not finished.is_set():
-                    self.closed_by_cancellation = True
-                    self.close()
+                await self._stop(finished, abandon=abandon)  # noqa: ASYNC102 -- shielded, with a deadline
                 raise
         return cast("T", outcomes[0].unwrap())
+
+    async def _stop(self, finished: trio.Event, *, abandon: bool) -> None:
+        """Stop the running work. Cancellation: each wait is shielded for up to `TIMING.cancellation`."""
+        session, on_server, silent = self.session, not (finished.is_set() or abandon), False
+        if on_server and session.in_handler and self.watched:
+            # The server goes first, because only its reply tells a slow statement from a connection that is lost.
+            with cleaning_up(TIMING.cancellation) as asking:
+                await self._wait_for(lambda: run_blocking(session.stop_on_server()))
+                asking.deadline = min(asking.deadline, trio.current_time() + TIMING.silence)
+                await finished.wait()
+            on_server, silent = False, not finished.is_set()
+        session.interrupt()
+        with cleaning_up(0 if abandon else TIMING.cancellation):
+            await finished.wait()
+            if on_server:
+                await self._wait_for(lambda: run_blocking(session.stop_on_server()))
+        if session.closed or not finished.is_set():
+            self.closed_by_cancellation = not silent
+            self.close()
 
     async def _wait_for(self, function: Callable[[], None]) -> None:
         """Cancellation: the function still runs."""

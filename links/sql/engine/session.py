@@ -226,7 +226,7 @@ class Session(ABC):
         self.interrupt()
 
     async def stop_on_server(self) -> None:  # noqa: B027 -- optional
-        """After `interrupt`, stop a statement that the server would otherwise keep running. Never raises."""
+        """End the session on the server, which would otherwise finish its statement. Never raises."""
 
     # --- for `links.sql.engine.watch`, on servers only. Those that are not async are called in trio and must not block.
 

@@ -373,7 +373,7 @@ class MysqlSession(Session):
         """The server notices a closed socket only when the statement ends."""
         with contextlib.closing(MysqlSession(self._url)) as other, contextlib.suppress(SessionError, LinkError):
             await other.open()
-            await other.batch(f"KILL {self.connection_id}")
+            await (other.terminate(self) if ":" in self._host else other.batch(f"KILL {self.connection_id}"))
 
     def close(self) -> None:
         self._closed = True

@@ -21,7 +21,7 @@ from psycopg.pq import ExecStatus, PipelineStatus, PollingStatus, TransactionSta
 from psycopg.pq.abc import PGconn
 from psycopg.rows import TupleRow, tuple_row
 
-from links.abc import log
+from links.abc import cleaning_up, log
 from links.errors import TransactionUsageError
 from links.sql.engine.runner import BlockScoped, Mutex, Runner, used_outside_block
 from links.sql.engine.session import EXPLICIT_TRANSACTION
@@ -161,7 +161,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
         self.lock.waits = self.pgconn.socket
         try:
             while True:
-                with trio.move_on_after(TIMING.cancellation, shield=True):
+                with cleaning_up(TIMING.cancellation):
                     return await driver.finish()
                 if trio.current_effective_deadline() == -math.inf:
                     self._finish()
@@ -191,7 +191,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
             return
         if self.transaction_status != TransactionStatus.ACTIVE:
             return
-        with trio.move_on_after(TIMING.cancellation, shield=True) as timeout:
+        with cleaning_up(TIMING.cancellation) as timeout:
             try:
                 await self.cancel_safe()
                 await driver.finish()
@@ -200,7 +200,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
             except errors.Error as error:
                 log.debug("a cancelled statement failed with another error: %s", error)
         if timeout.cancelled_caught:
-            self._give_up(f"a cancelled statement did not stop within {TIMING.cancellation:g} s")
+            self._give_up("a cancelled statement did not stop in time")
 
     def _give_up(self, why: str) -> None:
         log.warning("closing an unusable PostgreSQL connection, which rolls back any open transaction: %s", why)

@@ -114,6 +114,25 @@ async def test_an_outage_longer_than_the_time_limit_uses_no_attempt(shop: Shop) 
     assert (shop.calls, shop.notes(), shop.dead()) == ([(b"a", 1)], ["a"], [])
 
 
+@every_server
+async def test_a_silent_connection_in_the_pool_uses_no_attempt(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing answers the request to cancel the insert either."""
+    for name in ("cancellation", "silence", "patience", "heartbeat"):
+        monkeypatch.setattr(TIMING, name, 600.0)
+    async with (
+        shop.behind_proxy() as (network, broker),
+        open_runtime(shop.subscription(shop.tracked(broker=broker), within=4.0)) as runtime,
+    ):
+        async with broker.transaction():
+            pass
+        network.freeze()
+        shop.memory.fill("orders", [b"a"])
+        await runtime.wait_until(lambda: runtime.ledger("orders").delayed or shop.dead())
+        network.thaw()
+        await shop.until_empty()
+    assert (shop.calls, shop.notes(), shop.dead()) == ([(b"a", 1)], ["a"], [])
+
+
 @backends("postgres lease")
 async def test_the_time_limit_uses_no_attempt_where_every_redelivery_counts(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

@@ -504,3 +504,50 @@ async def test_a_connection_that_is_being_opened_in_a_failover_is_replaced(backe
         with trio.fail_after(90):
             async with broker.transaction() as connection:
                 assert await connection.fetch("SELECT 1") == [(1,)]
+
+
+# --- time limits on a silent connection
+
+
+@backends("postgres lease", "mariadb lease", "mysql lease")
+async def test_a_time_limit_that_a_failover_causes_uses_no_attempt(backend: Backend, monkeypatch) -> None:
+    set_timing(monkeypatch, cancellation=1.0, patience=600.0)
+    attempts = []
+
+    async def handler(delivery):
+        attempts.append(delivery.attempt)
+        async with transaction(delivery) as connection:
+            if len(attempts) == 1:
+                max(network.open, key=lambda each: each.number).silent = True
+                with trio.fail_after(0.1):
+                    await backend.execute(connection, "SELECT 1")
+
+    backend.add(b"a")
+    async with proxied(backend) as (url, network):
+        queue = SqlBroker(url, poll_interval=0.05).queue(backend.table(), claim=backend.claim)
+        async with open_runtime(Subscription(queue, handler, policy=Policy(on_error=Backoff(0.05)))) as runtime:
+            await runtime.wait_for("jobs", acked=1, within=60)
+    assert attempts == [1, 1]
+
+
+@each_server
+@pytest.mark.parametrize("ending", ["drain", "cancellation"])
+async def test_a_silent_statement_does_not_hold_up_a_shutdown(backend: Backend, monkeypatch, ending: str) -> None:
+    """Without the close timeout, every wait would outlast the test."""
+    set_timing(monkeypatch, cancellation=600.0, silence=600.0, patience=600.0, statement=600.0)
+    sending = trio.Event()
+
+    async def handler(delivery):
+        async with transaction(delivery) as connection:
+            network.freeze_to_client()
+            network.to_server.on_data = sending.set
+            await backend.execute(connection, "SELECT 1")
+
+    backend.add(b"a")
+    async with proxied(backend) as (url, network):
+        with trio.CancelScope() as scope:
+            async with open_runtime(subscribe(backend, url, handler, lease=600), grace=0, close_timeout=0.5) as runtime:
+                await sending.wait()
+                (runtime.drain if ending == "drain" else scope.cancel)()
+                await runtime.finished()
+    assert runtime.ledger("jobs").unsettled == 1

@@ -246,7 +246,7 @@ async def test_a_statement_that_cannot_be_cancelled_closes_the_connection(
         assert connection.closed
         with pytest.raises(psycopg.OperationalError):
             await connection.execute(b"SELECT 1")
-    assert "cancelled statement did not stop within 0.3 s" in caplog.text
+    assert "cancelled statement did not stop in time" in caplog.text
 
 
 async def test_fifty_tasks_share_a_connection(database: str) -> None:

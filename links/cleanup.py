@@ -1,0 +1,50 @@
+"""Internal. Lets whoever has a deadline shorten the shielded clean-up that follows a cancellation."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Final
+
+import trio
+
+_LIMITS: Final = ContextVar[tuple["CleanupLimit", ...]]("cleanup_limits", default=())
+
+
+class CleanupLimit:
+    """The most seconds that each `cleaning_up` block may take."""
+
+    def __init__(self, seconds: float = math.inf) -> None:
+        self.seconds = seconds
+        self.running: set[trio.CancelScope] = set()
+
+    @contextmanager
+    def applied(self) -> Generator[None, None, None]:
+        """Apply the limit during the block, and for good in the tasks that it starts."""
+        token = _LIMITS.set((*_LIMITS.get(), self))
+        try:
+            yield
+        finally:
+            _LIMITS.reset(token)
+
+    def lower(self, seconds: float) -> None:
+        """Set the limit, and count it from now for the blocks that are running."""
+        self.seconds = seconds
+        for scope in self.running:
+            scope.deadline = min(scope.deadline, trio.current_time() + seconds)
+
+
+@contextmanager
+def cleaning_up(seconds: float) -> Generator[trio.CancelScope, None, None]:
+    """Shield the block for `seconds`, or less under a `CleanupLimit`, and then cancel it."""
+    limits = _LIMITS.get()
+    with trio.move_on_after(min([seconds, *(each.seconds for each in limits)]), shield=True) as scope:
+        for each in limits:
+            each.running.add(scope)
+        try:
+            yield scope
+        finally:
+            for each in limits:
+                each.running.remove(scope)
