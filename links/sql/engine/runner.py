@@ -69,7 +69,8 @@ class Mutex:
 
     async def __aexit__(self, *_: object) -> None:
         self._locked = False
-        self._waiting.unpark()
+        if self._waiting:
+            self._waiting.unpark()
 
 
 class Runner:
