@@ -39,6 +39,8 @@ ONLY_WITH_INBOX = {"ids", "within", "lock_database", "slow_database", "lose_tran
 """The arguments and actions that only a history with an inbox has."""
 ONLY_WITHOUT_INBOX = {"size", "wait", "isolate"}
 """An inbox refuses batches."""
+ONLY_WITHOUT_KEYS = {*ONLY_WITHOUT_INBOX, "alone"}
+"""So does `serial_by`, which also refuses a connection per delivery."""
 
 
 def action(weight: float, **choices: Sequence[Any]) -> Callable[[Any], Any]:
@@ -116,6 +118,7 @@ async def publish(world: World, step: Any) -> None:
     breaker=(False, True, True),
     isolate=(False, True),
     within=(None, None, 8, 50),
+    keys=(0, 1, 2, 2, 5),
 )
 async def start(world: World, step: Any) -> None:
     await world.start(step)

@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
-from itertools import pairwise
+from itertools import chain, pairwise, takewhile
 from typing import Any
 
 from actors import LinkGaveUp
@@ -159,17 +159,27 @@ def is_working(consumer: Consumer) -> bool:
     return not consumer.paused and consumer.worker.drained == math.inf
 
 
+def ahead_of(consumer: Consumer, visit: Visit) -> list[Visit]:
+    """Return the deliveries with the same `serial_by` key that are being handled, or that arrived earlier."""
+    if (key := consumer.key_of(visit.message.sent.body)) is None:
+        return []
+    earlier = takewhile(lambda each: each is not visit, consumer.held) if visit.end is None else ()
+    return [each for each in chain(earlier, *consumer.calls) if consumer.key_of(each.message.sent.body) == key]
+
+
 def could_start(world: World, consumer: Consumer) -> bool:
     """Whether a handler is free, and a message is ready in the queue or waits in this subscription."""
     if not is_working(consumer) or len(consumer.calls) >= consumer.worker.options.concurrency:
         return False
-    waiting = any(each.started is None and each.attempt <= world.max_attempts + 1 for each in consumer.held)
+    unstarted = (each for each in consumer.held if each.started is None and each.attempt <= world.max_attempts + 1)
+    waiting = any(not ahead_of(consumer, each) for each in unstarted)
     return waiting or bool(world.server.store(consumer.queue).ready())
 
 
 def is_full(consumer: Consumer) -> bool:
     options = consumer.worker.options
-    return len(consumer.held) >= (options.limit or 2 * options.concurrency * options.size)
+    room = 4 if options.keys and options.concurrency > 1 else options.size
+    return len(consumer.held) >= (options.limit or 2 * options.concurrency * room)
 
 
 def holds_suspect(world: World, consumer: Consumer) -> bool:
@@ -348,6 +358,14 @@ def an_operators_call_fails_only_for_a_fault(world: World, call: Call) -> None:
         expected = all(isinstance(each, LinkError | LinkGaveUp) for each in leaves(call.result))
         excused = expected and world.troubled(call.queue, call.process, call.began - RECOVERY)
         assert excused, f"{call.name} raised {call.result!r}"
+
+
+@check("start")
+def equal_keys_take_turns(world: World, consumer: Consumer, batch: list[Visit]) -> None:
+    for other in ahead_of(consumer, batch[0]):
+        assert not is_running(consumer, other), f"{batch[0]} started beside {other}"
+        assert other.result not in ("ack", "drop"), f"{batch[0]} started before {other} was settled"
+        assert other.started is not None or other.attempt > world.max_attempts, f"{batch[0]} overtook {other}"
 
 
 @check("start")

@@ -30,6 +30,9 @@ FULL = 150
 SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=10, full=FULL, long=10_000)))
 FULL_WITH_INBOX = 40
 SEEDS_WITH_INBOX = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_INBOX, long=2000)))
+FULL_WITH_KEYS = 40
+SEEDS_WITH_KEYS = chosen("SETTLEMENT_SEED", range(3, 3 + sized(fast=3, full=FULL_WITH_KEYS, long=2000)))
+"""Seed 2 passes too, but its breaker probes for hours of virtual time, which is slow."""
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -45,6 +48,20 @@ def test_the_promises_hold_with_an_inbox(seed: int) -> None:
     history = draw(seed, inbox=True)
     if failure := play(history):
         pytest.fail(explain(history, failure), pytrace=False)
+
+
+@pytest.mark.parametrize("seed", SEEDS_WITH_KEYS)
+def test_the_promises_hold_with_serial_by(seed: int) -> None:
+    history = draw(seed, inbox=seed % 5 == 4, keys=True)
+    if failure := play(history):
+        pytest.fail(explain(history, failure), pytrace=False)
+
+
+def test_a_key_that_is_ignored_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    history = History(0, 3, [("publish", {"count": 9}), ("start", {"keys": 1, "concurrency": 2})])
+    assert play(history) is None
+    monkeypatch.setattr("actors.session.serial.SerialKeys._key_of", lambda *_: None)
+    assert play(history).check == "equal_keys_take_turns"
 
 
 @pytest.mark.parametrize("name", RELEASED | UNRELEASED)
@@ -146,6 +163,7 @@ def test_a_fault_after_the_commit_leads_to_a_skipped_redelivery(how: str, monkey
 def test_a_full_run_makes_every_choice_of_every_action() -> None:
     steps = [step for seed in range(FULL) for step in draw(seed).steps]
     steps += [step for seed in range(FULL_WITH_INBOX) for step in draw(seed, inbox=True).steps]
+    steps += [step for seed in range(3, 3 + FULL_WITH_KEYS) for step in draw(seed, keys=True).steps]
     for name, action in ACTIONS.items():
         for key in action.choices.keys() - {"then", "ticks"}:
             values = action.choices[key]

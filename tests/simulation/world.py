@@ -121,6 +121,11 @@ class Consumer:
     watched: Any = None
     """What a task in `Runtime.wait_until` saw last, if there is such a task."""
 
+    def key_of(self, body: bytes) -> int | None:
+        """Return a message's `serial_by` key. Every seventh has none."""
+        number, keys = int(body[1:]), self.worker.options.keys
+        return number % keys if keys and (number + 1) % 7 else None
+
     def __str__(self) -> str:
         return self.name
 
@@ -366,6 +371,8 @@ class World:
             common["breaker"] = process.breaker = process.breaker or settlement.Breaker(ServiceError, **limits)
         if options.isolate and options.size > 1:
             common["isolate_failures"] = True
+        if options.keys:
+            common["serial_by"] = lambda delivery: consumer.key_of(delivery.body)
 
         async def many(deliveries: list[Delivery[bytes]]) -> Any:
             return await self._handle(consumer, deliveries)
