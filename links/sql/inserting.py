@@ -282,8 +282,8 @@ def insert(
         connection: A psycopg, PyMySQL or sqlite3 connection, a SQLAlchemy session or connection, Django's connection,
             or the connection from `transaction`. For other drivers, use `insert_statement`.
         table: The table's definition.
-        body: `bytes` for a binary payload column, or `str` for a text or JSON column; PostgreSQL rejects a mismatch. In
-            row mode, a mapping from column names to values.
+        body: `bytes`, which must be UTF-8 for a text or JSON column, as from `to_json`. Such a column also takes a
+            `str`. In row mode, a mapping from column names to values.
         headers: The message's headers.
         key: The message's partition key.
         group: The group to publish to. Required if the table has a group column, and not allowed otherwise.
@@ -339,7 +339,8 @@ def insert_statement(
     Args:
         dialect: `"postgresql"`, `"mysql"`, `"mariadb"` or `"sqlite"`.
         table: The table's definition.
-        body: The payload or, in row mode, a mapping from column names to values. See `insert`.
+        body: The payload or, in row mode, a mapping from column names to values. The statement does not know the
+            column's type, so give `bytes` for a binary column and `str` for a text or JSON column.
         headers: The message's headers.
         key: The message's partition key.
         group: The group to publish to. Required if the table has a group column, and not allowed otherwise.

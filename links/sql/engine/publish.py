@@ -88,6 +88,18 @@ class ApplicationRow(NamedTuple):
         table, given = self.table, (*self.columns, *self.times, *self.table.generated)
         return [name for name in (table.attempt, table.retry_after) if name and name not in given]
 
+    @property
+    def text(self) -> str | None:
+        """The payload as text, if it is given as bytes that are valid UTF-8."""
+        body = self.columns.get(self.table.payload or "")
+        with contextlib.suppress(UnicodeDecodeError):
+            return body.decode() if isinstance(body, bytes) else None
+        return None
+
+    def with_text(self) -> ApplicationRow:
+        """Replace the payload with `text`."""
+        return self._replace(columns={**self.columns, self.table.payload or "": self.text})
+
     def completed(self, required: Sequence[str] = (), as_json: Container[type] = ()) -> ApplicationRow:
         """Add the definition's defaults and the `required` ones of `omitted`, and encode some types as JSON."""
         values = {name: json.dumps(each) if type(each) in as_json else each for name, each in self.columns.items()}
@@ -99,13 +111,16 @@ class ApplicationRow(NamedTuple):
         return self._replace(columns={name: values[name] for name in values if name not in stamped}, stamped=stamped)
 
 
-_REQUIRED: Final = WeakKeyDictionary[Any, dict[tuple[str, str], bool]]()
+_KNOWN: Final = WeakKeyDictionary[Any, dict[tuple[str, str], bool]]()
 
 
-def known_required(connection: Any) -> dict[tuple[str, str], bool]:
-    """Return an application connection's cache, by table and column, of whether an insert must supply a value."""
+def known_columns(connection: Any) -> dict[tuple[str, str], bool]:
+    """Return an application connection's cache of facts about columns, by table and column.
+
+    For a payload, that is whether it must be given as text, and otherwise whether an insert must supply a value.
+    """
     try:
-        return _REQUIRED.setdefault(connection, {})
+        return _KNOWN.setdefault(connection, {})
     except TypeError:  # a proxy that cannot be a key
         return {}
 
@@ -121,6 +136,11 @@ def _defaults(table: Table[Any], given: Container[str]) -> NewRow:
             except Exception as error:
                 raise PublishNotAccepted(f"table {table.name!r}: the default of {name!r} failed: {error!r}") from error
     return row
+
+
+def looks_numeric(body: bytes) -> bool:
+    """Return whether a JSON column without a text type would convert this body to a number, if it came as text."""
+    return body.lstrip()[:1] in b"+-.0123456789"
 
 
 def due_time(delay: Duration | None, due: datetime | None) -> When | None:
@@ -514,8 +534,7 @@ class TableWriter:
                     f"table {schema.name!r} has no payload column, so the body must be a JSON object of column values: "
                     f"{error}"
                 ) from error
-        # In a JSON column without a text type, text that looks like a number would be converted to one.
-        if schema[name].textual or (schema[name].json and body.lstrip()[:1] not in b"+-.0123456789"):
+        if schema[name].textual or (schema[name].json and not looks_numeric(body)):
             with contextlib.suppress(UnicodeDecodeError):
                 return {name: body.decode()}
         return {name: body}

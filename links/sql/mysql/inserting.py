@@ -15,7 +15,7 @@ import pymysql
 from pymysql.cursors import Cursor
 
 from links.errors import PublishNotAccepted
-from links.sql.engine.publish import ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, When, known_required
+from links.sql.engine.publish import ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, When, known_columns
 from links.sql.engine.session import Failure, ProxyCursor, Result
 from links.sql.mysql.ddl import DDL
 from links.sql.mysql.errors import classify
@@ -30,6 +30,9 @@ _TRUNCATES: Final = (
     "OR (INSTR(VERSION(), 'MariaDB') > 0 AND INSTR(@@sql_mode, 'TIME_ROUND_FRACTIONAL') = 0)"
 )
 """Whether the session truncates fractional seconds instead of rounding them."""
+_REQUIRED: Final = "IS_NULLABLE = 'NO' AND COLUMN_DEFAULT IS NULL AND EXTRA = ''"
+_NEEDS_TEXT: Final = "DATA_TYPE = 'json' OR COALESCE(LEFT(CHARACTER_SET_NAME, 4) <> 'utf8', FALSE)"
+"""A UTF-8 column takes bytes as they are, whatever the character set of the application's connection."""
 _ZONE: Final = "@@session.time_zone"
 
 
@@ -41,14 +44,18 @@ def _column(table: Table[Any], column: str, bind: Binding) -> str:
 
 
 def _completed(cursor: Cursor, row: ApplicationRow) -> ApplicationRow:
-    known, table = known_required(cursor.connection), row.table
-    for name in row.omitted:
+    known, table = known_columns(cursor.connection), row.table
+
+    def holds(name: str, condition: str) -> bool:
         if (table.name, name) not in known:
             bind = Binding("pyformat", DDL.quote)
-            required = "IS_NULLABLE = 'NO' AND COLUMN_DEFAULT IS NULL AND EXTRA = ''"
-            if cursor.execute(f"SELECT {required} {_column(table, name, bind)}", bind.values):
+            if cursor.execute(f"SELECT {condition} {_column(table, name, bind)}", bind.values):
                 known[table.name, name] = bool(int(cursor.fetchall()[0][0]))
-    return row.completed([name for name in row.omitted if known.get((table.name, name))], (dict, list))
+        return known.get((table.name, name), False)
+
+    if table.payload and row.text is not None and holds(table.payload, _NEEDS_TEXT):
+        row = row.with_text()
+    return row.completed([name for name in row.omitted if holds(name, _REQUIRED)], (dict, list))
 
 
 def _due(table: Table[Any], name: str, due: When, bind: Binding) -> str:

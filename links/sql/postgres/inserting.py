@@ -22,7 +22,7 @@ from links.sql.engine.publish import (
     Style,
     When,
     insert_suppressed,
-    known_required,
+    known_columns,
 )
 from links.sql.engine.runner import run_blocking
 from links.sql.engine.session import Parameters, ProxyCursor, Result
@@ -45,6 +45,7 @@ _ARRAYS: Final[Mapping[type, str]] = {
 }
 """The placeholder's format and cast for an array of each type. For integers, psycopg chooses by their size."""
 _REQUIRED: Final = "attnotnull AND NOT atthasdef AND typdefault IS NULL"
+_TEXTUAL: Final = "typcategory = 'S' OR COALESCE(NULLIF(typbasetype, 0), t.oid) IN ('json'::regtype, 'jsonb'::regtype)"
 _DEFAULT: Final = (
     "(SELECT pg_get_expr(adbin, adrelid) FROM pg_catalog.pg_attrdef WHERE (adrelid, adnum) = (attrelid, attnum))"
 )
@@ -89,13 +90,20 @@ def _time(table: Table[Any], column: str, when: When, bind: Binding) -> str:
 
 
 async def _completed(connection: Any, row: ApplicationRow) -> ApplicationRow:
-    known, table = known_required(getattr(connection, "connection", connection)), row.table
+    known, table = known_columns(getattr(connection, "connection", connection)), row.table
     for name in row.omitted:
         if (table.name, name) not in known:
             bind = Binding("pyformat", DDL.quote)
             query = f"SELECT {_REQUIRED}, {_DEFAULT} {_attribute(table, name, bind)}"
             for required, default in (await _execute(connection, query, bind.values)).rows:
                 known[table.name, name] = required or (table.fifo and default in TRANSACTION_START)
+    if (name := table.payload) and known.get((table.name, name)) is not False and row.text is not None:
+        if (table.name, name) not in known:
+            bind = Binding("pyformat", DDL.quote)
+            query = f"SELECT {_TEXTUAL} {_attribute(table, name, bind)}"
+            for (textual,) in (await _execute(connection, query, bind.values)).rows:
+                known[table.name, name] = textual
+        row = row.with_text() if known.get((table.name, name)) else row
     as_json = [dict]  # a list is an array
     with contextlib.suppress(psycopg.ProgrammingError, AttributeError):
         connection.adapters.get_dumper(dict, PyFormat.AUTO)  # the application has its own, such as for hstore

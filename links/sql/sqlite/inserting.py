@@ -9,7 +9,17 @@ from datetime import datetime
 from typing import Any, Final
 
 from links.errors import PublishNotAccepted
-from links.sql.engine.publish import ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, When, insert_suppressed
+from links.sql.engine.publish import (
+    ApplicationRow,
+    Binding,
+    FromNow,
+    Inserter,
+    NewRow,
+    Style,
+    When,
+    insert_suppressed,
+    looks_numeric,
+)
 from links.sql.engine.session import ProxyCursor, Result
 from links.sql.sqlite.session import SqliteSession
 from links.sql.sqlite.statements import TIMES, SqliteSchema, quote, time_codec
@@ -19,6 +29,11 @@ from links.sql.table import Table, split_name, time_format
 
 _FAIL: Final = "abs(-9223372036854775807 - 1 + 0 * changes())"
 """Raises "integer overflow". Old versions of SQLite would evaluate a constant even in a branch that is not taken."""
+_TEXTUAL: Final = (
+    "NOT instr(upper(type), 'INT') AND instr(upper(type), 'CHAR') + instr(upper(type), 'CLOB') + "
+    "instr(upper(type), 'TEXT')"
+)
+"""SQLite's rule for text affinity."""
 
 
 def _column(table: Table[Any], name: str, bind: Binding, what: str = "upper(trim(type))") -> str:
@@ -84,6 +99,9 @@ class SqliteInserter(Inserter):
             required = [name for name in row.omitted if holds(name, "`notnull` AND dflt_value IS NULL")]
             unadapted = [kind for kind in (dict, list) if (kind, sqlite3.PrepareProtocol) not in sqlite3.adapters]
             row = row.completed(required, unadapted)
+            if (payload := row.table.payload) and row.text is not None:
+                declared_json = "" if looks_numeric(row.columns[payload]) else " OR upper(type) IN ('JSON', 'JSONB')"
+                row = row.with_text() if holds(payload, _TEXTUAL + declared_json) else row
             for name in row.times:
                 if not time_format(row.table, name) and not holds(name, f"upper(trim(type)) IN {tuple(TIMES)}"):
                     raise PublishNotAccepted(

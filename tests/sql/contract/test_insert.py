@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import sqlite3
 from collections.abc import Callable, Generator
 from contextlib import closing, contextmanager
@@ -22,7 +23,7 @@ import trio
 from psycopg.rows import dict_row
 from psycopg.types.json import Jsonb
 
-from actors import Subscription, open_runtime
+from actors import Subscription, open_runtime, to_json
 from links.errors import PublishNotAccepted
 from links.sql import RowLock, Table, insert, insert_statement, transaction
 from settlement import Ack, Delivery, Outcome
@@ -197,6 +198,20 @@ def test_once_deduplicates_by_id_only(backend: Backend) -> None:
             insert(connection, table, b"c", key="k", id=2, once=True)
         connection.commit()
     assert backend.payloads() == [b"a"]
+
+
+@backends("lease")
+@pytest.mark.parametrize("kind", ["json", "text", "another text"])
+def test_the_result_of_to_json_is_stored_as_text(backend: Backend, kind: str) -> None:
+    other = backend.choose(postgres="jsonb", mysql="text CHARACTER SET latin1", sqlite="varchar(99)")
+    backend.run(f"CREATE TABLE notes (id integer PRIMARY KEY, body {other if kind == 'another text' else kind})")
+    message = {"name": 'Zoë \\ "100%"'}
+    with application_connection(backend) as connection:
+        for number in (1, 2):
+            assert insert(connection, Table("notes", id="id", payload="body"), to_json(message), id=number)
+        connection.commit()
+    stored = backend.run(f"SELECT {backend.choose(postgres='body::text', mysql='body', sqlite='body')} FROM notes")
+    assert [(type(body), json.loads(body)) for (body,) in stored] == [(str, message)] * 2
 
 
 @backends("lease", long=("mysql",))
@@ -376,7 +391,7 @@ class TestPostgres:
 
     def test_the_wrong_kind_of_body_is_refused(self, tables: PostgresTables, kind: str) -> None:
         """Otherwise bytes would be stored in a text column as hex digits, and text in bytea would be unescaped."""
-        wrong = "\\x41" if kind == "bytea" else b"[1]"
+        wrong = "\\x41" if kind == "bytea" else b"[1]\xff"
         with psycopg.connect(tables.url) as connection:
             with pytest.raises((psycopg.errors.CannotCoerce, psycopg.errors.DatatypeMismatch)) as caught:
                 insert(connection, odd_table(), wrong, group="g")
