@@ -164,6 +164,8 @@ class _Consumer(Generic[T]):
         self._handler, self._id_of, self._database = handler, id_of, inbox.broker.database
         self._store = InboxStore(self._database.dialect.catalog, inbox.table, consumer)
         self._name, self._records = f"inbox {inbox.table.name!r}", inbox.table.queue_table
+        self._running: dict[str, trio.Event] = {}
+        """For each id that is being handled, an event that is set when that ends."""
 
     def review(self, source: Source[Any], limit: int, *, batches: bool) -> None:
         """See `Resource.review`."""
@@ -182,15 +184,48 @@ class _Consumer(Generic[T]):
         if isinstance(delivery, list):  # a wrapper has hidden this handler from `review`
             raise _batch_refused()
         try:
-            message_id, handle = self._message_id(delivery), handle_of(delivery)
-            if isinstance(handle, ClaimHandle) and self._database.dialect.names_same_tables(handle.owner.dialect):
-                return await self._in_own_transaction(delivery, handle, message_id)
-            return await self._in_pool(delivery, message_id)
+            return await self._in_turn(delivery, self._message_id(delivery))
         except Unstorable as error:
             raise OperationFailed(
                 f"{self._name} cannot record the id of delivery {delivery.id}: {error}; {_NOT_CALLED}; make id=… "
                 "return a short text that identifies every message"
             ) from error.__cause__
+
+    async def _in_turn(self, delivery: Delivery[T], message_id: str) -> Outcome | None:
+        """Wait for other copies in this process here, and not on the server.
+
+        If the machine vanished, the server would give the record to one waiting session after another, and take the
+        full time to notice each.
+        """
+
+        async def until_free() -> None:
+            while message_id in self._running:
+                await self._running[message_id].wait()
+
+        since = trio.current_time() if message_id in self._running else None
+        if since is not None and not await self._in_time(delivery, until_free, since):
+            return WAITED
+        handle, self._running[message_id] = handle_of(delivery), trio.Event()
+        try:
+            if isinstance(handle, ClaimHandle) and self._database.dialect.names_same_tables(handle.owner.dialect):
+                return await self._in_own_transaction(delivery, handle, message_id)
+            return await self._in_pool(delivery, message_id, since)
+        finally:
+            self._running.pop(message_id).set()
+
+    async def _in_time(self, delivery: Delivery[T], wait: Callable[[], Awaitable[None]], since: float | None) -> bool:
+        """Wait for at most half of the time that was left at `since`, or is left now. Return whether that sufficed."""
+        if (deadline := trio.current_effective_deadline()) == math.inf:
+            await wait()
+            return True
+        now = trio.current_time()
+        end = wait_until(now if since is None else since, deadline)
+        # Stopping a statement on a silent connection must not take the rest of the time.
+        with CleanupLimit(max(deadline - now, 0) / 8).applied(), trio.move_on_at(end):
+            await wait()
+            return True
+        self._log_postponed(delivery, "its transaction did not begin within half of the time limit")
+        return False
 
     def _message_id(self, delivery: Delivery[T]) -> str:
         try:
@@ -220,13 +255,15 @@ class _Consumer(Generic[T]):
 
     # --- on a connection from the broker's pool
 
-    async def _in_pool(self, delivery: Delivery[T], message_id: str) -> Outcome | None:
+    async def _in_pool(self, delivery: Delivery[T], message_id: str, since: float | None) -> Outcome | None:
         keep_open(self.broker)
         for losses in count():
             current = InboxTransaction(self._database.pool, self._records, delivery)
             try:
-                if not await self._begin_in_time(partial(self._begin, current, delivery, message_id)):
-                    self._log_postponed(delivery, "its transaction did not begin within half of the time limit")
+                begin = partial(
+                    self._database.patiently, partial(self._begin, current, delivery, message_id), self._name
+                )
+                if not await self._in_time(delivery, begin, None if losses else since):
                     return WAITED
                 return await self._call(current, delivery, message_id) if current.is_open else SKIPPED
             except _Interrupted as error:
@@ -244,18 +281,6 @@ class _Consumer(Generic[T]):
             finally:
                 current.abort()
         raise AssertionError("unreachable")
-
-    async def _begin_in_time(self, begin: Callable[[], Awaitable[None]]) -> bool:
-        if (deadline := trio.current_effective_deadline()) == math.inf:
-            await self._database.patiently(begin, self._name)
-            return True
-        now = trio.current_time()
-        end = wait_until(now, deadline)
-        # Stopping a statement on a silent connection must not take the rest of the time.
-        with CleanupLimit(max(end - now, 0) / 4).applied(), trio.move_on_at(end):
-            await self._database.patiently(begin, self._name)
-            return True
-        return False
 
     async def _begin(self, current: InboxTransaction, delivery: Delivery[T], message_id: str) -> None:
         """Raises `OperationFailed` if only this record is rejected, although the table has just been checked."""

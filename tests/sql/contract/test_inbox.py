@@ -107,6 +107,34 @@ async def test_concurrent_copies_wait_for_the_first(shop: Shop, first: Outcome) 
     assert (shop.notes(), len(shop.calls), len(outcomes)) == (["a"], 1 + (first == Drop()), 3)
 
 
+@every_server
+@pytest.mark.parametrize("source", ["memory", "table"])
+async def test_copies_in_one_process_do_not_wait_on_the_server(shop: Shop, source: str) -> None:
+    """If the machine vanished, each of their sessions would in turn keep the record locked."""
+    release = trio.Event()
+
+    async def handler(delivery: Delivery[bytes]) -> None:
+        await shop.write(delivery)
+        if delivery.body == b"a":
+            await release.wait()
+
+    bodies = [b"a", b"a", b"a", b"b"]
+    if source == "memory":
+        tracked = shop.tracked(handler, SqlBroker(shop.url, pool_size=2))
+        subscription = shop.subscription(tracked, *bodies, concurrency=4)
+    else:
+        shop.backend.add(*bodies)
+        subscription = Subscription(shop.backend.queue(), shop.tracked(handler), concurrency=4)
+    blocked = shop.backend.choose(postgres="wait_event_type = 'Lock'", mysql="INFO LIKE 'INSERT INTO `seen`%%'")
+    async with open_runtime(subscription) as runtime:
+        await runtime.wait_for(subscription.name, acked=1, within=PATIENCE)
+        await until(lambda: len(shop.calls) == 2, PATIENCE)
+        assert not sessions(shop.backend, blocked)
+        release.set()
+        await runtime.wait_for(subscription.name, acked=4, within=PATIENCE)
+    assert (shop.notes(), len(shop.calls)) == (["a", "b"], 2)
+
+
 @every_database
 async def test_a_message_without_a_usable_id_is_kept_and_stops_no_other(shop: Shop) -> None:
     ids = [None, "", "x" * 256, "a\0", b"\xff", "\ud800", 1.5, True, 10**5000]
