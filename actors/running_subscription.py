@@ -13,6 +13,7 @@ import trio
 
 from actors.events import EventDispatcher, StateChanged
 from actors.reporting.blocking import BlockingWatch
+from actors.reporting.handler_problems import HandlerProblems
 from actors.reporting.health import Statistics
 from actors.reporting.recorder import LedgerRecorder
 from actors.session.link_actor import Ending, LinkActor, Services
@@ -113,9 +114,9 @@ class RunningSubscription:
         """Run until drained. Raises `LinkGaveUp` and `HandlerFailed`."""
         warn_of_default_drop(self.subscription)
         self._gate = startup.gate
-        PROBLEMS.set(self.recorder)  # for this task and its handlers
         try:
             async with trio.open_nursery() as nursery:
+                PROBLEMS.set(problems := HandlerProblems(self.recorder, nursery))  # for this task and its handlers
                 nursery.start_soon(self._timer.run)
                 try:
                     with self._loop_scope:
@@ -125,6 +126,7 @@ class RunningSubscription:
                     self._timer.close()
                     await self._timer.finished()
                 finally:
+                    problems.close()
                     self._timer.close()
                     self._timer.finish(trio.current_time() + self._drain.close_timeout)
         finally:

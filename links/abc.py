@@ -188,6 +188,7 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
             only one, and a stopped link releases whatever `receive` has not returned.
         settle_alone: The deliveries whose settlements can take long, so that others must not wait for them. The runtime
             settles each in a call of its own. The link may change this set, but not replace it.
+        prefetch: The most deliveries that the broker sends at present, if that varies below the limit, or else None.
         degraded: A synchronous callback that the runtime sets. Call `degraded(what, why)` to report a problem that
             fails neither the link nor a call, such as a row that cannot be claimed. Call `degraded(what, None)` when it
             is resolved.
@@ -200,6 +201,7 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
     detaches_on_pause: bool = True
     counts_crashes: bool = False
     settle_alone: AbstractSet[Received[Any]] = frozenset()
+    prefetch: int | None = None
     degraded: Callable[[str, str | None], None] = staticmethod(_ignore_degraded)
 
     def __init_subclass__(cls, **options: Any) -> None:
@@ -1017,6 +1019,9 @@ class Problems(Protocol):
 
     def recover(self, operation: str) -> None:
         """Note that it works again."""
+
+    def linger(self, operation: str, reason: object, seconds: float) -> None:
+        """Note that it is failing for `seconds`, unless it recovers sooner. A reason that is known already is kept."""
 
 
 PROBLEMS: ContextVar[Problems | None] = ContextVar("problems", default=None)

@@ -33,6 +33,11 @@ from settlement.outcomes import SKIPPED, WAITED, Ack, Drop, Outcome, Retry, Retr
 T = TypeVar("T")
 MessageId: TypeAlias = str | bytes | int | UUID | None
 _NOT_CALLED: Final = "the handler was not called, nothing was written, and the subscription's policy decides"
+_NO_TRANSACTION: Final = (
+    "transactions do not begin within half of the time limit, so messages are postponed without using attempts; check "
+    "that the database responds, that the table is not locked, and that pool_size is large enough"
+)
+_LINGER: Final = 10.0
 
 
 class Inbox:
@@ -137,6 +142,10 @@ def _as_text(value: object) -> str:
     if problem := _text_problem(text) if text else "is empty":
         raise Unstorable(f"it {problem}")
     return text
+
+
+def _time_left() -> float:
+    return max(trio.current_effective_deadline() - trio.current_time(), 0.0)
 
 
 def _batch_refused() -> TypeError:
@@ -263,8 +272,14 @@ class _Consumer(Generic[T]):
                 begin = partial(
                     self._database.patiently, partial(self._begin, current, delivery, message_id), self._name
                 )
+                problems = PROBLEMS.get()
                 if not await self._in_time(delivery, begin, None if losses else since):
+                    self._database.probe()
+                    if problems is not None:  # until the message has had the time to return, and to wait again
+                        problems.linger(self._name, _NO_TRANSACTION, _LINGER + 2 * _time_left())
                     return WAITED
+                if problems is not None:
+                    problems.recover(self._name)
                 return await self._call(current, delivery, message_id) if current.is_open else SKIPPED
             except _Interrupted as error:
                 if losses >= FORGIVEN:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Generator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple, NoReturn, TypeAlias, TypeVar
 
 import trio
 
-from links.abc import CHECKING, PROBLEMS, Broker, Link, log
-from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFailed
+from links.abc import CHECKING, PROBLEMS, Broker, ConnectionState, Link, connection_of, log
+from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from links.sql.engine.codec import RowReader
 from links.sql.engine.dialect import Dialect, Wake
 from links.sql.engine.executor import Call, Executor, Job, WriterMutex
@@ -175,6 +175,7 @@ class Database:
         self.pool = TransactionPool(dialect, 1 if dialect.single_writer else pool_size, durable=True)
         """For inboxes and `SqlBroker.transaction`."""
         self._attached: _Attached = {}
+        self._probe: Job[Any] | None = None
         self._writers: dict[Table[Any], TableWriter] = {}
         self._next_polls: dict[float, float] = {}
         self.dead_lettering: dict[Identity, dict[Identity, str]] = {}
@@ -247,14 +248,19 @@ class Database:
                     elif not reported:
                         log.warning("%s: %s is waiting for the database: %s", self.dialect.name, doing, failure)
                     reported = True
-                    with suppress(OperationFailed):  # an idle broker would never notice, nor ever give up
-                        await self.call(_ping, doing)
+                    self.probe()
                 await trio.sleep(jitter(pause := backoff(pause, 0.05, TIMING.reconnect_interval)))
             if problems is not None and reported:
                 problems.recover(doing)
         finally:
             if problems is not None and reported:
                 problems.withdraw(doing, reporter)
+
+    def probe(self) -> None:
+        """Send a statement in the background. An idle broker would not notice an outage, nor ever give up."""
+        if connection_of(self.broker).state is ConnectionState.UP and (not self._probe or self._probe.done.is_set()):
+            self._probe = Job(Call(_ping, idempotent=True))
+            self.connections.publishing.submit(self._probe)
 
     @contextmanager
     def attached(self, spec: QueueSpec, schedule: PollSchedule) -> Generator[None, None, None]:

@@ -115,6 +115,39 @@ async def test_an_outage_longer_than_the_time_limit_uses_no_attempt(shop: Shop) 
 
 
 @every_server
+async def test_a_wait_that_the_time_limit_keeps_short_is_reported(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("links.sql.inbox._LINGER", 0.5)
+    broker = SqlBroker(shop.url, pool_size=1)
+    async with open_runtime(shop.subscription(shop.tracked(broker=broker), within=2.0)) as runtime:
+        async with broker.transaction():
+            shop.memory.fill("orders", [b"a"])
+            await runtime.wait_for("orders", delayed=1, within=PATIENCE)
+            assert "pool_size" in str(runtime.health().problems)
+            runtime.pause()  # as if another process had taken the message
+            await until(lambda: not runtime.health().degraded, PATIENCE)
+            runtime.resume()
+            await until(lambda: runtime.health().degraded, PATIENCE)
+        await shop.until_empty()
+        assert not runtime.health().degraded
+    assert (shop.calls, shop.dead()) == ([(b"a", 1)], [])
+
+
+@backends("postgres lease")
+async def test_a_silent_database_stops_the_runtime_even_with_a_short_time_limit(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("silence", "unanswered", "reconnect"):
+        monkeypatch.setattr(TIMING, name, 0.5)
+    monkeypatch.setattr("actors.supervision.restart_policy.SHORTEST_ATTEMPT", 5.0)
+    async with shop.behind_proxy() as (network, broker):
+        with pytest.RaisesGroup(LinkGaveUp):
+            async with open_runtime(shop.subscription(shop.tracked(broker=broker), within=1.0), outage_timeout=5):
+                network.freeze()
+                shop.memory.fill("orders", [b"a"])
+                await trio.sleep(PATIENCE)
+
+
+@every_server
 async def test_a_silent_connection_in_the_pool_uses_no_attempt(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing answers the request to cancel the insert either."""
     for name in ("cancellation", "silence", "patience", "heartbeat"):
