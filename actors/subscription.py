@@ -16,7 +16,7 @@ import attrs
 
 from links.abc import Publisher, SettlementMode, Source, resources_of
 from settlement.breaker import Breaker
-from settlement.callables import argument_problem, sync_call_problem
+from settlement.callables import argument_problem, signature_of, sync_call_problem
 from settlement.delivery import Delivery
 from settlement.outcomes import Duration, Outcome, seconds
 from settlement.policy import Policy, positive
@@ -303,8 +303,20 @@ def in_flight_limit(subscription: AnySubscription) -> int:
 
 
 def takes_headers(decode: Callable[..., object] | None) -> bool:
-    """Return whether a decoder, which is known to be valid, requires the headers as its second argument."""
-    return decode is not None and argument_problem(decode, "message") is not None
+    """Return whether a decoder, which is known to be valid, requires the headers as its second argument.
+
+    A decorator may supply arguments itself, so behind one that takes any, the parameter must be named `headers`.
+    """
+    if decode is None or argument_problem(decode, "message", "headers"):
+        return False
+    if argument_problem(decode, "message"):
+        return True
+    with contextlib.suppress(TypeError, ValueError):  # many built-in functions have no signature
+        second = [*signature_of(decode).parameters.values()][1:2]
+        return any(
+            each.name == "headers" and each.default is each.empty and each.kind < each.VAR_POSITIONAL for each in second
+        )
+    return False
 
 
 def check_handler(name: str, handler: object) -> None:

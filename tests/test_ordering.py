@@ -9,8 +9,8 @@ import trio
 from actors import Subscription, open_runtime
 from links.abc import SettlementMode
 from links.testing import CheckContext
-from settlement import Policy, RetryAfter
-from tests.support.every_transport import stack, transport
+from settlement import Drop, Policy, RetryAfter
+from tests.support.every_transport import embedded_pubsub, stack, transport
 
 __all__ = ["stack", "transport"]
 
@@ -54,3 +54,17 @@ async def test_a_key_that_is_held_up_delays_only_its_own_messages(transport):
             await runtime.wait_for("q", acked=8, within=PATIENCE)
         await context.remains(name)
     assert started == arrived
+
+
+@pytest.mark.pubsub
+@pytest.mark.servers
+async def test_health_says_when_one_key_has_filled_the_prefetch_of_pubsub():
+    async def handle(_delivery):
+        await trio.sleep(0.05)
+
+    async with embedded_pubsub() as harness:
+        name = await CheckContext(harness, "ordering").stored(*[b"a"] * 150)
+        options = {"concurrency": 2, "serial_by": type, "stuck_after": 0.5, "policy": Policy(on_undecodable=Drop())}
+        async with open_runtime(Subscription(harness.source(harness.broker(), name), handle, **options)) as runtime:
+            with trio.fail_after(PATIENCE):
+                await runtime.wait_until(lambda: "Raise the source's limit" in str(runtime.health().problems))

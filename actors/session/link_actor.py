@@ -232,7 +232,8 @@ class LinkActor:
         if self._drain.requested.is_set() or (backlog.stopped and idle_workers):
             return None
         in_flight, now = self.in_flight, self.in_flight.now()
-        crowd = max(in_flight.limit - self._subscription.concurrency, in_flight.limit / 2)
+        prefetch: object = self._link.prefetch  # an older link may use the name for something else
+        room = min(in_flight.limit, prefetch) if type(prefetch) is int and prefetch else in_flight.limit
         return Load(
             idle_workers=idle_workers,
             running=self._running_handlers,
@@ -240,7 +241,7 @@ class LinkActor:
             may_receive=self._ending is None and in_flight.free_slots > 0,
             since_work=now - max([in_flight.last_freed, *(worker.since for worker in self._workers)]),
             since_arrival=now - in_flight.last_arrival,
-            crowded=idle_workers > 0 and backlog.waiting_for_keys >= crowd,
+            crowded=idle_workers > 0 and backlog.waiting_for_keys >= room / 2,
         )
 
     # --- the session

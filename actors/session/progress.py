@@ -21,9 +21,9 @@ OPERATION: Final = "progress"
 CHECKS: Final = 10
 """How many times within `stuck_after` a session with deliveries in flight is checked."""
 _CROWDED: Final = (
-    "for {:g} s, deliveries that wait for their serial_by keys have taken the room for others, so some workers are "
-    "idle and messages with other keys may be waiting in the queue. Raise the source's limit on unsettled deliveries, "
-    "or raise stuck_after= if there are only a few keys"
+    "for {:g} s, deliveries that wait for their serial_by keys have taken half of the room or more, so some workers "
+    "are idle and messages with other keys may be waiting in the queue. Raise the source's limit on unsettled "
+    "deliveries, or raise stuck_after= if there are only a few keys"
 )
 
 
@@ -38,7 +38,7 @@ class Load:
         may_receive: Whether the link has room, and has not been stopped.
         since_work: Seconds since a handler last started or a delivery last ended.
         since_arrival: Seconds since a delivery last arrived.
-        crowded: Whether a worker is idle, while deliveries that wait for their keys have most of the slots.
+        crowded: Whether a worker is idle, while deliveries that wait for their keys have half of the slots.
     """
 
     idle_workers: int
@@ -85,7 +85,7 @@ async def watch_progress(
             else:
                 recorder.recover(OPERATION)
             with trio.move_on_after(stuck_after / CHECKS if in_flight.taken else math.inf):
-                if in_flight.taken and problem is None:
+                if in_flight.taken and (problem is None or (now is not None and now.since_work < stuck_after)):
                     await trio.sleep_forever()
                 await in_flight.changed()
     finally:

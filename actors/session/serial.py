@@ -37,16 +37,18 @@ class SerialKeys:
         """Take in deliveries, and return those that need not wait. Raises `HandlerFailed`."""
         ready: list[Received[Any]] = []
         for received in batch:
-            if received not in self._keys:  # otherwise it is to be handled again, and has kept its key
-                key = self._keys[received] = self._key_of(received)
-                if key in self._followers:
-                    followers = self._followers[key] = self._followers[key] or deque()
+            if received in self._keys:  # it is postponed. If it kept its turn, a breaker could never try the others.
+                if followers := self._followers.get(self._keys[received]):
                     followers.append(received)
-                    self.waiting += 1
-                    continue
+                ready.append(followers.popleft() if followers else received)
+            elif (key := self._keys.setdefault(received, self._key_of(received))) in self._followers:
+                followers = self._followers[key] = self._followers[key] or deque()
+                followers.append(received)
+                self.waiting += 1
+            else:
+                ready.append(received)
                 if key is not None:
                     self._followers[key] = None
-            ready.append(received)
         return ready
 
     def _key_of(self, received: Received[Any]) -> Hashable:

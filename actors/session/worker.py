@@ -194,7 +194,8 @@ class Worker:
             return result
         if type(result) is HandlerCrashed:
             return Handled(received, DeadLetter(), result)
-        return self._apply_policy(self._policy.undecodable, [received], result, "decoding", _UNDECODABLE)[0]
+        stage = "decoding or serial_by" if getattr(self._subscription, "serial_by", None) else "decoding"
+        return self._apply_policy(self._policy.undecodable, [received], result, stage, _UNDECODABLE)[0]
 
     def _apply_policy(
         self,

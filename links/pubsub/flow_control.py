@@ -81,6 +81,11 @@ class FlowControl:
         return messages, size
 
     @property
+    def allowance(self) -> int:
+        """The most messages that the current stream may have outstanding."""
+        return self._allowance
+
+    @property
     def at_limit(self) -> bool:
         """Whether the current stream has the largest possible allowance."""
         return self._allowance == self._limit

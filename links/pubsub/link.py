@@ -116,6 +116,7 @@ class PubSubLink(Link[bytes]):
         self.degraded(LINK, None)
         if self.reader.streaming:
             self._flow.record_response(now, delivered=bool(response.received_messages))
+            self.prefetch = self._flow.allowance
         if fresh := self.outstanding.add(response.received_messages, now):
             if self._batcher.exactly_once:
                 self.outstanding.reserve(fresh)

@@ -1,5 +1,6 @@
 """`Subscription(serial_by=…)`. tests/test_ordering.py repeats the main promise on every transport."""
 
+import functools
 import json
 import random
 from itertools import pairwise
@@ -133,19 +134,23 @@ async def test_the_rate_counts_only_deliveries_that_start(autojump_clock):
     assert starts == pytest.approx({"a1": 0, "b1": 2, "c1": 4, "a2": 10}, abs=0.02)
 
 
-async def test_a_breaker_that_keeps_deliveries_keeps_their_order(monkeypatch, autojump_clock):
-    monkeypatch.setattr("links.memory.MemoryQueue.refunds", False)
-    accounts = Accounts("a1 a2 a3 b1 b2 b3")
-    done = []
+@pytest.mark.parametrize("refunds", [True, False])
+async def test_bad_messages_do_not_keep_a_breaker_from_trying_those_behind_them(refunds, monkeypatch, autojump_clock):
+    """Without refunds, as on Pub/Sub, postponed deliveries stay in the process."""
+    monkeypatch.setattr("links.memory.MemoryQueue.refunds", refunds)
+    accounts = Accounts("a0 b0")
 
     async def service(call_next, delivery):
         await call_next(delivery)
-        if trio.current_time() < 100:
+        if delivery.message.endswith("0"):
             raise ConnectionError
-        done.append(delivery.message)
 
-    await accounts.run(middleware=[service], breaker=Breaker(on=ConnectionError, after=1))
-    assert sorted(done, key=lambda body: body[0]) == accounts.bodies.split()
+    breaker = Breaker(on=ConnectionError, after=2, max_wait=10)
+    async with open_runtime(accounts.subscription(middleware=[service], breaker=breaker)) as runtime:
+        await trio.sleep(100)
+        accounts.broker.fill("q", [b"a1", b"a2", b"b1", b"b2"])
+        await runtime.wait_for("q", acked=4, within=60)
+    assert [body for body in accounts.calls if body in ("a1", "a2")] == ["a1", "a2"]
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -227,15 +232,17 @@ async def test_a_crash_suspect_is_decoded_only_when_it_is_alone(autojump_clock):
     assert decoded["b1"] >= 10
 
 
-async def test_health_says_when_one_key_has_long_filled_the_limit(autojump_clock):
+@pytest.mark.parametrize(("queue", "most"), [({}, 32), ({"limit": 2}, 2)])
+async def test_health_says_when_one_key_has_long_filled_the_limit(queue, most, autojump_clock):
     accounts = Accounts(" ".join([*(f"a{number}" for number in range(100)), "b1"]))
-    async with open_runtime(accounts.subscription(concurrency=4, stuck_after=20)) as runtime:
+    accounts.takes = dict.fromkeys(accounts.bodies.split(), 0.9871)  # so that no check falls between two deliveries
+    async with open_runtime(accounts.subscription(queue, concurrency=4, stuck_after=20)) as runtime:
         await trio.sleep(19)
         assert not runtime.health().degraded
         await trio.sleep(10)
         (problem,) = runtime.health().problems
         assert "Raise the source's limit" in str(problem)
-        assert accounts.broker.most_unsettled("q") == 32
+        assert accounts.broker.most_unsettled("q") == most
         await runtime.wait_for("q", acked=101, within=100)
         await runtime.wait_until(lambda: not runtime.health().degraded)
 
@@ -262,13 +269,22 @@ def test_a_source_with_a_connection_per_delivery_is_refused():
         Subscription(MemoryBroker().queue("q", settles=SettlementMode.ALONE), unwanted, serial_by=id)
 
 
-@pytest.mark.parametrize("serial_by", [None, type])
-async def test_a_decoder_that_requires_two_arguments_gets_the_headers(serial_by, autojump_clock):
+def decorated(function):
+    @functools.wraps(function)
+    def wrapper(*arguments):
+        return function(*arguments)
+
+    return wrapper
+
+
+@pytest.mark.parametrize(("serial_by", "decorate"), [(None, functools.partial), (type, decorated)])
+async def test_a_decoder_that_requires_two_arguments_gets_the_headers(serial_by, decorate, autojump_clock):
     broker, handled = MemoryBroker(), []
 
     async def handle(delivery):
         handled.append(delivery.message)
 
+    @decorate
     def decode(body, headers):
         return {b"number": int, b"text": bytes.decode}[headers["type"]](body)
 

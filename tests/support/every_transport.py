@@ -56,7 +56,7 @@ async def _embedded_amqp(delays):
 
 
 @asynccontextmanager
-async def _embedded_pubsub():
+async def embedded_pubsub():
     service = EmbeddedPubSub()
     service.faults.early_headers = True
     async with service.serve() as address:
@@ -92,4 +92,4 @@ def transport(request, stack, tmp_path):
             with skip_if_unavailable(kind):
                 return nullcontext(ArtemisHarness(kind, *shared.addresses(kind), delays=delays))
         case _:
-            return _embedded_pubsub()
+            return embedded_pubsub()
