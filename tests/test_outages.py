@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from actors import BatchSubscription, Subscription, open_runtime
+from links.abc import SettlementMode
 from links.testing import CheckContext, Recorder
 from settlement import Breaker, Policy, RetryAfter
 from tests.support.every_transport import ArtemisHarness, stack, transport
@@ -26,6 +27,8 @@ class Service:
     down_for: int
     calls: list = attrs.Factory(list)
     done: list = attrs.Factory(list)
+    lost_locks: int = 0
+    """Under row locks, another claim can take the rest of a batch when a part is settled, and handle it again."""
 
     async def handle(self, delivery):
         await self.handle_batch([delivery])
@@ -60,6 +63,8 @@ async def consume(transport, bodies, service, *, size=1, **options):
             await runtime.wait_for("q", acked=len(bodies) - bodies.count(b"bad"), within=PATIENCE)
             await dead_letters.sees(*[b"bad"] * bodies.count(b"bad"))
         assert runtime.statistics()["q"].restarts == 0
+        if source.settles is SettlementMode.ALONE:
+            service.lost_locks = runtime.ledger("q").superseded
         await context.remains(name)
         return dead_letters.bodies
 
@@ -89,5 +94,6 @@ async def test_a_bad_message_does_not_fail_its_batch(transport, outage):
     assert await consume(transport, bodies, service, size=5, concurrency=2, isolate_failures=True, **options) == [
         b"bad"
     ]
-    assert sorted(service.done) == sorted(healthy)
+    assert set(service.done) == set(healthy)
+    assert len(service.done) <= len(healthy) + service.lost_locks
     assert service.last_attempt(*healthy) <= (3 if outage else 1)

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextvars import copy_context
 from types import CoroutineType
-from typing import Any
+from typing import Any, cast
 
 from actors.session.decoding import Decoder
 from links.abc import Received
@@ -58,14 +58,14 @@ class SerialKeys:
         if isinstance(delivery, Exception):
             return None
         try:
-            key: Any = copy_context().run(self._serial_by, delivery)
+            key: object = copy_context().run(self._serial_by, delivery)
             hash(key)
         except Exception as error:  # noqa: BLE001 -- the policy handles any exception
             error.add_note("This happened while getting the key that serial_by returns, which must be hashable.")
             self._decoded[received] = error
             return None
-        if type(key) is CoroutineType:
-            self._decoder.refuse_coroutine(key, "serial_by", "key", delivery)
+        if isinstance(key, CoroutineType):
+            self._decoder.refuse_coroutine(cast("Any", key), "serial_by", "key", delivery)
         return key
 
     def read(self, received: Received[Any]) -> Delivery[Any] | Exception:

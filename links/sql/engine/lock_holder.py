@@ -243,8 +243,8 @@ class SharedHolder:
             await self._executor.execute(job)
         except trio.Cancelled:
             with cleaning_up(TIMING.cancellation):
-                await job.done.wait()
-                await self.release(dict.fromkeys(claim.rows, False), last=True)
+                await job.done.wait()  # noqa: ASYNC102 -- shielded, with a deadline
+                await self.release(dict.fromkeys(claim.rows, False), last=True)  # noqa: ASYNC102 -- the same
             raise
         if job.error is not None:
             self.close()

@@ -97,13 +97,13 @@ async def _completed(connection: Any, row: ApplicationRow) -> ApplicationRow:
             query = f"SELECT {_REQUIRED}, {_DEFAULT} {_attribute(table, name, bind)}"
             for required, default in (await _execute(connection, query, bind.values)).rows:
                 known[table.name, name] = required or (table.fifo and default in TRANSACTION_START)
-    if (name := table.payload) and known.get((table.name, name)) is not False and row.text is not None:
-        if (table.name, name) not in known:
+    if (payload := table.payload) and known.get((table.name, payload)) is not False and row.text is not None:
+        if (table.name, payload) not in known:
             bind = Binding("pyformat", DDL.quote)
-            query = f"SELECT {_TEXTUAL} {_attribute(table, name, bind)}"
+            query = f"SELECT {_TEXTUAL} {_attribute(table, payload, bind)}"
             for (textual,) in (await _execute(connection, query, bind.values)).rows:
-                known[table.name, name] = textual
-        row = row.with_text() if known.get((table.name, name)) else row
+                known[table.name, payload] = textual
+        row = row.with_text() if known.get((table.name, payload)) else row
     as_json = [dict]  # a list is an array
     with contextlib.suppress(psycopg.ProgrammingError, AttributeError):
         connection.adapters.get_dumper(dict, PyFormat.AUTO)  # the application has its own, such as for hstore
