@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple, NoReturn, TypeAlias, TypeVar
 
 import trio
 
 from links.abc import CHECKING, PROBLEMS, Broker, ConnectionState, Link, connection_of, log
-from links.errors import ConnectionBroken, LinkBroken, LinkRefused
+from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFailed
 from links.sql.engine.codec import RowReader
 from links.sql.engine.dialect import Dialect, Wake
 from links.sql.engine.executor import Call, Executor, Job, WriterMutex
@@ -248,7 +248,8 @@ class Database:
                     elif not reported:
                         log.warning("%s: %s is waiting for the database: %s", self.dialect.name, doing, failure)
                     reported = True
-                    self.probe()
+                    with suppress(OperationFailed):  # like `probe`, but the next attempt waits for the reconnection
+                        await self.call(_ping, doing)
                 await trio.sleep(jitter(pause := backoff(pause, 0.05, TIMING.reconnect_interval)))
             if problems is not None and reported:
                 problems.recover(doing)
