@@ -7,6 +7,7 @@ dead-letter publisher. docs/architecture.md shows how they fit together.
 from actors.errors import HandlerFailed, LinkGaveUp, ObserverFailed
 from actors.reporting.health import Health, Problem, Statistics
 from actors.runtime import Instrument, Runtime, open_runtime
+from actors.schedule import Schedule
 from actors.state import SubscriptionState
 from actors.subscription import BatchSubscription, Subscription
 from actors.supervision.connection import connected
@@ -22,6 +23,7 @@ __all__ = [
     "ObserverFailed",
     "Problem",
     "Runtime",
+    "Schedule",
     "Statistics",
     "Subscription",
     "SubscriptionState",

@@ -9,6 +9,7 @@ import contextlib
 import copy
 from collections.abc import AsyncGenerator, Callable, Iterable
 from functools import partial
+from typing import cast
 
 import trio
 
@@ -17,10 +18,12 @@ from actors.reporting.blocking import BlockingWatch
 from actors.reporting.health import Health, Problem, Statistics
 from actors.reporting.waiting import wait_for, wait_until
 from actors.running_subscription import RunningSubscription
+from actors.schedule import Schedule
 from actors.subscription import AnyHandler, AnySubscription, BatchSubscription, Subscription
 from actors.supervision.connection import Connection
 from actors.supervision.drain import Drain
 from actors.supervision.restart_policy import RestartLimits
+from actors.supervision.scheduler import Scheduler
 from actors.supervision.startup import StartUp
 from actors.supervision.stored_delay_relay import StoredDelayRelay, relay_subscriptions
 from actors.supervision.supervisor import Supervisor
@@ -75,7 +78,7 @@ class Runtime:
     after the table, as in `delays (stored)`, and has its own ledger and statistics.
 
     Args:
-        *subscriptions: One or more subscriptions with distinct names.
+        *subscriptions: Subscriptions with distinct names. There must be one, unless there are `schedules`.
         grace: The time that a drain allows running handlers before cancelling them.
         close_timeout: The time allowed after the grace period for remaining settlements and publishes, and again for
             closing links and connections; greater than 0.
@@ -86,6 +89,7 @@ class Runtime:
             `LinkGaveUp`, or None for no limit.
         outage_timeout: How long a link or connection may be unusable before the runtime stops with `LinkGaveUp`, or
             None for no limit.
+        schedules: `Schedule` objects with distinct names. They run from start-up until a drain, also during a pause.
 
     Attributes:
         block: The scope to cancel if the runtime fails; set by `open_runtime`.
@@ -105,8 +109,16 @@ class Runtime:
         instruments: Iterable[Instrument] = (),
         max_restarts: int | None = 5,
         outage_timeout: Duration | None = 600.0,
+        schedules: Iterable[Schedule] = (),
     ) -> None:
-        if not subscriptions:
+        self._schedulers: dict[str, Scheduler] = {}
+        for schedule in schedules:
+            if not isinstance(schedule, Schedule):
+                raise TypeError(f"schedules must be a list of Schedule objects, not of {type(schedule).__name__}")
+            if schedule.name in self._schedulers:
+                raise ValueError(f"two schedules are named {schedule.name!r}: give one a different name")
+            self._schedulers[schedule.name] = Scheduler(schedule)
+        if not subscriptions and not self._schedulers:
             raise ValueError("a runtime needs at least one subscription")
         self._cleanup = CleanupLimit()
         self._drain = Drain(grace, close_timeout)
@@ -122,6 +134,8 @@ class Runtime:
         """The name for each subscription's own task."""
         self._blocking = BlockingWatch(self._tasks, self._busy_since)
         for subscription in subscriptions:
+            if isinstance(cast("object", subscription), Schedule):
+                raise TypeError(f"pass {subscription!r} in schedules=[…], not among the subscriptions")
             if not isinstance(subscription, Subscription | BatchSubscription):
                 raise TypeError(f"pass each Subscription as a separate argument (*subscriptions), not {subscription!r}")
             if subscription.name in self._subscriptions:
@@ -233,20 +247,27 @@ class Runtime:
             for name, running in self._subscriptions.items()
             for operation, cause in running.recorder.degraded.copy().items()
         )
+        problems += tuple(Problem(name, *found) for name, each in self._schedulers.items() if (found := each.problem))
         if self.draining or not self._started:
             return Health("draining" if self.draining else "starting", ready=False, problems=problems)
         return Health("running", all(running.ready for running in self._subscriptions.values()), problems)
 
     @property
     def brokers(self) -> tuple[Broker, ...]:
-        """The brokers of the sources, stored delays, inboxes and dead letters, and any that `forward` opened."""
+        """The brokers of the sources, stored delays, inboxes, dead letters and schedules, and any opened since."""
         declared = [broker for running in self._subscriptions.values() for broker in running.brokers]
+        declared += [each.broker for each in self._schedulers.values() if each.broker]
         return tuple(dict.fromkeys([*declared, *self._connections.copy()]))
 
     @property
     def subscriptions(self) -> tuple[AnySubscription, ...]:
         """The subscriptions, including those added for `Stored` delays."""
         return tuple(running.subscription for running in self._subscriptions.values())
+
+    @property
+    def schedules(self) -> tuple[Schedule, ...]:
+        """The schedules."""
+        return tuple(each.schedule for each in self._schedulers.values())
 
     @property
     def instruments(self) -> tuple[Instrument, ...]:
@@ -403,6 +424,8 @@ class Runtime:
                     nursery.start_soon(run, running)
                     for resource in resources_of(running.subscription.handler):
                         startup.check(resource, watchers)
+                for scheduler in self._schedulers.values():
+                    startup.check(scheduler, watchers)
                 with starting:
                     await startup.complete()
                 self._started = True
@@ -412,12 +435,23 @@ class Runtime:
                 if starting.cancel_called:  # drained before any delivery was received
                     nursery.cancel_scope.cancel()
                 else:
-                    log.info("consuming from: %s", ", ".join(self._subscriptions))
+                    if self._subscriptions:
+                        log.info("consuming from: %s", ", ".join(self._subscriptions))
+                    if self._schedulers:
+                        log.info("running the schedules: %s", ", ".join(self._schedulers))
+                        nursery.start_soon(self._run_schedules)
                     for instrument in self._instruments:
                         watchers.start_soon(instrument.run_alongside, self)
                     for relay in self._relays:
                         watchers.start_soon(relay.withdraw_stale_reports)
             watchers.cancel_scope.cancel()
+
+    async def _run_schedules(self) -> None:
+        async with trio.open_nursery() as nursery:
+            for scheduler in self._schedulers.values():
+                nursery.start_soon(scheduler.run)
+            await self._drain.requested.wait()
+            nursery.cancel_scope.cancel()
 
     def _busy_since(self, time: float) -> list[str]:
         return [name for name, running in self._subscriptions.items() if running.was_busy_since(time)]
@@ -430,7 +464,8 @@ class Runtime:
         drain = self._drain
         try:
             await drain.requested.wait()
-            log.info("draining %s: running handlers have %g s to finish", ", ".join(self._subscriptions), drain.grace)
+            names = ", ".join(self._subscriptions or self._schedulers)
+            log.info("draining %s: running handlers have %g s to finish", names, drain.grace)
             if not startup.gate.is_set():
                 starting.cancel()
                 return
@@ -453,8 +488,8 @@ class Runtime:
             return dependents is None or any(running.publishing for running in self._subscriptions.values())
 
         def paused() -> bool:
-            users = (each for each in self._subscriptions.values() if dependents is None or broker in each.brokers)
-            return all(each.paused for each in users)
+            users = [each for each in self._subscriptions.values() if dependents is None or broker in each.brokers]
+            return bool(users) and all(each.paused for each in users)
 
         return Connection(
             broker,
@@ -494,6 +529,7 @@ async def open_runtime(
     instruments: Iterable[Instrument] = (),
     max_restarts: int | None = 5,
     outage_timeout: Duration | None = 600.0,
+    schedules: Iterable[Schedule] = (),
 ) -> AsyncGenerator[Runtime, None]:
     """Run subscriptions in the background of an `async with` block.
 
@@ -502,7 +538,7 @@ async def open_runtime(
     runtime failed too, is not wrapped in a group.
 
     Args:
-        *subscriptions: One or more subscriptions with distinct names.
+        *subscriptions: Subscriptions with distinct names. There must be one, unless there are `schedules`.
         grace: The time that a drain allows running handlers before cancelling them.
         close_timeout: The time allowed after the grace period for remaining settlements and publishes, and again for
             closing links and connections; greater than 0.
@@ -512,6 +548,7 @@ async def open_runtime(
             `LinkGaveUp`, or None for no limit.
         outage_timeout: How long a link or connection may be unusable before the runtime stops with `LinkGaveUp`, or
             None for no limit.
+        schedules: `Schedule` objects with distinct names. They run from start-up until a drain, also during a pause.
 
     Yields:
         The running `Runtime`.
@@ -533,6 +570,7 @@ async def open_runtime(
         instruments=instruments,
         max_restarts=max_restarts,
         outage_timeout=outage_timeout,
+        schedules=schedules,
     )
     try:
         async with trio.open_nursery() as nursery:

@@ -58,6 +58,7 @@ __all__ = [
     "Publisher",
     "QueueAdmin",
     "Received",
+    "SchedulingPublisher",
     "Settlement",
     "SettlementMode",
     "Settles",
@@ -604,6 +605,40 @@ class Publisher(InheritsKeywordAliases, ABC):
 
         Returns:
             The id that the broker assigned to the message, or None if it reports none.
+
+        Cancellation:
+            The message may or may not have been published.
+        """
+
+
+class SchedulingPublisher(Publisher):
+    """A publisher that `actors.Schedule` can use. Both methods wait and raise in the same way as `publish`."""
+
+    @abstractmethod
+    async def current_time(self) -> datetime:
+        """Read the clock that decides when messages are due.
+
+        Returns:
+            A timezone-aware time.
+
+        Cancellation:
+            Has no effect.
+        """
+
+    @abstractmethod
+    async def publish_ahead(self, unique_key: str, message: OutgoingMessage, due: datetime) -> bool:
+        """Publish a message that is due later, unless one with its key is in the queue.
+
+        If `due` is not in the future once the key has been taken, nothing is published. An earlier message with the
+        same key and due time cannot have been consumed before then, so there is never a second.
+
+        Args:
+            unique_key: Text of 1 to 255 characters.
+            message: The message. It is validated even if it is not published.
+            due: When to deliver it, as a timezone-aware time.
+
+        Returns:
+            Whether this call published it.
 
         Cancellation:
             The message may or may not have been published.

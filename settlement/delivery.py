@@ -27,6 +27,8 @@ __all__ = [
 T = TypeVar("T")
 
 NO_HEADERS: Mapping[str, bytes] = MappingProxyType({})
+MAX_UNIQUE_KEY = 255
+"""The most characters of a unique key. With a group's name, it fits in every database's index."""
 
 
 @attrs.frozen(eq=False, kw_only=True, weakref_slot=False)
@@ -151,6 +153,8 @@ class OutgoingMessage:
         durable: Ask the broker to keep the message across a restart, because it replaces one that is being removed.
             Transports without such a flag ignore it, and so does `AmqpBroker(durable=False)`. If False, the default,
             the publisher's setting applies.
+        priority: For queue tables and the memory transport: lower values are delivered first. None means the column's
+            default, which is normally 0. Other transports refuse a message that has one.
     """
 
     body: bytes
@@ -159,6 +163,7 @@ class OutgoingMessage:
     deliver_after: float | None = attrs.field(default=None, converter=as_optional_seconds)
     original: Any = None
     durable: bool = attrs.field(default=False, kw_only=True)
+    priority: int | None = attrs.field(default=None, kw_only=True)
 
     @classmethod
     def of(cls, delivery: Delivery[Any], *, deliver_after: Duration | None = None) -> OutgoingMessage:
@@ -174,15 +179,42 @@ class OutgoingMessage:
         return cls(delivery.body, delivery.headers, delivery.key, deliver_after, delivery, durable=True)
 
 
-def check_message(message: OutgoingMessage) -> None:
+def check_unique_key(unique_key: object) -> None:
+    """Validate a unique key.
+
+    Args:
+        unique_key: The key to validate.
+
+    Raises:
+        ValueError: If it is not text of 1 to 255 characters that every database can store.
+    """
+    if not isinstance(unique_key, str):
+        raise ValueError(f"unique_key must be a str, not {type(unique_key).__name__}; nothing was written")
+    if not 0 < len(unique_key) <= MAX_UNIQUE_KEY:
+        raise ValueError(
+            f"unique_key must have 1 to {MAX_UNIQUE_KEY} characters, not {len(unique_key)}; nothing was written; use a "
+            "hash of a longer one"
+        )
+    if any(character == "\0" or "\ud800" <= character <= "\udfff" for character in unique_key):
+        raise ValueError("unique_key must not contain a NUL character or a surrogate; nothing was written")
+
+
+def check_message(message: OutgoingMessage, *, priorities: bool = False) -> None:
     """Validate a message. Transports call this before sending.
 
     Args:
         message: The message to validate.
+        priorities: Whether the transport supports `priority`.
 
     Raises:
-        ValueError: If the body, the key or a header has the wrong type, or the delay is negative or not finite.
+        ValueError: If the body, the key or a header has the wrong type, the delay is negative or not finite, or the
+            priority is invalid or not supported.
     """
+    if (priority := message.priority) is not None:
+        if not priorities:
+            raise ValueError("this destination does not support priority; remove it, or publish to a queue table")
+        if not isinstance(priority, int) or isinstance(priority, bool) or not -(2**31) <= priority < 2**31:
+            raise ValueError(f"priority must be an integer of at most 32 bits, not {priority!r}")
     body: object = message.body
     key: object = message.key
     headers: object = message.headers

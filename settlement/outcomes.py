@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import TypeAlias, TypeGuard
 
 import attrs
@@ -54,6 +54,22 @@ def seconds(name: str, value: object, *, zero: bool = True) -> float:
     if not math.isfinite(number) or number < 0 or (number == 0 and not zero):
         raise ValueError(f"{name} must be {legal}, not {value!r}")
     return number
+
+
+def aware(name: str, value: datetime) -> datetime:
+    """Internal. Return an argument, or raise `ValueError` unless it is a `datetime` with a time zone."""
+    if not isinstance(value, datetime) or value.utcoffset() is None:
+        raise ValueError(f"{name} must be a datetime with a time zone, such as datetime.now(UTC), not {value!r}")
+    return value
+
+
+def due_time(delay: Duration | None, due: datetime | None) -> float | datetime | None:
+    """Internal. Validate a publisher's `delay` and `due` arguments, and return the one that was given."""
+    if due is None:
+        return None if delay is None else seconds("delay", delay)
+    if delay is not None:
+        raise ValueError("pass either delay or due, not both")
+    return aware("due", due)
 
 
 def as_seconds(duration: Duration) -> float:

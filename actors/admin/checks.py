@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial
 from typing import Literal, Protocol, runtime_checkable
@@ -12,10 +12,12 @@ import attrs
 from actors.admin.diverted_log import diverted_warnings
 from actors.admin.queues import CLOSE_TIMEOUT, reaching, responding
 from actors.running_subscription import warn_of_default_drop
+from actors.schedule import Schedule
 from actors.session.attach import attach
 from actors.subscription import AnySubscription, BatchSubscription, in_flight_limit
+from actors.supervision.scheduler import Scheduler
 from actors.supervision.stored_delay_relay import relay_subscriptions
-from links.abc import CHECKING, Publisher, Source, log, resources_of, using
+from links.abc import CHECKING, Broker, Publisher, Source, log, resources_of, using
 from links.errors import LinkBroken, LinkError, LinkRefused
 from settlement.groups import leaves
 
@@ -42,14 +44,14 @@ class Finding:
     text: str
 
 
-async def check(*subscriptions: AnySubscription) -> list[Finding]:
+async def check(*subscriptions: AnySubscription | Schedule) -> list[Finding]:
     """Connect, and validate each subscription without receiving a message or calling a handler.
 
     Call this before any subscription runs: it takes all of the library's warnings, whatever the logging configuration,
     and most are issued only once. It does not disturb one that is running.
 
     Args:
-        *subscriptions: The subscriptions to check.
+        *subscriptions: The subscriptions to check, and any schedules.
 
     Returns:
         The findings for all of them, including unreachable brokers.
@@ -61,7 +63,7 @@ async def check(*subscriptions: AnySubscription) -> list[Finding]:
     name = ""
 
     def add(level: Literal["error", "warning"], text: str) -> None:
-        for prefix in (f"{name}: ", f"subscription {name!r}: ", f"subscription {name!r}, "):
+        for prefix in (f"{name}: ", f"subscription {name!r}: ", f"subscription {name!r}, ", f"schedule {name!r}: "):
             text = text.removeprefix(prefix)
         findings.append(Finding(name, level, text))
 
@@ -73,13 +75,14 @@ async def check(*subscriptions: AnySubscription) -> list[Finding]:
             for leaf in leaves(errors):
                 add("error", f"{prefix}{leaf}")
 
-    places = {each.source.place for each in subscriptions}
-    relays = [each for each in relay_subscriptions(subscriptions) if each.source.place not in places]
+    consumers = [each for each in subscriptions if not isinstance(each, Schedule)]
+    places = {each.source.place for each in consumers}
+    relays = [each for each in relay_subscriptions(consumers) if each.source.place not in places]
     with diverted_warnings(partial(add, "warning")), reporting("the check ended early: "):
         # The links stay attached together, because a broker can refuse a combination.
         async with AsyncExitStack() as stack:
             stack.callback(CHECKING.reset, CHECKING.set({}))
-            for subscription in (*subscriptions, *relays):
+            for subscription in (*consumers, *relays):
                 name = subscription.name
                 _review_policy(subscription)
                 with reporting():
@@ -89,12 +92,19 @@ async def check(*subscriptions: AnySubscription) -> list[Finding]:
                     await _check_store(subscription, stack)
                 for resource in resources_of(subscription.handler):
                     with reporting():
-                        await stack.enter_async_context(
-                            using(resource.broker, CLOSE_TIMEOUT, responding(resource.broker))
-                        )
-                        with responding(resource.broker):
-                            await resource.check()
+                        await _check_table(resource.broker, resource.check, stack)
+            for scheduler in (Scheduler(each) for each in subscriptions if isinstance(each, Schedule)):
+                name = scheduler.schedule.name
+                with reporting():
+                    if scheduler.broker is not None:
+                        await _check_table(scheduler.broker, scheduler.check, stack)
     return list(dict.fromkeys(findings))
+
+
+async def _check_table(broker: Broker, check: Callable[[], Awaitable[None]], stack: AsyncExitStack) -> None:
+    await stack.enter_async_context(using(broker, CLOSE_TIMEOUT, responding(broker)))
+    with responding(broker):
+        await check()
 
 
 def _review_policy(subscription: AnySubscription) -> None:

@@ -17,10 +17,11 @@ import click
 
 from actors.cli.terminal import Terminal
 from actors.runtime import Runtime
+from actors.schedule import Schedule
 from actors.subscription import AnySubscription, BatchSubscription, Subscription
 from links.abc import log
 
-Application: TypeAlias = Runtime | Sequence[AnySubscription]
+Application: TypeAlias = Runtime | Sequence[AnySubscription | Schedule]
 _LIBRARIES: Final = {"actors", "links", "settlement", *sys.stdlib_module_names}
 
 
@@ -63,17 +64,25 @@ def _application(reference: str) -> Application:
     if isinstance(found, Runtime):
         return found
     items: Any = found if type(found) in (list, tuple) else [found]
-    if not items or not all(isinstance(each, Subscription | BatchSubscription) for each in items):
+    if not items or not all(isinstance(each, Subscription | BatchSubscription | Schedule) for each in items):
         raise click.UsageError(
-            f"{reference} must be a subscription, a list of subscriptions, a Runtime, or a synchronous function that "
-            f"returns one of these, not this {type(found).__name__}"
+            f"{reference} must be a subscription, a list of subscriptions and schedules, a Runtime, or a synchronous "
+            f"function that returns one of these, not this {type(found).__name__}"
         )
     return list(items)
 
 
+def runtime_of(application: Application, **options: Any) -> Runtime:
+    """Return the application's runtime, or else make one with these options. Raises `ValueError` for equal names."""
+    if isinstance(application, Runtime):
+        return application
+    schedules = [each for each in application if isinstance(each, Schedule)]
+    return Runtime(*(each for each in application if not isinstance(each, Schedule)), schedules=schedules, **options)
+
+
 def subscriptions_of(application: Application) -> Sequence[AnySubscription]:
     """Return the subscriptions, including those for `Stored` delays. Raises `ValueError` for duplicate names."""
-    return (application if isinstance(application, Runtime) else Runtime(*application)).subscriptions
+    return runtime_of(application).subscriptions
 
 
 def with_application(function: Callable[..., int]) -> Callable[..., None]:

@@ -13,7 +13,7 @@ import trio
 
 from actors.admin import DeadLetters, check, depth
 from actors.admin.queues import reaching
-from actors.cli.application import Application, subscriptions_of, with_application
+from actors.cli.application import Application, runtime_of, subscriptions_of, with_application
 from actors.cli.creating import create
 from actors.cli.dead import dead
 from actors.cli.serving import run
@@ -46,8 +46,9 @@ def command() -> None:
 @click.option("--strict", is_flag=True, help="Fail on warnings too.")
 def check_command(terminal: Terminal, application: Application, *, strict: bool) -> int:
     """Report start-up errors and unsafe settings, without consuming."""
-    subscriptions = subscriptions_of(application)
-    findings = trio.run(check, *subscriptions)
+    runtime = runtime_of(application)
+    checked = [*runtime.subscriptions, *runtime.schedules]
+    findings = trio.run(check, *checked)
     errors = sum(each.level == "error" for each in findings)
     for each in findings:
         if terminal.as_json:
@@ -55,7 +56,7 @@ def check_command(terminal: Terminal, application: Application, *, strict: bool)
         else:
             terminal.line(f"{each.subscription}: {each.level}: {each.text}", "red" if each.level == "error" else "")
     if not terminal.as_json:
-        terminal.line(f"{len(subscriptions)} checked: {errors} error(s), {len(findings) - errors} warning(s)")
+        terminal.line(f"{len(checked)} checked: {errors} error(s), {len(findings) - errors} warning(s)")
     return FAILED if errors or (strict and findings) else 0
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -10,8 +9,9 @@ import click
 import trio
 
 from actors.admin.queues import reaching, responding
-from actors.cli.application import Application, subscriptions_of, with_application
+from actors.cli.application import Application, runtime_of, with_application
 from actors.cli.terminal import BROKER, INCOMPLETE, Terminal
+from actors.runtime import Runtime
 from actors.subscription import AnySubscription
 from links.abc import resources_of
 from links.errors import LinkError
@@ -32,21 +32,22 @@ def create(terminal: Terminal, application: Application, *, dry_run: bool) -> in
 
     Existing tables are neither changed nor checked.
     """
-    tables = trio.run(_tables, subscriptions_of(application))
+    tables = trio.run(_tables, runtime_of(application))
     if not tables:
         terminal.note("info", "the application uses no queue tables, so there is nothing to create")
     return max((_create(terminal, each, dry_run=dry_run) for each in tables), default=0)
 
 
-async def _tables(subscriptions: Sequence[AnySubscription]) -> list[_Needed]:
-    """List the tables of all sources, the dead-letter tables that are not created with those, and the inboxes."""
+async def _tables(runtime: Runtime) -> list[_Needed]:
+    """List the tables of all sources, then the other dead-letter tables, inboxes and tables of schedules."""
+    subscriptions, scheduled = runtime.subscriptions, [(each.name, each.target) for each in runtime.schedules]
     sources = [(each.name, each.source) for each in subscriptions]
     destinations = [(each.name, await _destination(each)) for each in subscriptions]
     inboxes = [(each.name, resource) for each in subscriptions for resource in resources_of(each.handler)]
     found: list[_Needed] = []
     covered: set[tuple[str, str]] = set()
     queue: Any
-    for name, queue in (*sources, *destinations, *inboxes):
+    for name, queue in (*sources, *destinations, *inboxes, *scheduled):
         if _is_table(queue) and (queue.broker.name, queue.table.name) not in covered:
             table, (schema, dot, bare) = queue.table, queue.table.name.rpartition(".")
             found.append(_Needed(name, queue))

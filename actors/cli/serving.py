@@ -10,7 +10,7 @@ from typing import Any, Final
 import click
 import trio
 
-from actors.cli.application import Application, with_application
+from actors.cli.application import Application, runtime_of, with_application
 from actors.cli.signals import escalating
 from actors.cli.terminal import Terminal
 from actors.monitoring.counts import copy_counts, delivery_counts
@@ -55,7 +55,7 @@ def run(
     metrics = None if port is None else _metrics(application)
     if not isinstance(application, Runtime):
         options: dict[str, Any] = {} if grace is None else {"grace": grace}
-        application = Runtime(*application, instruments=[metrics] if metrics else [], **options)
+        application = runtime_of(application, instruments=[metrics] if metrics else [], **options)
     elif grace is not None:
         raise click.UsageError("--grace does not apply to a Runtime; pass grace= when you create it")
     status = StatusApp(metrics=metrics, depth_interval=depth_interval or None)

@@ -53,7 +53,8 @@ class BasePortal:
         for broker in self._brokers:
             if not isinstance(broker, Broker):
                 raise TypeError(f"brokers must be a list of Broker objects, but contains a {type(broker).__name__}")
-        if not subscriptions and not self._brokers:
+        has_runtime = bool(subscriptions or options.get("schedules"))
+        if not has_runtime and not self._brokers:
             raise ValueError("a portal needs a subscription, or brokers=[broker] if it only publishes")
         self._close_timeout = seconds("close_timeout", close_timeout, zero=False)
         self._start_timeout = math.inf if start_timeout is None else seconds("start_timeout", start_timeout, zero=False)
@@ -62,7 +63,7 @@ class BasePortal:
         self._limits = {name: options.pop(name) for name in ("max_restarts", "outage_timeout") if name in options}
         """The options that apply to `brokers` too."""
         self._runtime: Runtime | None = None
-        if subscriptions:
+        if has_runtime:
             self._runtime = Runtime(*subscriptions, close_timeout=close_timeout, **self._limits, **options)
         elif options:
             raise TypeError(f"a portal without subscriptions has no runtime, so it cannot take {', '.join(options)}")

@@ -31,8 +31,8 @@ class Portal(BasePortal):
         brokers: Further brokers to keep connected for publishing. The subscriptions' brokers need not be listed.
         close_timeout: As for `actors.Runtime`.
         start_timeout: The time allowed for start-up. With None, it lasts until the runtime gives up on a broker.
-        **options: Further arguments of `actors.Runtime`, such as `grace`. Observers are called in the portal's thread.
-            `max_restarts` and `outage_timeout` also apply to `brokers`.
+        **options: Further arguments of `actors.Runtime`, such as `grace` or `schedules`. Observers are called in the
+            portal's thread. `max_restarts` and `outage_timeout` also apply to `brokers`.
 
     Raises:
         ValueError: There is neither a subscription nor a broker. See `actors.Runtime` for other errors.

@@ -17,7 +17,7 @@ class Problem:
     """An operation that is failing or stuck. `str(problem)` describes it.
 
     Attributes:
-        name: The name of the subscription or broker.
+        name: The name of the subscription, broker or schedule.
         operation: What is failing, such as `"the link"`.
         cause: The latest error. Its text can come from a server, which may quote the data that it refused.
     """

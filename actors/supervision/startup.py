@@ -6,13 +6,17 @@ Refusals are collected until every link and connection has made one attempt, so 
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
+from typing import Protocol
 
 import trio
 
-from links.abc import Resource
 from links.errors import LinkError, LinkRefused
 
 __all__ = ["StartUp"]
+
+
+class _Checked(Hashable, Protocol):
+    async def check(self) -> None: ...
 
 
 class StartUp:
@@ -42,8 +46,8 @@ class StartUp:
         """Report an attempt that failed, or that lacks a connection, and will be repeated."""
         self._reported(participant)
 
-    def check(self, resource: Resource, nursery: trio.Nursery) -> None:
-        """Keep the gate shut until a handler's resource has been checked, which may have to wait for its broker."""
+    def check(self, resource: _Checked, nursery: trio.Nursery) -> None:
+        """Keep the gate shut until a resource or schedule has been checked, which may have to wait for its broker."""
 
         async def check() -> None:
             try:

@@ -5,7 +5,17 @@ Start with `MemoryBroker`. This package is also the reference implementation of 
 
 from links.memory.broker import MemoryBroker
 from links.memory.link import MemoryLink
-from links.memory.log import Delivered, Entry, FinalStates, Published, Returned, Settled, SettlementFailed, replay
+from links.memory.log import (
+    Delivered,
+    Entry,
+    FinalStates,
+    Published,
+    Returned,
+    Settled,
+    SettlementFailed,
+    Withdrawn,
+    replay,
+)
 from links.memory.publisher import MemoryPublisher
 from links.memory.source import MemoryQueue
 
@@ -24,6 +34,7 @@ __all__ = [
     "Settled",
     "SettlementFailed",
     "Unsaid",
+    "Withdrawn",
     "replay",
 ]
 

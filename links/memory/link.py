@@ -97,13 +97,13 @@ class MemoryLink(Link[bytes]):
             return [self._unknown(settlement) for settlement in settlements]
         if faults.refused_settlements:
             return [self._maybe_refused(settlement) for settlement in settlements]
-        release, log_disabled = self.unsettled.pop, store.log is None
+        release, plain = self.unsettled.pop, store.log is None and not store.unique
         put_back = False
         for index, settlement in enumerate(settlements):
             message = release(settlement.received, None)
             if message is None:
                 verdicts[index] = self._not_held(settlement.received)
-            elif log_disabled and type(settlement.plan.verb) is _ACCEPT:
+            elif plain and type(settlement.plan.verb) is _ACCEPT:
                 pass
             else:
                 put_back |= self._apply(message, settlement.plan.verb)
@@ -268,7 +268,7 @@ class MemoryLink(Link[bytes]):
             case PutBack(delay):
                 self.store.requeue(message, delay=delay, counted=action.counted)
             case Accept() | Reject():
-                pass
+                self.store.free_key(message)
             case _:
                 raise TypeError(f"links.memory settles with Accept, PutBack or Reject, not {action!r}")
         if self.store.log is not None:

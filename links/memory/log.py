@@ -12,7 +12,17 @@ import attrs
 
 from settlement.memory import PutBack, Reject, SettlementAction
 
-__all__ = ["Delivered", "Entry", "FinalStates", "Published", "Returned", "Settled", "SettlementFailed", "replay"]
+__all__ = [
+    "Delivered",
+    "Entry",
+    "FinalStates",
+    "Published",
+    "Returned",
+    "Settled",
+    "SettlementFailed",
+    "Withdrawn",
+    "replay",
+]
 
 
 @attrs.frozen
@@ -90,7 +100,20 @@ class Returned:
     counted: bool = True
 
 
-Entry: TypeAlias = Published | Delivered | Settled | SettlementFailed | Returned
+@attrs.frozen
+class Withdrawn:
+    """A log entry for a waiting message that was cancelled or replaced.
+
+    Attributes:
+        queue: The queue name.
+        id: The message id.
+    """
+
+    queue: str
+    id: str
+
+
+Entry: TypeAlias = Published | Delivered | Settled | SettlementFailed | Returned | Withdrawn
 
 
 @attrs.frozen
@@ -102,12 +125,14 @@ class FinalStates:
         unsettled: Messages that a consumer holds.
         accepted: Messages that were removed after being handled or copied elsewhere.
         rejected: Messages that were removed by a rejection.
+        withdrawn: Messages that were cancelled or replaced.
     """
 
     stored: tuple[str, ...]
     unsettled: tuple[str, ...]
     accepted: tuple[str, ...]
     rejected: tuple[str, ...]
+    withdrawn: tuple[str, ...] = ()
 
 
 def replay(log: Iterable[Entry]) -> FinalStates:
@@ -133,6 +158,8 @@ def replay(log: Iterable[Entry]) -> FinalStates:
         match entry:
             case Published():
                 move(entry, "new", "stored")
+            case Withdrawn():
+                move(entry, "stored", "withdrawn")
             case Delivered():
                 move(entry, "stored", "unsettled")
             case SettlementFailed():
@@ -147,4 +174,4 @@ def replay(log: Iterable[Entry]) -> FinalStates:
     def ids_in(state: str) -> tuple[str, ...]:
         return tuple(id for id, current in states.items() if current == state)  # noqa: A001 -- as Delivery.id
 
-    return FinalStates(ids_in("stored"), ids_in("unsettled"), ids_in("accepted"), ids_in("rejected"))
+    return FinalStates(*map(ids_in, ("stored", "unsettled", "accepted", "rejected", "withdrawn")))

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime, timedelta
 from heapq import heapify, heappop, heappush
 from random import Random
 from types import MappingProxyType
@@ -20,10 +21,11 @@ import trio
 
 from links.abc import Broker, Received, SettlementMode
 from links.errors import LinkError, PublishNotAccepted
-from links.memory.log import Entry, Published, Returned
+from links.memory.log import Entry, Published, Returned, Withdrawn
 from settlement.aliases import AttributeAlias
 from settlement.attempts import attempt, header_count
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
+from settlement.outcomes import aware
 
 __all__ = ["HoldingLink", "MemoryMessage", "MemoryStore", "QueueFaults", "StoringBroker"]
 
@@ -44,6 +46,8 @@ class MemoryMessage:
         copies: The value of the retry-count header.
         attempt: The attempt number of the current or next delivery, cached to keep `receive` fast.
         count: The number of earlier deliveries.
+        priority: Lower values are delivered first.
+        unique_key: The unique key, while the message has one.
     """
 
     number: int
@@ -54,10 +58,17 @@ class MemoryMessage:
     copies: int
     attempt: int
     count: int = 0
+    priority: int | None = None
+    unique_key: str | None = None
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        """What decides the order of delivery."""
+        return self.priority or 0, self.number
 
     def as_outgoing(self) -> OutgoingMessage:
-        """Return the body, headers and key as an `OutgoingMessage`."""
-        return OutgoingMessage(self.body, self.headers, self.key)
+        """Return the body, headers, key and priority as an `OutgoingMessage`."""
+        return OutgoingMessage(self.body, self.headers, self.key, priority=self.priority)
 
 
 @attrs.define(eq=False)
@@ -125,6 +136,26 @@ class StoringBroker(Broker):
         """Set while there is no connection."""
         self.severed.set()
         self._stores: dict[str, MemoryStore] = {}
+        self._clock: tuple[datetime, float] | None = None
+        """A date and time, and what trio's clock showed then."""
+
+    def set_time(self, now: datetime) -> None:
+        """Set the date and time for `due` and for schedules. They advance with trio's clock, from now by default.
+
+        Messages that are already delayed keep their remaining delay.
+
+        Args:
+            now: A timezone-aware time.
+
+        Raises:
+            ValueError: If `now` has no time zone.
+        """
+        self._clock = aware("now", now).astimezone(UTC), trio.current_time()
+
+    def current_time(self) -> datetime:
+        """Return the date and time for `due` and for schedules, in UTC."""
+        self._clock = self._clock or (datetime.now(UTC), trio.current_time())
+        return self._clock[0] + timedelta(seconds=trio.current_time() - self._clock[1])
 
     def store(self, name: str) -> MemoryStore:
         """Return the internal state of queue `name`, creating the queue if necessary."""
@@ -146,8 +177,10 @@ class MemoryStore:
         self.links: list[HoldingLink] = []
         self.fresh: deque[MemoryMessage] = deque()
         """Ready messages that were never delivered, in order. This common case avoids a heap."""
-        self.returned: list[tuple[int, MemoryMessage]] = []
-        """A heap, by number, of ready messages that were requeued or delayed. Numbers can exceed those in `fresh`."""
+        self.returned: list[tuple[tuple[int, int], MemoryMessage]] = []
+        """A heap, by rank, of ready messages that were requeued or delayed, or have a priority."""
+        self.unique: dict[str, MemoryMessage] = {}
+        """The messages that have unique keys."""
         self.delayed: list[tuple[float, int, MemoryMessage]] = []
         """A heap ordered by due time."""
         self.leases: list[tuple[float, int, Received[bytes], HoldingLink]] = []
@@ -167,7 +200,7 @@ class MemoryStore:
 
     # --- publishing
 
-    def add(self, outgoing: OutgoingMessage) -> None:
+    def add(self, outgoing: OutgoingMessage) -> MemoryMessage:
         """Append a message, or raise `PublishNotAccepted` if it is invalid."""
         headers = _validated_headers(outgoing)
         broker = self.broker
@@ -175,12 +208,53 @@ class MemoryStore:
         number = broker.published
         copies = header_count(headers, broker.retry_header)
         message = MemoryMessage(number, str(number), outgoing.body, headers, outgoing.key, copies, attempt(copies, 0))
+        message.priority = outgoing.priority
         if self.log is not None:
             self.log.append(Published(self.name, message.id))
         if outgoing.deliver_after:
             heappush(self.delayed, (trio.current_time() + outgoing.deliver_after, number, message))
+        elif outgoing.priority:
+            heappush(self.returned, (message.rank, message))
         else:
             self.fresh.append(message)
+        return message
+
+    def add_unique(self, outgoing: OutgoingMessage, unique_key: str) -> MemoryMessage | None:
+        """Append a message unless its key is in use."""
+        if unique_key in self.unique:
+            return None
+        message = self.unique[unique_key] = self.add(outgoing)
+        message.unique_key = unique_key
+        return message
+
+    def replace(self, outgoing: OutgoingMessage, unique_key: str, *, keep_due: bool) -> None:
+        """Append a message in place of any waiting one with its key. An unsettled one only gives up the key."""
+        if (remaining := self.withdraw(unique_key)) is not None and keep_due:
+            outgoing = attrs.evolve(outgoing, deliver_after=min(remaining, outgoing.deliver_after or 0.0))
+        if unique_key in self.unique:
+            self.free_key(self.unique[unique_key])
+        self.add_unique(outgoing, unique_key)
+
+    def withdraw(self, unique_key: str) -> float | None:
+        """Remove the waiting message that has a key, and return its remaining delay, or None if there is none."""
+        message = self.unique.get(unique_key)
+        if message is None or any(message in link.unsettled.values() for link in self.links):
+            return None
+        due = next((due for due, _, each in self.delayed if each is message), -math.inf)
+        if message in self.fresh:
+            self.fresh.remove(message)
+        self.returned = sorted(entry for entry in self.returned if entry[-1] is not message)  # a sorted list is a heap
+        self.delayed = sorted(entry for entry in self.delayed if entry[-1] is not message)
+        self.free_key(message)
+        if self.log is not None:
+            self.log.append(Withdrawn(self.name, message.id))
+        return max(due - trio.current_time(), 0.0)
+
+    def free_key(self, message: MemoryMessage) -> None:
+        """Let another message have this one's unique key, if it has one."""
+        if message.unique_key is not None:
+            del self.unique[message.unique_key]
+            message.unique_key = None
 
     # --- delivering
 
@@ -193,7 +267,7 @@ class MemoryStore:
             return [fresh.popleft() for _ in range(min(limit, len(fresh)))]
         taken: list[MemoryMessage] = []
         while len(taken) < limit and (returned or fresh):
-            if not fresh or (returned and returned[0][0] < fresh[0].number):
+            if not fresh or (returned and returned[0][0] < fresh[0].rank):
                 taken.append(heappop(returned)[1])
             else:
                 taken.append(fresh.popleft())
@@ -238,7 +312,7 @@ class MemoryStore:
         if delay:
             heappush(self.delayed, (trio.current_time() + delay, message.number, message))
         else:
-            heappush(self.returned, (message.number, message))
+            heappush(self.returned, (message.rank, message))
 
     def return_unsettled(self, message: MemoryMessage, reason: str, *, counted: bool = True) -> None:
         """Requeue a message that was not settled, and log the reason."""
@@ -264,8 +338,8 @@ class MemoryStore:
             return
         now = trio.current_time()
         while self.delayed and self.delayed[0][0] <= now:
-            _, number, message = heappop(self.delayed)
-            heappush(self.returned, (number, message))
+            *_, message = heappop(self.delayed)
+            heappush(self.returned, (message.rank, message))
         while self.leases and self.leases[0][0] <= now:
             _, serial, received, link = heappop(self.leases)
             if received not in link.unsettled or received.expires is None:
@@ -309,7 +383,7 @@ class MemoryStore:
         """Return the ready messages in delivery order."""
         self.tick()
         returned = (message for _, message in self.returned)
-        return sorted((*returned, *self.fresh), key=lambda message: message.number)
+        return sorted((*returned, *self.fresh), key=lambda message: message.rank)
 
     # Released names; see docs/compatibility.md.
     weather = AttributeAlias("faults")
@@ -318,7 +392,7 @@ class MemoryStore:
 def _validated_headers(outgoing: OutgoingMessage) -> Mapping[str, bytes]:
     """Validate a message and return an immutable copy of its headers."""
     try:
-        check_message(outgoing)
+        check_message(outgoing, priorities=True)
     except ValueError as error:
         raise PublishNotAccepted(str(error)) from None
     return NO_HEADERS if outgoing.headers is NO_HEADERS else MappingProxyType(dict(outgoing.headers))

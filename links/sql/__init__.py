@@ -18,7 +18,7 @@ can relay it to another transport) or record it in an `Outbox`.
 
 from links.sql.broker import SqlBroker
 from links.sql.inbox import Inbox
-from links.sql.inserting import insert, insert_statement
+from links.sql.inserting import cancel, insert, insert_statement, replace
 from links.sql.outbox import OUTBOX_ID, Outbox, OutboxPublisher
 from links.sql.publisher import SqlPublisher, forward
 from links.sql.queue import SqlQueue
@@ -43,8 +43,10 @@ __all__ = [
     "SqlPublisher",
     "SqlQueue",
     "Table",
+    "cancel",
     "forward",
     "insert",
     "insert_statement",
+    "replace",
     "transaction",
 ]

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import trio
 from trio.testing import MockClock
 
-from links.abc import Broker, Publisher, QueueAdmin, Source
+from links.abc import Broker, Publisher, QueueAdmin, Source, keep_open
 from links.errors import LinkRefused
 from links.sql.engine.admin import TableAdmin
 from links.sql.engine.create import create_tables
@@ -340,6 +340,7 @@ class SqlBroker(Broker):
         else:
             check_table(table)
             purge = Purge(catalog, table, age, group, dead_since)
+        keep_open(self)  # for a `Schedule`
         total, after = 0, None
         while True:  # each batch continues after the previous one
             doing = f"purge of table {table.name!r} failed after deleting {total} row(s)"

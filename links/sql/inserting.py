@@ -1,6 +1,6 @@
-"""Insert a message into a queue table as part of the application's transaction.
+"""Insert, replace or cancel a message in a queue table as part of the application's transaction.
 
-The columns to write are derived from the `Table` definition alone. Only `insert` does I/O.
+The columns to write are derived from the `Table` definition alone. Only `insert_row` does I/O.
 """
 
 from __future__ import annotations
@@ -9,17 +9,18 @@ from collections.abc import Awaitable, Iterator, Mapping
 from datetime import datetime
 from functools import partial
 from importlib import import_module
-from typing import Any, Final, Protocol, TypeAlias, overload
+from typing import Any, Final, Literal, Protocol, TypeAlias, TypedDict, Unpack, overload
 
-from links.sql.engine.codec import dump_headers
+from links.sql.engine.codec import dump_headers, name_of
 from links.sql.engine.explicit_ids import review_insert
-from links.sql.engine.publish import ApplicationRow, Inserter, Style, When, column_for, due_time
+from links.sql.engine.publish import ApplicationRow, Inserter, Style, When, column_for
 from links.sql.engine.runner import BlockScoped, HandlerConnection
 from links.sql.engine.session import Parameters, ProxyCursor, Result, result_of
+from links.sql.engine.unique_keys import KeyAction, check_table_for
 from links.sql.table import Table, check_table, dialect_module, split_name
 from links.sql.transaction import SqlConnection
-from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
-from settlement.outcomes import Duration
+from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message, check_unique_key
+from settlement.outcomes import Duration, due_time
 
 Message: TypeAlias = bytes | str | Mapping[str, Any]
 """The payload or, in row mode, the values of the columns."""
@@ -52,18 +53,28 @@ def application_row(
     when: When | None = None,
     row_id: Any = None,
     once: bool = False,
+    priority: int | None = None,
+    unique_key: str | None = None,
+    action: KeyAction | None = None,
 ) -> ApplicationRow:
     """Build a row. Raises `ValueError` for invalid arguments, and `PublishNotAccepted` if a column is missing."""
     check_table(table)
     table.check_group(group)
-    columns = _message(table, body)
-    message = OutgoingMessage(b"", headers, key)  # omits the read-only headers of a delivery
-    check_message(message)
+    if action := action or (None if unique_key is None else KeyAction.KEEP):
+        check_unique_key(unique_key)
+        check_table_for(table, action)
+        if once:
+            raise ValueError("pass either once=True or unique_key, not both")
+    columns = {} if action is KeyAction.CANCEL else _message(table, body)
+    message = OutgoingMessage(b"", headers, key, priority=priority)  # omits the read-only headers of a delivery
+    check_message(message, priorities=True)
     encoded = dump_headers(message.headers) if message.headers else None
     for role, value in {
         "group": group,
         "headers": encoded,
         "partition_key": key,
+        "priority": None if priority is None else int(priority),
+        "unique_key": unique_key,
         "retry_after": when,
         "id": row_id,
     }.items():
@@ -78,7 +89,8 @@ def application_row(
         raise ValueError(f"once=True needs an id to detect a duplicate row in {table.name!r}; pass id=…")
     if once:
         review_insert(table, columns[table.id])
-    return ApplicationRow(table, columns, when, once).completed()
+    row = ApplicationRow(table, columns, when, once, keyed=action)
+    return row if action is KeyAction.CANCEL else row.completed()
 
 
 def _message(table: Table[Any], body: object) -> dict[str, Any]:
@@ -106,7 +118,7 @@ def _message(table: Table[Any], body: object) -> dict[str, Any]:
 
 
 def insert_row(connection: Any, row: ApplicationRow, required: Inserter | None = None) -> Any:
-    """Run `Inserter.insert` on any supported connection. Raises `TypeError` unless it suits `required`."""
+    """Run `Inserter.apply` on any supported connection. Raises `TypeError` unless it suits `required`."""
     kind = connection.__class__
     packages = {base.__module__.partition(".")[0] for base in kind.__mro__}
     dialect = next((_DIALECTS[each] for each in packages if each in _DIALECTS), None)
@@ -119,8 +131,8 @@ def insert_row(connection: Any, row: ApplicationRow, required: Inserter | None =
         return _insert_with_sqlalchemy(target, row, required)
     inserter = _inserter(kind, dialect, required)
     if isinstance(connection, HandlerConnection):
-        return connection.expect_await(partial(connection.with_cursor, partial(inserter.insert, row=row)))
-    run = partial(inserter.insert, connection, row)
+        return connection.expect_await(partial(connection.with_cursor, partial(inserter.apply, row=row)))
+    run = partial(inserter.apply, connection, row)
     return connection.expect_await(run) if isinstance(connection, BlockScoped) else run()
 
 
@@ -160,7 +172,7 @@ def _insert_with_sqlalchemy(target: Any, row: ApplicationRow, required: Inserter
             return Result(rows := result.all(), len(rows))
         return Result((), result.rowcount, (), result.lastrowid if row.returning else None)
 
-    return _inserter(target.__class__, dialect, required).insert(ProxyCursor(connection, run), row)
+    return _inserter(target.__class__, dialect, required).apply(ProxyCursor(connection, run), row)
 
 
 def _connection_for(session: Any, table: str) -> Any:
@@ -214,6 +226,20 @@ def check_style(style: Style) -> None:
         raise ValueError(f"style must be 'text', 'named' or 'pyformat', not {style!r}")
 
 
+class _Options(TypedDict, total=False):
+    key: str | None
+    group: str | None
+    delay: Duration | None
+    due: datetime | None
+    priority: int | None
+
+
+class _InsertOptions(_Options, total=False):
+    id: Any
+    once: bool
+    unique_key: str | None
+
+
 @overload
 def insert(
     connection: Awaited | SqlConnection,
@@ -221,13 +247,19 @@ def insert(
     body: Message,
     headers: Mapping[str, bytes] = ...,
     *,
-    key: str | None = ...,
-    group: str | None = ...,
-    delay: Duration | None = ...,
-    due: datetime | None = ...,
-    id: Any = ...,
-    once: bool = ...,
+    return_id: Literal[False] = ...,
+    **options: Unpack[_InsertOptions],
 ) -> Awaitable[bool]: ...
+@overload
+def insert(
+    connection: Awaited | SqlConnection,
+    table: Table[Any],
+    body: Message,
+    headers: Mapping[str, bytes] = ...,
+    *,
+    return_id: Literal[True],
+    **options: Unpack[_InsertOptions],
+) -> Awaitable[str | None]: ...
 @overload
 def insert(
     connection: Blocking,
@@ -235,13 +267,19 @@ def insert(
     body: Message,
     headers: Mapping[str, bytes] = ...,
     *,
-    key: str | None = ...,
-    group: str | None = ...,
-    delay: Duration | None = ...,
-    due: datetime | None = ...,
-    id: Any = ...,
-    once: bool = ...,
+    return_id: Literal[False] = ...,
+    **options: Unpack[_InsertOptions],
 ) -> bool: ...
+@overload
+def insert(
+    connection: Blocking,
+    table: Table[Any],
+    body: Message,
+    headers: Mapping[str, bytes] = ...,
+    *,
+    return_id: Literal[True],
+    **options: Unpack[_InsertOptions],
+) -> str | None: ...
 def insert(
     connection: Any,
     table: Table[Any],
@@ -254,7 +292,10 @@ def insert(
     due: datetime | None = None,
     id: Any = None,  # noqa: A002 -- the role's name
     once: bool = False,
-) -> bool | Awaitable[bool]:
+    priority: int | None = None,
+    unique_key: str | None = None,
+    return_id: bool = False,
+) -> Any:
     """Insert one message using your connection, in its current transaction.
 
     The message is published if and when that transaction commits::
@@ -291,10 +332,13 @@ def insert(
         due: The earliest delivery time, as a timezone-aware `datetime`. Cannot be combined with `delay`.
         id: The row's id. By default the database generates it.
         once: Whether to skip the insert if a row with this id exists.
+        priority: Lower values are claimed first. Needs a `priority` column.
+        unique_key: Skip the insert if a row has this key. See `SqlPublisher.publish_unique`.
+        return_id: Whether to return the new row's id as text, as in `Delivery.id`, or None if it was skipped.
 
     Returns:
-        True if the row was inserted, or False if it was skipped because of `once`. With an async connection or
-        session, including the one from `transaction`, you must await the result.
+        True if the row was inserted, or False if it was skipped because of `once` or `unique_key`. With an async
+        connection or session, including the one from `transaction`, you must await the result.
 
     Raises:
         TypeError: `table` is not a `Table`, or the connection belongs to an unsupported driver.
@@ -307,9 +351,134 @@ def insert(
     Cancellation:
         With an async connection, the same as for any other statement on it.
     """
-    row = application_row(table, body, headers, key=key, group=group, when=due_time(delay, due), row_id=id, once=once)
-    inserted: bool | Awaitable[bool] = insert_row(connection, row)
-    return inserted
+    row = application_row(
+        table,
+        body,
+        headers,
+        key=key,
+        group=group,
+        when=due_time(delay, due),
+        row_id=id,
+        once=once,
+        priority=priority,
+        unique_key=unique_key,
+    )
+    return insert_row(connection, row._replace(returning=name_of if return_id else None))
+
+
+@overload
+def replace(
+    connection: Awaited | SqlConnection,
+    table: Table[Any],
+    unique_key: str,
+    body: Message,
+    headers: Mapping[str, bytes] = ...,
+    *,
+    keep_due: bool = ...,
+    **options: Unpack[_Options],
+) -> Awaitable[None]: ...
+@overload
+def replace(
+    connection: Blocking,
+    table: Table[Any],
+    unique_key: str,
+    body: Message,
+    headers: Mapping[str, bytes] = ...,
+    *,
+    keep_due: bool = ...,
+    **options: Unpack[_Options],
+) -> None: ...
+def replace(
+    connection: Any,
+    table: Table[Any],
+    unique_key: str,
+    body: Message,
+    headers: Mapping[str, bytes] = NO_HEADERS,
+    *,
+    key: str | None = None,
+    group: str | None = None,
+    delay: Duration | None = None,
+    due: datetime | None = None,
+    priority: int | None = None,
+    keep_due: bool = False,
+) -> Any:
+    """Do what `SqlPublisher.replace` does, using your connection, in its current transaction.
+
+    The row that has the key stays locked until the transaction ends, so it is neither claimed nor settled until then.
+
+    Args:
+        connection: As for `insert`.
+        table: The table's definition, with `unique_key` and `locked_until` columns.
+        unique_key: The key, of 1 to 255 characters.
+        body: As for `insert`.
+        headers: The message's headers.
+        key: The message's partition key.
+        group: The group to publish to. Required if the table has a group column, and not allowed otherwise.
+        delay: How long to postpone delivery by the database's clock, as non-negative seconds or a `timedelta`.
+        due: The earliest delivery time, as a timezone-aware `datetime`. Cannot be combined with `delay`.
+        priority: Lower values are claimed first. Needs a `priority` column.
+        keep_due: Whether a waiting row keeps its due time if that is earlier.
+
+    Returns:
+        None. With an async connection or session, you must await the result.
+
+    Raises:
+        ValueError: The arguments are invalid or conflict. Nothing was written. See `insert` for other errors.
+
+    Cancellation:
+        With an async connection, the same as for any other statement on it.
+    """
+    action = KeyAction.REPLACE_KEEPING_DUE if keep_due else KeyAction.REPLACE
+    row = application_row(
+        table,
+        body,
+        headers,
+        key=key,
+        group=group,
+        when=due_time(delay, due),
+        priority=priority,
+        unique_key=unique_key,
+        action=action,
+    )
+    return insert_row(connection, row)
+
+
+@overload
+def cancel(
+    connection: Awaited | SqlConnection,
+    table: Table[Any],
+    unique_key: str,
+    *,
+    group: str | None = ...,
+) -> Awaitable[bool]: ...
+@overload
+def cancel(
+    connection: Blocking,
+    table: Table[Any],
+    unique_key: str,
+    *,
+    group: str | None = ...,
+) -> bool: ...
+def cancel(connection: Any, table: Table[Any], unique_key: str, *, group: str | None = None) -> Any:
+    """Do what `SqlPublisher.cancel` does, using your connection, in its current transaction.
+
+    Args:
+        connection: As for `insert`.
+        table: The table's definition, with `unique_key` and `locked_until` columns.
+        unique_key: The key, of 1 to 255 characters.
+        group: The message's group. Required if the table has a group column, and not allowed otherwise.
+
+    Returns:
+        Whether a waiting row had the key. With an async connection or session, you must await the result.
+
+    Raises:
+        ValueError: The arguments are invalid. Nothing was written. See `insert` for other errors.
+
+    Cancellation:
+        With an async connection, the same as for any other statement on it.
+    """
+    row = application_row(table, b"", NO_HEADERS, key=None, group=group, unique_key=unique_key, action=KeyAction.CANCEL)
+    return insert_row(connection, row)
 
 
 def insert_statement(
@@ -325,6 +494,8 @@ def insert_statement(
     id: Any = None,  # noqa: A002 -- the role's name
     once: bool = False,
     style: Style = "text",
+    priority: int | None = None,
+    unique_key: str | None = None,
 ) -> tuple[str, dict[str, Any]]:
     """Build the statement that `insert` would run, for use with another driver. Does no I/O.
 
@@ -333,8 +504,8 @@ def insert_statement(
         statement, parameters = insert_statement("postgresql", ORDERS, b"…")
         session.execute(sqlalchemy.text(statement), parameters)
 
-    The driver's row count is 0 if a trigger suppressed the insert or `once` skipped it. On MySQL and MariaDB, a
-    duplicate id raises the driver's error 1062 instead, and you must make sure that `sql_mode` is strict.
+    The driver's row count is 0 if a trigger suppressed the insert or `once` or `unique_key` skipped it. On MySQL
+    and MariaDB, a duplicate raises the driver's error 1062 instead, and you must make sure that `sql_mode` is strict.
 
     Args:
         dialect: `"postgresql"`, `"mysql"`, `"mariadb"` or `"sqlite"`.
@@ -350,6 +521,8 @@ def insert_statement(
         once: Whether to skip the insert if a row with this id exists.
         style: The placeholder style: `"text"` for `sqlalchemy.text`, or DB-API's `"named"` (`:name`) or `"pyformat"`
             (`%(name)s`).
+        priority: Lower values are claimed first. Needs a `priority` column.
+        unique_key: Skip the insert if a row has this key. See `SqlPublisher.publish_unique`.
 
     Returns:
         The statement and a dictionary of its parameters.
@@ -361,5 +534,16 @@ def insert_statement(
     """
     inserter: Inserter = dialect_module(dialect, "inserting").INSERTER
     check_style(style)
-    row = application_row(table, body, headers, key=key, group=group, when=due_time(delay, due), row_id=id, once=once)
+    row = application_row(
+        table,
+        body,
+        headers,
+        key=key,
+        group=group,
+        when=due_time(delay, due),
+        row_id=id,
+        once=once,
+        priority=priority,
+        unique_key=unique_key,
+    )
     return inserter.statement(row, style)

@@ -247,7 +247,7 @@ class Outbox:
 
     def _row(self, name: str, body: bytes | str, headers: Mapping[str, bytes], key: str | None) -> ApplicationRow:
         self._publisher(name)
-        return application_row(self.table.queue_table, body, headers, key=key, group=name)._replace(returning=True)
+        return application_row(self.table.queue_table, body, headers, key=key, group=name)._replace(returning=int)
 
     async def _add(self, name: str, message: OutgoingMessage) -> int:
         try:

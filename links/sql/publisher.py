@@ -6,22 +6,25 @@ import hashlib
 import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import datetime
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, TypeVar, cast
 
-from links.abc import Broker, Publisher, keep_open
+from links.abc import Broker, Publisher, SchedulingPublisher, keep_open
 from links.errors import LinkBroken, LinkRefused, OperationFailed, PublishNotAccepted
+from links.sql.engine import keyed_writes
+from links.sql.engine.codec import name_of
 from links.sql.engine.database import Database
 from links.sql.engine.executor import Job
 from links.sql.engine.handler_tx import ClaimHandle, handle_of
-from links.sql.engine.publish import Insert, NewMessage, due_time
+from links.sql.engine.publish import Insert, NewMessage
 from links.sql.engine.tables import EveryRowFails
+from links.sql.engine.unique_keys import KeyAction, check_table_for
 from links.sql.table import Table
 from settlement.aliases import keyword_aliases
 from settlement.attempts import REPLAY_HEADER
-from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, check_message, publishable
+from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, check_message, check_unique_key, publishable
 from settlement.failures import FAILURE_HEADERS, PLACE_HEADER
-from settlement.outcomes import Ack, Duration, Outcome
+from settlement.outcomes import Ack, Duration, Outcome, due_time
 from settlement.sql import ID_HEADER
 
 _ADDED_BY_REPLAYS = frozenset({*FAILURE_HEADERS, PLACE_HEADER, REPLAY_HEADER, ID_HEADER})
@@ -42,7 +45,7 @@ def accepts_broker(constructor: F) -> F:
     return cast("F", wrapper)
 
 
-class SqlPublisher(Publisher):
+class SqlPublisher(SchedulingPublisher):
     """A publisher for one table, or one group in it. Get one from `SqlBroker.publisher`."""
 
     @accepts_broker
@@ -62,7 +65,9 @@ class SqlPublisher(Publisher):
         key: str | None = None,
         delay: Duration | None = None,
         due: datetime | None = None,
-    ) -> None:
+        priority: int | None = None,
+        return_id: bool = False,
+    ) -> str | None:
         """Insert one message and wait for the commit.
 
         If the broker is reconnecting, the call waits for it. Use a cancel scope to limit the wait.
@@ -75,6 +80,11 @@ class SqlPublisher(Publisher):
                 Needs a `retry_after` column.
             due: The earliest delivery time, as a timezone-aware `datetime`. A time in the past means immediately. Needs
                 a `retry_after` column.
+            priority: Lower values are claimed first. Needs a `priority` column.
+            return_id: Whether to return the id. The insert then shares no statement with concurrent ones.
+
+        Returns:
+            With `return_id`, the new row's id as text, as in `Delivery.id`. Otherwise None.
 
         Raises:
             ValueError: `delay` or `due` is invalid, or both are given.
@@ -86,10 +96,12 @@ class SqlPublisher(Publisher):
             An insert that has already started may still commit.
         """
         when = due_time(delay, due)
-        if isinstance(when, datetime):
-            await self._insert([NewMessage(OutgoingMessage(body, headers, key), when)])
-        else:
-            await self.send(OutgoingMessage(body, headers, key, when))
+        if isinstance(when, datetime) or return_id:
+            new = NewMessage(OutgoingMessage(body, headers, key, priority=priority), when)
+            insert = await self._insert([new], returning=return_id)
+            return name_of(insert.id) if return_id else None
+        await self.send(OutgoingMessage(body, headers, key, when, priority=priority))
+        return None
 
     async def send(self, message: OutgoingMessage) -> None:
         """Insert an `OutgoingMessage`, wait for the commit, and wake this broker's consumer of the queue.
@@ -118,6 +130,7 @@ class SqlPublisher(Publisher):
         key: str | None = None,
         delay: Duration | None = None,
         due: datetime | None = None,
+        priority: int | None = None,
     ) -> bool:
         """Insert a message with a given id, unless a row with that id exists.
 
@@ -131,6 +144,7 @@ class SqlPublisher(Publisher):
             key: The message's partition key.
             delay: How long to postpone delivery. See `publish`.
             due: The earliest delivery time. See `publish`.
+            priority: The message's priority. See `publish`.
 
         Returns:
             True if the row was inserted, or False if the id was already in use.
@@ -145,8 +159,136 @@ class SqlPublisher(Publisher):
         Cancellation:
             An insert that has already started may still commit. Call again with the same id.
         """
-        return await self._insert(
-            [NewMessage(OutgoingMessage(body, headers, key), due_time(delay, due), id)], once=True
+        new = NewMessage(OutgoingMessage(body, headers, key, priority=priority), due_time(delay, due), id)
+        return (await self._insert([new], once=True)).inserted
+
+    async def publish_unique(
+        self,
+        unique_key: str,
+        body: bytes,
+        headers: Mapping[str, bytes] = NO_HEADERS,
+        *,
+        key: str | None = None,
+        delay: Duration | None = None,
+        due: datetime | None = None,
+        priority: int | None = None,
+    ) -> bool:
+        """Insert a message, unless a row has its unique key. Needs a `unique_key` column.
+
+        A row keeps its key while it waits, is in flight or is retried, and for as long as it stays in the table with
+        `processed_at` or `dead_at` set.
+
+        Args:
+            unique_key: Text of 1 to 255 characters, which is compared exactly, and within the group.
+            body: The message body. In row mode, a JSON object of column values.
+            headers: The message's headers.
+            key: The message's partition key.
+            delay: How long to postpone delivery. See `publish`.
+            due: The earliest delivery time. See `publish`.
+            priority: The message's priority. See `publish`.
+
+        Returns:
+            True if the row was inserted, or False if the key was in use.
+
+        Raises:
+            ValueError: `unique_key`, `delay` or `due` is invalid.
+            PublishNotAccepted: Nothing was written, because the table lacks a column or the unique index, or for one of
+                the causes under `send`.
+            LinkBroken: The connection was lost, and the result is unknown.
+            NotConnected: The broker is not open.
+
+        Cancellation:
+            A write that has already started may still commit.
+        """
+        new = NewMessage(OutgoingMessage(body, headers, key, priority=priority), due_time(delay, due))
+        return await self._insert_keyed(new, unique_key, KeyAction.KEEP)
+
+    async def replace(
+        self,
+        unique_key: str,
+        body: bytes,
+        headers: Mapping[str, bytes] = NO_HEADERS,
+        *,
+        key: str | None = None,
+        delay: Duration | None = None,
+        due: datetime | None = None,
+        priority: int | None = None,
+        keep_due: bool = False,
+    ) -> None:
+        """Insert a message, in place of any waiting one with its unique key. Needs `unique_key` and `locked_until`.
+
+        A waiting row keeps its id, and starts again at its first attempt. In row mode, it keeps the values that the
+        body leaves out. A row that is in flight, finished or dead only gives up its key, and a new row is inserted.
+
+        Args:
+            unique_key: Text of 1 to 255 characters, which is compared exactly, and within the group.
+            body: The message body. In row mode, a JSON object of column values.
+            headers: The message's headers.
+            key: The message's partition key.
+            delay: How long to postpone delivery. See `publish`.
+            due: The earliest delivery time. See `publish`.
+            priority: The message's priority. See `publish`.
+            keep_due: Whether a waiting row keeps its due time if that is earlier. Otherwise constant replacements
+                postpone the message forever.
+
+        Raises:
+            ValueError: `unique_key`, `delay` or `due` is invalid.
+            PublishNotAccepted: Nothing was written, because the table lacks a column or the unique index, or for one of
+                the causes under `send`.
+            LinkBroken: The connection was lost, and the result is unknown.
+            NotConnected: The broker is not open.
+
+        Cancellation:
+            A write that has already started may still commit.
+        """
+        new = NewMessage(OutgoingMessage(body, headers, key, priority=priority), due_time(delay, due))
+        await self._insert_keyed(new, unique_key, KeyAction.REPLACE_KEEPING_DUE if keep_due else KeyAction.REPLACE)
+
+    async def cancel(self, unique_key: str) -> bool:
+        """Finish the waiting row that has a unique key, as `Drop` would. Needs `unique_key` and `locked_until`.
+
+        Args:
+            unique_key: The key that the message was published with. It is free afterwards.
+
+        Returns:
+            True if the message was cancelled. False if no row has the key, or it is in flight, finished or dead.
+
+        Raises:
+            ValueError: `unique_key` is invalid.
+            PublishNotAccepted: The table lacks a column or the unique index. Nothing was written.
+            OperationFailed: The database rejected the statement, for example because of a foreign key.
+            LinkBroken: The connection was lost, and the result is unknown. Call again.
+            NotConnected: The broker is not open.
+
+        Cancellation:
+            A write that has already started may still commit.
+        """
+        check_unique_key(unique_key)
+        check_table_for(self.table, KeyAction.CANCEL)
+        write = partial(keyed_writes.cancel, self.database.writer(self.table), self.group, unique_key)
+        doing = f"cancelling a message of {self.name!r}"
+        cancelled = await self.database.call(write, doing, idempotent=False, table=self.table.name)
+        if cancelled and (self.table.ordered or self.table.fifo):  # it may have held up others
+            self.database.published(self.table.name, self.group)
+        return cancelled
+
+    async def current_time(self) -> datetime:
+        """Read the database's clock; see `links.abc.SchedulingPublisher.current_time`.
+
+        Cancellation:
+            Has no effect.
+        """
+        read = partial(keyed_writes.current_time, self.database.writer(self.table))
+        return await self.database.call(read, f"reading the clock for {self.name!r}", table=self.table.name)
+
+    async def publish_ahead(self, unique_key: str, message: OutgoingMessage, due: datetime) -> bool:
+        """Insert a message that is not due yet; see `links.abc.SchedulingPublisher.publish_ahead`.
+
+        Cancellation:
+            An insert that has already started may still commit.
+        """
+        return await self._insert_keyed(
+            NewMessage(message, due_time(None, due)), unique_key, KeyAction.KEEP, ahead=True
         )
 
     @keyword_aliases(messages="letters")
@@ -182,16 +324,31 @@ class SqlPublisher(Publisher):
         except (PublishNotAccepted, OperationFailed) as error:
             raise LinkRefused(str(error)) from error.__cause__
 
-    async def _insert(self, messages: Sequence[NewMessage], *, once: bool = False) -> bool:
+    async def _insert(self, messages: Sequence[NewMessage], *, once: bool = False, returning: bool = False) -> Insert:
+        self._check(messages)
+        writer = self.database.writer(self.table)
+        return await self._run(Insert(writer, self.group, messages, once=once, returning=returning))
+
+    async def _insert_keyed(self, new: NewMessage, unique_key: str, action: KeyAction, *, ahead: bool = False) -> bool:
+        check_unique_key(unique_key)
+        check_table_for(self.table, action)
+        self._check([new])
+        writer = self.database.writer(self.table)
+        return (
+            await self._run(keyed_writes.KeyedInsert(writer, self.group, new, unique_key, action, ahead=ahead))
+        ).inserted
+
+    def _check(self, messages: Sequence[NewMessage]) -> None:
         for number, new in enumerate(messages, 1):
             try:
-                check_message(new.message)
+                check_message(new.message, priorities=True)
             except ValueError as error:
                 which = f", message {number} of {len(messages)}" if len(messages) > 1 else ""
                 raise PublishNotAccepted(f"{self.name!r}{which}: {error}") from None
-        insert = Insert(self.database.writer(self.table), self.group, messages, once=once)
+
+    async def _run(self, insert: Insert) -> Insert:
         check_inserted(await self.database.execute(insert, self._on_inserted), repr(self.name))
-        return insert.inserted
+        return insert
 
     def _on_inserted(self, job: Job[Insert]) -> None:
         if job.error is None and job.operation.inserted:

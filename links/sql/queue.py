@@ -319,7 +319,7 @@ class SqlQueue(Source[R]):
             A source that delivers the messages when they are due, and a publisher that stores them.
 
         Raises:
-            ValueError: The table is FIFO, or lacks a writable `payload`, `headers` or `retry_after` column.
+            ValueError: The table is FIFO or ordered, or lacks a writable `payload`, `headers` or `retry_after` column.
         """
         table = self.table
         where = f"Stored(queue), table {table.name!r}"
@@ -338,8 +338,9 @@ class SqlQueue(Source[R]):
                     f"{where}: column {column!r} ({role}) must not be listed in generated=(…), because the library "
                     "writes it"
                 )
-        if table.fifo:
-            raise ValueError(f"{where}: fifo must be False: a delayed message would block all later ones")
+        if table.fifo or table.ordered:
+            option = "fifo" if table.fifo else "ordered"
+            raise ValueError(f"{where}: {option} must be False: a delayed message would block all later ones")
         store = copy.copy(self)
         store._stores = True  # noqa: SLF001 -- the same class
         return store, SqlPublisher(self._database, table, self.group)

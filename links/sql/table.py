@@ -28,6 +28,7 @@ _ROLES = (
     "locked_until",
     "headers",
     "dead_at",
+    "unique_key",
 )
 IdType: TypeAlias = Literal["integer", "text", "uuid"]
 _OUTBOX_ROLES = ("id", "name", "payload", "sent_at", "headers", "partition_key", "processed_at")
@@ -114,8 +115,8 @@ class Table(Generic[R]):
 
     Raises:
         ValueError: A name is empty or malformed, one column has two roles, a `generated` column has no role, `fifo` is
-            set without `group`, `row` is unsupported or combined with `payload`, or `times`, `defaults` or
-            `id_type` is invalid.
+            set without `group`, `ordered` conflicts with the roles, `row` is unsupported or combined with `payload`,
+            or `times`, `defaults` or `id_type` is invalid.
 
     Attributes:
         name: The table's name, as `"table"` or `"schema.table"`. The library quotes it.
@@ -154,6 +155,11 @@ class Table(Generic[R]):
             constant, a function without arguments, or `NOW`. A `dict` or `list` is written as JSON.
         id_type: The type of id that `ddl` and `SqlBroker.create` declare: `"integer"`, the default, `"text"` or
             `"uuid"`. With the last two, inserts supply the due time, and a time-ordered UUID unless an id is given.
+        ordered: Whether the rows of each `partition_key` are consumed strictly in the order of their ids, one at a
+            time across all processes, while keys take turns. False by default. Requires `locked_until`, excludes
+            `priority` and `fifo`, and all consumers of the table must use the same setting.
+        unique_key: A nullable text column with a unique index, which also covers `group` if there is one. Required for
+            `SqlPublisher.publish_unique`, `replace` and `cancel`.
     """
 
     name: str
@@ -174,6 +180,8 @@ class Table(Generic[R]):
     times: str | Mapping[str, str] | None = attrs.field(hash=False)
     defaults: Mapping[str, Any] = attrs.field(hash=False)
     id_type: IdType
+    ordered: bool
+    unique_key: str | None
 
     @overload
     def __init__(
@@ -196,6 +204,8 @@ class Table(Generic[R]):
         times: str | Mapping[str, str] | None = None,
         defaults: Mapping[str, Any] | None = None,
         id_type: IdType = "integer",
+        ordered: bool = False,
+        unique_key: str | None = None,
         row: None = None,
     ) -> None: ...
     @overload
@@ -219,6 +229,8 @@ class Table(Generic[R]):
         times: str | Mapping[str, str] | None = None,
         defaults: Mapping[str, Any] | None = None,
         id_type: IdType = "integer",
+        ordered: bool = False,
+        unique_key: str | None = None,
         row: None = None,
     ) -> None: ...
     @overload
@@ -242,6 +254,8 @@ class Table(Generic[R]):
         times: str | Mapping[str, str] | None = None,
         defaults: Mapping[str, Any] | None = None,
         id_type: IdType = "integer",
+        ordered: bool = False,
+        unique_key: str | None = None,
         row: type[M],
     ) -> None: ...
     def __init__(
@@ -264,6 +278,8 @@ class Table(Generic[R]):
         times: str | Mapping[str, str] | None = None,
         defaults: Mapping[str, Any] | None = None,
         id_type: IdType = "integer",
+        ordered: bool = False,
+        unique_key: str | None = None,
         row: type[Any] | None = None,
     ) -> None:
         columns = frozenset([generated] if isinstance(generated, str) else generated)
@@ -287,6 +303,8 @@ class Table(Generic[R]):
             dict(times) if isinstance(times, Mapping) else times,
             dict(defaults or {}),
             id_type,
+            ordered,
+            unique_key,
         )
 
     def __attrs_post_init__(self) -> None:
@@ -318,23 +336,50 @@ class Table(Generic[R]):
             raise ValueError(
                 f"fifo=True needs a group column, but {self.name!r} has none; name one with Table(…, group=…)"
             )
+        if self.ordered:
+            self._check_ordered()
+
+    def _check_ordered(self) -> None:
+        for role in ("partition_key", "locked_until"):
+            if getattr(self, role) is None:
+                raise ValueError(
+                    f"ordered=True needs a {role} column, but {self.name!r} has none; name one with Table(…, {role}=…)"
+                )
+        if self.fifo:
+            raise ValueError(f"fifo=True orders a whole group of {self.name!r}, and ordered=True each key; choose one")
+        if self.priority is not None:
+            raise ValueError(
+                f"ordered=True cannot be combined with a priority column, because the keys of {self.name!r} take equal "
+                "turns; use a second table or group for urgent messages"
+            )
 
     @staticmethod
-    def standard(name: str, *, id_type: IdType = "integer") -> Table[bytes]:
+    def standard(
+        name: str,
+        *,
+        id_type: IdType = "integer",
+        priority: bool = False,
+        unique_key: bool = False,
+        ordered: bool = False,
+    ) -> Table[bytes]:
         """Define a table that supports leases, delays, retry limits, headers and keys. Finished rows are deleted.
 
         Args:
             name: The table's name.
             id_type: `"text"` or `"uuid"` for a table whose ids you choose, as with `SqlPublisher.publish_once`.
+            priority: Whether to add the column `priority`.
+            unique_key: Whether to add the column `unique_key`.
+            ordered: Whether each key's rows are consumed in order. This adds indexes, but no column.
 
         Returns:
             A definition with the columns `id`, `body`, `headers`, `partition_key`, `due`, `attempt` and `locked_until`.
 
         Raises:
-            ValueError: The name is empty or malformed, or `id_type` is unknown.
+            ValueError: The name is empty or malformed, `id_type` is unknown, or both `priority` and `ordered` are set.
         """
         same: dict[str, Any] = {role: role for role in ("headers", "partition_key", "attempt", "locked_until")}
-        return Table(name, id="id", payload="body", retry_after="due", id_type=id_type, **same)
+        same |= {role: role for role, wanted in (("priority", priority), ("unique_key", unique_key)) if wanted}
+        return Table(name, id="id", payload="body", retry_after="due", id_type=id_type, ordered=ordered, **same)
 
     def ddl(self, dialect: str) -> str:
         """Generate the SQL that creates this table, its indexes and a dead-letter table.

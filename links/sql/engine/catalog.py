@@ -189,8 +189,12 @@ class Catalog(ABC, Generic[N, S]):
         """
 
     @abstractmethod
-    async def has_lease_index(self, session: N, statements: Statements[S]) -> bool:
-        """Return whether an index finds the leased rows of a FIFO group."""
+    async def indexes(self, session: N, schema: S) -> Sequence[tuple[Sequence[str], str]]:
+        """Return the leading plain columns of each usable index, and its condition if it is partial."""
+
+    def key_problem(self, session: N, column: Any) -> str | None:
+        """Check that the keys of an ordered table can be listed in the order in which they compare."""
+        return None
 
     async def warnings(self, session: N, statements: Statements[S]) -> dict[str, str]:
         """Return further warnings, keyed by subject. An idle queue repeats this call, so it may examine rows."""

@@ -81,6 +81,11 @@ def _check_combination(custom: Mapping[str, str], claim: ClaimStrategy, table: T
                 f"custom[{event!r}] is not supported for the FIFO table {table.name!r}, whose order depends on the "
                 "built-in statements; remove the statement, or remove fifo=True from Table(…)"
             )
+    if "claim" in custom and table.ordered:
+        raise ValueError(
+            f"custom['claim'] is not supported for the ordered table {table.name!r}, whose order depends on the "
+            "built-in claim; remove the statement, or remove ordered=True from Table(…)"
+        )
 
 
 def _check_parameters(event: str, text: str, claim: ClaimStrategy) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
@@ -24,6 +25,7 @@ _COMMENTS: Final = {
     "processed_at": "when the message was processed{unit} (NULL until then)",
     "dead_at": "when the message became a dead letter{unit} (otherwise NULL)",
     "partition_key": "message key",
+    "unique_key": "at most one row of a queue has each value",
     "headers": "message headers, as a JSON object",
     "payload": "the message body",
 }
@@ -42,6 +44,17 @@ class IndexSpec(NamedTuple):
     order: Sequence[str]
     test: str = "IS NULL"
 
+    def is_served_by(self, columns: Sequence[str], condition: str = "") -> bool:
+        """Return whether an index on some columns, which is partial if it has a condition, does the same job."""
+        tests = re.sub(r"""["`()\[\]]""", "", condition.lower())
+        partial = {name.lower() for name in self.tested if f"{name} {self.test}".lower() in tests}
+        equal, tested = {name.lower() for name in self.equal}, {name.lower() for name in self.tested} - partial
+        names = [name.lower() for name in columns if name.lower() not in partial]
+        if self.test == "IS NULL":
+            equal, tested = equal | tested, set[str]()
+        following = [*tested, *(name.lower() for name in self.order)]
+        return {*names[: len(equal)]} == equal and names[len(equal) :][: len(following)] == following
+
 
 def claim_index(roles: Mapping[str, str], order: Sequence[str]) -> IndexSpec:
     """Return the index that claims scan."""
@@ -55,10 +68,29 @@ def _end_marks(roles: Mapping[str, str]) -> list[str]:
     return [roles[role] for role in ("processed_at", "dead_at") if role in roles]
 
 
-def lease_index(roles: Mapping[str, str]) -> IndexSpec:
-    """Return the index that finds the leased rows of a FIFO group."""
+def lease_index(roles: Mapping[str, str], *, per_key: bool = True) -> IndexSpec:
+    """Return the index that finds the leased rows of a key, or of a FIFO group."""
     comment = "lets a FIFO claim check whether a row of its group is in flight"
-    return IndexSpec("in_work", comment, [roles["group"]], [roles["locked_until"]], (), "IS NOT NULL")
+    equal = [roles["group"]] if "group" in roles else []
+    if per_key:
+        comment, equal = "finds the row of a key that is in flight", [*equal, roles["partition_key"]]
+    return IndexSpec("in_work", comment, equal, [roles["locked_until"]], (), "IS NOT NULL")
+
+
+def key_index(roles: Mapping[str, str]) -> IndexSpec:
+    """Return the index that lists the keys of an ordered table, and the rows of each."""
+    index = claim_index(roles, [roles["partition_key"], roles["id"]])
+    return index._replace(suffix="keys", comment="finds the next key, and its oldest row")
+
+
+def order_indexes(table: Table[Any], order: Sequence[str]) -> list[IndexSpec]:
+    """Return the indexes that `fifo` or `ordered` needs besides `claim_index`."""
+    roles = table.roles
+    if not table.ordered:
+        return [lease_index(roles, per_key=False)] if table.fifo and table.locked_until else []
+    due = claim_index(roles, order)
+    keyless = IndexSpec("no_key", "rows without a key", due.equal, [*due.tested, roles["partition_key"]], order)
+    return [key_index(roles), lease_index(roles), *([keyless] if len(order) > 1 else [])]
 
 
 class Ddl(ABC):
@@ -96,8 +128,7 @@ class Ddl(ABC):
         name, roles = split_name(table.name), table.roles
         index = claim_index(roles, [roles[role] for role in ("priority", "retry_after", "id") if role in roles])
         indexes = [index] if index.equal or index.tested or len(index.order) > 1 else []
-        if table.fifo and "locked_until" in roles:
-            indexes.append(lease_index(roles))
+        indexes += order_indexes(table, index.order)
         comment = "queue table"
         if "payload" not in roles:
             comment += " (the whole row is the message: add your columns here and to any dead-letter table)"
@@ -105,7 +136,9 @@ class Ddl(ABC):
         if table.id_type != "integer":
             types["id"] = self.id_types[table.id_type]
         columns = self._columns(roles, types, generated=table.id_type == "integer")
-        statements = self._table(comment, name, columns, indexes, self.queue_options)
+        unique = ", ".join(self.quote(roles[role]) for role in ("group", "unique_key") if role in roles)
+        constraints = [f"UNIQUE ({unique})"] if table.unique_key else []
+        statements = self._table(comment, name, [*columns, *constraints], indexes, self.queue_options)
         if dead := self.dead_letter_name(table):
             statements += self._table(_DEAD_LETTERS, dead, columns, ())
         return statements

@@ -93,6 +93,10 @@ class LeaseStore(ABC, Generic[N, Q]):
         guard of the FIFO group.
         """
 
+    @abstractmethod
+    async def claim_heads(self, session: N, ids: Sequence[Any]) -> list[ClaimedRow]:
+        """Like `claim`, for those of these rows that are the heads of their keys. See `KeyStatements`."""
+
     async def candidates(self, session: N, limit: int, skip: ClaimFilter) -> list[Any]:
         """Return the ids of the rows that `claim` would lease."""
         return [row_id for (row_id,) in (await session.execute(*self.probe(limit, skip))).rows]
@@ -267,6 +271,8 @@ class Claim(Operation):
         self._store, self.limit, self.skip = store, limit, skip
         self.rows: list[ClaimedRow] = []
         """The rows leased so far. They are valid even if the operation fails later."""
+        self.again_in: float | None = None
+        """After how many seconds to claim again, if this claim has left a part of the table for later."""
 
     def reset(self) -> None:
         self.rows = []
@@ -332,9 +338,13 @@ class Claim(Operation):
                 if not error.failure & (Failure.BAD_ROW | Failure.SCHEMA_CHANGED):
                     raise
                 failure = error
-            await self._store.queue.check_cause(session, failure)
-            await self._store.queue.reload(session)  # the cause may be the schema or a cached plan instead of a row
+            await self._rule_out_other_causes(session, failure)
             singly = True
+
+    async def _rule_out_other_causes(self, session: Session, failure: StatementFailed) -> None:
+        """Before a row is blamed, check the server, the schema and the cached plans."""
+        await self._store.queue.check_cause(session, failure)
+        await self._store.queue.reload(session)
 
     def _filter(self) -> ClaimFilter:
         """Also skip the rows leased so far, in case their leases have already expired."""

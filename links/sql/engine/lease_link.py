@@ -31,6 +31,7 @@ from links.sql.engine.handler_tx import (
     not_in_flight,
     run_callbacks,
 )
+from links.sql.engine.key_turns import KeyTurns, OrderedClaim
 from links.sql.engine.lease import (
     RESULT_UNKNOWN,
     Claim,
@@ -244,6 +245,7 @@ class LeaseLink(Link[R]):
         self.settle_alone = self._transactions.deliveries
         # `degraded` is assigned after construction.
         self._skipped = SkippedRows(context.spec, context.schedule, lambda what, why: self.degraded(what, why))  # noqa: PLW0108
+        self._turns = KeyTurns() if context.spec.table.ordered else None
         self._ahead: deque[Received[R]] = deque()
         self._jobs: set[Job[Any]] = set()
         self._unwanted: set[Job[Any]] = set()
@@ -307,7 +309,8 @@ class LeaseLink(Link[R]):
 
     def _new_claim(self, limit: int) -> Claim:
         self._schedule.polling()
-        return Claim(self._store, limit, ClaimFilter(self._rows.held, self._skipped.current()))
+        skip = ClaimFilter(self._rows.held, self._skipped.current())
+        return OrderedClaim(self._store, limit, skip, self._turns) if self._turns else Claim(self._store, limit, skip)
 
     async def _claim(self, limit: int) -> list[Received[R]]:
         claimed: list[Received[R]] = []
@@ -320,7 +323,7 @@ class LeaseLink(Link[R]):
         spec, routine = self._context.spec, not self._schedule.woken
         job = self._job(self._new_claim(limit), on_done)
         job.operation.background = routine
-        if (routine or spec.group is not None) and not self._backlog and "claim" not in spec.custom:
+        if (routine or spec.group is not None) and not (self._backlog or self._turns or "claim" in spec.custom):
             job.operation.merge_key = (Claim, None if routine else spec.table.name)
         try:
             await self._executor.execute(job)
@@ -364,6 +367,8 @@ class LeaseLink(Link[R]):
             self._release([each for each in unreadable if each in self._rows] + claimed[claim.limit :])
         if self._backlog or not succeeded:
             self._schedule.wake()
+        elif claim.again_in is not None:
+            self._schedule.wake_at(trio.current_time() + claim.again_in)
         return claimed[: claim.limit]
 
     def stop(self) -> None:
@@ -400,6 +405,8 @@ class LeaseLink(Link[R]):
             if remaining := {each: actions[each] for each in actions if each not in ended} if ended else actions:
                 ended |= await self._apply(remaining, deadline)
             verdicts = [ended[each.received] for each in settlements]
+            if self._turns:  # the next row of each key can start
+                self._schedule.wake()
             await run_callbacks(settlements, verdicts, deadline, self._name)
             return verdicts
         finally:
@@ -423,7 +430,7 @@ class LeaseLink(Link[R]):
     ) -> tuple[bool, dict[Received[Any], Verdict], list[Received[Any]]]:
         """Run one `Settle`. Returns whether it met the deadline, all verdicts, and the deliveries that it postponed."""
         slotless = bool(self._refused) and not self._refused.isdisjoint(actions)
-        ahead = self._backlog and not self._stopped and not slotless and not any_large(actions)
+        ahead = self._backlog and not (self._stopped or slotless or self._turns or any_large(actions))
         claim = self._new_claim(len(actions)) if ahead else None
         job = self._job(Settle(self._store, actions, claim), self._on_settled, deadline.duration)
         self._executor.submit(job)

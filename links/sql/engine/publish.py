@@ -17,15 +17,16 @@ from links.errors import LinkError, PublishNotAccepted
 from links.sql.engine.catalog import Catalog
 from links.sql.engine.codec import dump_headers, load_row
 from links.sql.engine.explicit_ids import ExplicitIds
+from links.sql.engine.runner import run_blocking
 from links.sql.engine.schema import Column, TableSchema
-from links.sql.engine.session import Disconnected, Failure, Operation, Result, Session, StatementFailed
+from links.sql.engine.session import Disconnected, Failure, Operation, Parameters, Result, Session, StatementFailed
 from links.sql.engine.tables import check_cause, retrying, row_exists
+from links.sql.engine.unique_keys import KeyAction, UniqueKeySql, cancel_keyed, insert_keyed
 from links.sql.engine.validate import CREATE_TABLE, times_hint
 from links.sql.ids import new_id
 from links.sql.table import Table, defaults_of, split_name
 from links.sql.times import NOW
 from settlement.delivery import OutgoingMessage
-from settlement.outcomes import Duration, seconds
 
 When: TypeAlias = float | datetime
 """Seconds from now by the database's clock, or an instant."""
@@ -65,16 +66,18 @@ class ApplicationRow(NamedTuple):
         columns: The values, except for the due time.
         due: When the row is due, or None to omit that column.
         once: Whether to skip the insert if the id exists.
-        returning: Whether the caller needs the generated id.
+        returning: Converts the id, if the caller needs that.
         stamped: The columns to set to the current time.
+        keyed: What to do about a row that has the same unique key, if this one has such a key.
     """
 
     table: Table[Any]
     columns: Mapping[str, Any]
     due: When | None
     once: bool
-    returning: bool = False
+    returning: Callable[[Any], Any] | None = None
     stamped: Sequence[str] = ()
+    keyed: KeyAction | None = None
 
     @property
     def times(self) -> dict[str, When]:
@@ -95,6 +98,12 @@ class ApplicationRow(NamedTuple):
         with contextlib.suppress(UnicodeDecodeError):
             return body.decode() if isinstance(body, bytes) else None
         return None
+
+    def result(self, inserted: Any) -> Any:
+        """Convert the result of `Inserter.insert` to the application's."""
+        if self.returning:
+            return self.returning(inserted[0]) if inserted else None
+        return None if self.keyed in (KeyAction.REPLACE, KeyAction.REPLACE_KEEPING_DUE) else inserted
 
     def with_text(self) -> ApplicationRow:
         """Replace the payload with `text`."""
@@ -143,23 +152,14 @@ def looks_numeric(body: bytes) -> bool:
     return body.lstrip()[:1] in b"+-.0123456789"
 
 
-def due_time(delay: Duration | None, due: datetime | None) -> When | None:
-    """Validate the `delay` and `due` arguments, and return the one that was given."""
-    if due is None:
-        return None if delay is None else seconds("delay", delay)
-    if delay is not None:
-        raise ValueError("pass either delay or due, not both")
-    if not isinstance(due, datetime) or due.utcoffset() is None:
-        raise ValueError(f"due must be a datetime with a time zone, such as datetime.now(UTC), not {due!r}")
-    return due
-
-
 def column_for(table: Table[Any], role: str) -> str:
     """Return the column for a part of a message. Raises `PublishNotAccepted` if there is no writable one."""
     column: str | None = getattr(table, role)
     if column is not None and column not in table.generated:
         return column
-    what = {"partition_key": "a key", "retry_after": "a delay", "group": "a group"}.get(role, role)
+    what = {"partition_key": "a key", "retry_after": "a delay", "group": "a group", "priority": "a priority"}.get(
+        role, role
+    )
     why = f"column {column!r} ({role}) is listed in generated=(…), so inserts omit it"
     if column is None:
         why = f"it has no {role} column; add one and name it in the table definition"
@@ -169,6 +169,14 @@ def column_for(table: Table[Any], role: str) -> str:
 def insert_suppressed(table: str) -> PublishNotAccepted:
     """Return the error for an INSERT that succeeded without writing its row."""
     return PublishNotAccepted(f"table {table!r}: no row was written: a trigger suppressed the INSERT")
+
+
+def unknown_id(table: Table[Any]) -> PublishNotAccepted:
+    """Return the error for an insert that could not return its id."""
+    return PublishNotAccepted(
+        f"table {table.name!r}: nothing was written, because the server does not report the values that it generates "
+        f"for column {table.id!r} (id); remove return_id, or let the library supply ids with Table(…, id_type=…)"
+    )
 
 
 class Binding:
@@ -200,6 +208,33 @@ class Inserter(ABC):
 
     driver: ClassVar[str]
     """The package that the application's connections come from."""
+    style: ClassVar[Style] = "pyformat"
+    """The placeholders of that package."""
+    unique_keys: ClassVar[type[UniqueKeySql]] = UniqueKeySql
+
+    @staticmethod
+    @abstractmethod
+    def quote(name: str) -> str:
+        """Quote an identifier."""
+
+    @staticmethod
+    @abstractmethod
+    def time(table: Table[Any], name: str, when: When, bind: Binding) -> str:
+        """Return an expression for a time that is right for a column, whatever its type, on any connection."""
+
+    def key_sql(self, row: ApplicationRow, style: Style) -> UniqueKeySql:
+        """Return the statements for the unique key of a row that is `keyed`."""
+        table, columns = row.table, row.columns
+        group, key = columns[table.group] if table.group else None, columns[table.unique_key or ""]
+        return self.unique_keys(table, group, key, partial(Binding, style, self.quote))
+
+    def on_conflict(self, row: ApplicationRow, style: Style) -> str:
+        """Return the clause of a row's INSERT that its unique key needs, if any."""
+        return self.key_sql(row, style).on_conflict(row.keyed, [*row.columns, *row.times]) if row.keyed else ""
+
+    def reports_id(self, column: Column) -> bool:
+        """Return whether an insert can find out what the database has put into an id column."""
+        return True
 
     def max_bytes(self, session: Any) -> int:
         """Return the size limit for the messages of one `insert_rows`. Drivers hold several copies of them."""
@@ -207,11 +242,19 @@ class Inserter(ABC):
 
     @abstractmethod
     async def insert_rows(
-        self, session: Any, schema: Any, rows: Sequence[NewRow], *, once: str | None, returning: str | None
+        self,
+        session: Any,
+        schema: Any,
+        rows: Sequence[NewRow],
+        *,
+        once: str | None,
+        returning: str | None,
+        end: str = "",
     ) -> Result:
         """Insert rows that have the same columns and value types, in order.
 
         `once` names the id column if a duplicate id is expected; the row may then be skipped instead of rejected.
+        `end` is a result of `UniqueKeySql.on_conflict`.
         """
 
     @abstractmethod
@@ -219,11 +262,39 @@ class Inserter(ABC):
         """Build an INSERT for the application to run."""
 
     @abstractmethod
-    def insert(self, connection: Any, row: ApplicationRow) -> Any:
+    async def insert(self, connection: Any, row: ApplicationRow) -> Any:
         """Run `statement` on the application's connection, whatever its cursor and row factories, or a `ProxyCursor`.
 
-        Returns the id if `row.returning`, and otherwise whether a row was written; awaitable for an async driver.
+        Returns False if the row was skipped, and otherwise True or, if `row.returning`, its id in a tuple. This
+        suspends only if the connection `is_async`.
         """
+
+    @abstractmethod
+    async def execute(self, connection: Any, sql: str, values: Parameters) -> Result:
+        """Run any statement in that way."""
+
+    def is_async(self, connection: Any) -> bool:
+        """Return whether the application's connection has an async driver."""
+        return False
+
+    def apply(self, connection: Any, row: ApplicationRow) -> Any:
+        """Insert, replace or cancel a row. Returns `row.result`, which is awaitable if the connection `is_async`."""
+        applying = self._apply(connection, row)
+        return applying if self.is_async(connection) else run_blocking(applying)
+
+    async def _apply(self, connection: Any, row: ApplicationRow) -> Any:
+        results: list[Any] = []
+
+        async def write() -> Any:
+            results.append(await self.insert(connection, row))
+            return results[-1]
+
+        if row.keyed is None:
+            return row.result(await write())
+        sql, run = self.key_sql(row, self.style), partial(self.execute, connection)
+        if row.keyed is KeyAction.CANCEL:
+            return await cancel_keyed(sql, lambda name, bind: self.time(row.table, name, 0.0, bind), run)
+        return row.result(await insert_keyed(sql, row.keyed, write, run) and results[-1])
 
 
 class SchemaCache:
@@ -287,7 +358,8 @@ class Insert(Operation):
         # A row with a given id may have to wait for an uncommitted duplicate.
         if len(messages) == 1 and self.monitored and not (once or returning):
             (new,) = messages
-            self.merge_key = (writer, not new.message.headers, new.message.key is None, type(new.when))
+            message = new.message
+            self.merge_key = (writer, not message.headers, message.key is None, type(new.when), type(message.priority))
 
     async def run_merged(self, session: Session, operations: Sequence[Insert]) -> Sequence[Insert]:
         """Write as many messages as one statement can. If it is rejected, each half is tried separately."""
@@ -342,6 +414,8 @@ class Insert(Operation):
         row_id = rows[0].get(self._table.id)
         exists = partial(row_exists, session, schema, self._table.id, row_id)
         self.inserted = False
+        if self._returning and row_id is None and not writer.inserter.reports_id(schema[self._returning]):
+            raise unknown_id(self._table)
         if self._once:
             await writer.explicit_ids.review(session, schema, row_id)
         try:
@@ -362,7 +436,9 @@ class Insert(Operation):
         self.inserted = True
         if self._once:
             writer.explicit_ids.inserted(schema, row_id)
-        if self._returning:
+        if self._returning and row_id is not None and not result.rows:
+            self.id = row_id
+        elif self._returning:
             self.id = await writer.catalog.inserted_id(session, schema, self._returning, result)
 
     async def _past_used_ids(
@@ -440,14 +516,19 @@ def _is_rejection(error: Exception) -> bool:
     return not isinstance(error, StatementFailed) or bool(error.failure & _REJECTED)
 
 
-def _time(schema: TableSchema[Column], name: str, when: When | None) -> Any:
-    """Encode a due time, or with None a default of `NOW`."""
-    column = schema[name]
-    # PostgreSQL can write a due time to a `timestamp` in the session's zone.
-    if not column.temporal and (when is None or column.integer or not schema.typed):
+def time_column(schema: TableSchema[Column], name: str) -> Column:
+    """Return a column, or raise `PublishNotAccepted` if its time format is unknown."""
+    if not (column := schema[name]).temporal:
         raise PublishNotAccepted(
             f"table {schema.name!r}: column {name!r} is {column.type}, with no known time format{times_hint(column)}"
         )
+    return column
+
+
+def _time(schema: TableSchema[Column], name: str, when: When | None) -> Any:
+    """Encode a due time, or with None a default of `NOW`."""
+    # PostgreSQL can write a due time to a `timestamp` in the session's zone.
+    column = time_column(schema, name) if when is None or schema[name].integer or not schema.typed else schema[name]
     return column.time.instant(when) if isinstance(when, datetime) else FromNow(column.time.offset(when or 0.0))
 
 
@@ -459,6 +540,8 @@ class TableWriter:
         self.cache = SchemaCache(catalog, table, PublishNotAccepted)
         self.explicit_ids = ExplicitIds(catalog, table)
         self._checked: TableSchema[Column] | None = None
+        self.unique_in: TableSchema[Column] | None = None
+        """The schema whose index on `unique_key` has been checked."""
 
     @property
     def is_checked(self) -> bool:
@@ -499,6 +582,8 @@ class TableWriter:
             row[column_for(table, "headers")] = dump_headers(message.headers)
         if message.key is not None:
             row[column_for(table, "partition_key")] = message.key
+        if message.priority is not None:
+            row[column_for(table, "priority")] = int(message.priority)
         if new.when is not None:
             name = column_for(table, "retry_after")
             row[name] = _time(schema, name, new.when)

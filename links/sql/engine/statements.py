@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property
 from itertools import zip_longest
 from operator import itemgetter
-from typing import Any, Generic, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast
 
 import attrs
 
@@ -29,6 +29,9 @@ from settlement.sql import (
     RowLock,
     SettlementAction,
 )
+
+if TYPE_CHECKING:
+    from links.sql.engine.key_statements import KeyStatements
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -90,6 +93,9 @@ def null_or_past(column: Column) -> str:
 
 class Statements(ABC, Generic[S]):
     """The SQL for one queue, valid until its schema changes. A statement is empty if the table lacks its column."""
+
+    keys: KeyStatements | None = None
+    """The further queries of an ordered table that is consumed."""
 
     def __init__(self, spec: QueueSpec, schema: S) -> None:
         table = self.table = spec.table
@@ -165,8 +171,12 @@ class Statements(ABC, Generic[S]):
     """A condition that excludes the ids in the list parameter `skip`, which may be empty."""
 
     def next_rows(self, *conditions: str, lock: str = "") -> str:
-        """Return the clauses from FROM to `lock` for the next claimable rows. Binds `group`, `skip` and `limit`."""
-        source, where = f"FROM {self.schema.sql} AS j", all_of(self.claimable, self.not_skipped, *conditions)
+        """Return the clauses from FROM to `lock` for the next claimable rows. Binds `group`, `skip` and `limit`.
+
+        In an ordered table, these are the rows without a key.
+        """
+        keyless = f"{self.keys.key.sql} IS NULL" if self.keys else None
+        source, where = f"FROM {self.schema.sql} AS j", all_of(self.claimable, keyless, self.not_skipped, *conditions)
         if self.table.priority and (crowded := self.spec.crowded):
             # An index scan stops at the first future row only if it covers a single priority.
             priority = self.schema[self.table.priority].ref
@@ -322,8 +332,9 @@ class Statements(ABC, Generic[S]):
 
     @cached_property
     def regroup(self) -> str:
-        """Move rows to the group `to`."""
-        return self._end_claim(self.group, "%(to)s") if self.group else ""
+        """Move rows to the group `to`, without their unique keys, which rows of that group may have."""
+        key = self.schema.get(self.table.unique_key)
+        return self._end_claim(self.group, "%(to)s" + (f", {key.sql} = NULL" if key else "")) if self.group else ""
 
     @cached_property
     def mark_dead(self) -> str:
@@ -440,7 +451,8 @@ class Statements(ABC, Generic[S]):
     def built_in(self) -> dict[str, str]:
         """Return the statements that this queue can run, by name."""
         names = (*self.checked, "candidates", "finish", "put_back", "refund", "delay", "regroup", "mark_dead")
-        return {name: sql for name in names if (sql := getattr(self, name))}
+        own = {name: sql for name in names if (sql := getattr(self, name))}
+        return own | self.keys.built_in() if self.keys else own
 
     def sample_parameters(self) -> dict[str, Any]:
         """Return parameters with which any of the statements affects no rows."""

@@ -69,6 +69,10 @@ class Timing:
     """Pauses between attempts to take a FIFO group's guard, which another consumer holds while it takes a lease."""
     fifo_row_lock: Sequence[float] = (0.005,)
     """The same under row locks, where the guard is usually held for as long as a handler runs."""
+    key_search = 0.1
+    """How long one claim looks for keys that have work before it lets settlements and renewals go first."""
+    between_laps = 20.0
+    """The longest pause between two searches of all keys, while most of them are waiting."""
 
 
 TIMING: Final = Timing()

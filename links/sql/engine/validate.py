@@ -14,10 +14,11 @@ import attrs
 
 from links.errors import LinkRefused
 from links.sql.engine.catalog import GRANT, Catalog
-from links.sql.engine.ddl import claim_index, lease_index
+from links.sql.engine.ddl import claim_index, order_indexes
 from links.sql.engine.schema import Column, ForeignKey, TableSchema
 from links.sql.engine.session import Failure, Parameters, Session, StatementFailed
 from links.sql.engine.statements import QueueSpec, Statements
+from links.sql.engine.unique_keys import key_columns, no_unique_index
 from links.sql.table import InboxTable, OutboxTable, Table, fields_of, split_name, time_format
 from links.sql.times import parse_format
 from settlement.policy import Policy
@@ -49,11 +50,13 @@ def label_problem(column: Column | None, group: object) -> str | None:
 
 
 def _order_problem(catalog: Catalog[Any, Any], statements: Statements[Any]) -> str | None:
-    """Check that a FIFO group can be delivered in the order of insertion, which needs increasing ids or times."""
+    """Check that a FIFO group or a key keeps the order of insertion, which needs increasing ids or times."""
     table, key, due = statements.table, statements.id, statements.retry_after
-    if not table.fifo or key.integer or table.id_type != "integer":
+    if not (table.fifo or table.ordered) or key.integer or table.id_type != "integer":
         return None
-    if due and table.retry_after in statements.order and due.time.precise:
+    if table.ordered:
+        rows = "the rows of a key"
+    elif due and table.retry_after in statements.order and due.time.precise:
         if catalog.default_is_per_row(due) or not (key.filled or table.id in table.defaults):
             return None
         rows = "rows that one statement inserts have the same due time, so they"
@@ -63,6 +66,24 @@ def _order_problem(catalog: Catalog[Any, Any], statements: Statements[Any]) -> s
         f"{rows} are delivered in the order of column {key.name!r} (id), which is {key.type}; unless its values "
         f"increase, that is not the order of insertion; declare it {catalog.advice['id']}"
     )
+
+
+async def unique_key_problem(
+    catalog: Catalog[Any, Any], session: Session, schema: TableSchema[Column], table: Table[Any]
+) -> str | None:
+    """Check that the database lets one row have each unique key, and any number have none."""
+    if (name := table.unique_key) is None:
+        return None
+    inexact = await catalog.inexact_columns(session, schema, key_columns(table))
+    if inexact is None:
+        problem = "has no unique index, so duplicates would not be detected"
+    elif name in inexact:
+        problem = f"{inexact[name]}, so different keys can count as equal"
+    elif not schema[name].nullable:
+        problem = "is NOT NULL, but a row must be able to give up its key"
+    else:
+        return None
+    return no_unique_index(table, problem, catalog.advice["unique_key"])
 
 
 class Validator:
@@ -207,6 +228,8 @@ class Validator:
             else:
                 problem = self._value_problem(schema, role, schema[name])
                 problem = problem or self._catalog.column_problem(schema, role, name, fifo=table.fifo)
+                if role == "partition_key" and table.ordered:
+                    problem = problem or self._catalog.key_problem(self._session, schema[name])
             if problem:
                 problems.append(f"column {name!r} ({role}) {problem}")
         return problems
@@ -295,6 +318,7 @@ class Validator:
                 await self._dry_run(f"custom[{event!r}]", *statement, custom=True)
         table, schema = spec.table, statements.schema
         warnings = [catalog.durability_problem(schema), _order_problem(catalog, statements)]
+        warnings.append(await unique_key_problem(catalog, session, schema, table))
         for role, cost in (("priority", ""), ("retry_after", ", and claims cannot use an index on it")):
             if (column := schema.get(table.roles.get(role))) and table.roles[role] not in statements.order:
                 warnings.append(
@@ -308,13 +332,23 @@ class Validator:
                 f"{' (and declare retry_after NOT NULL)' if nullable else ''}: "
                 + await catalog.index_advice(session, schema, claim_index(table.roles, statements.order))
             )
-        if table.fifo and table.locked_until and not await catalog.has_lease_index(session, statements):
-            warnings.append(
+        return [f"{self._subject}: {line}" for line in (*warnings, await self._index_problem(statements)) if line]
+
+    async def _index_problem(self, statements: Statements[Any]) -> str | None:
+        """Check the indexes that `fifo` or `ordered` needs."""
+        session, catalog, schema = self._session, self._catalog, statements.schema
+        if not (needed := order_indexes(statements.table, statements.order)):
+            return None
+        existing = await catalog.indexes(session, schema)
+        missing = [index for index in needed if not any(index.is_served_by(*each) for each in existing)]
+        if not (advice := " ".join([await catalog.index_advice(session, schema, index) for index in missing])):
+            return None
+        if statements.table.fifo:
+            return (
                 "each claim reads every row of its FIFO group to check whether one is in flight, so claims slow down "
-                "as the group grows; create the index: "
-                + await catalog.index_advice(session, schema, lease_index(table.roles))
+                f"as the group grows; create the index: {advice}"
             )
-        return [f"{self._subject}: {line}" for line in warnings if line]
+        return f"ordered=True lacks an index, so claims read many rows and slow down as the table grows; run: {advice}"
 
     async def _all_valid(self, statements: Sequence[tuple[str, Parameters]]) -> bool:
         """Try built-in statements together. After False, `_dry_run` must check each, which names the one that fails."""
@@ -426,7 +460,8 @@ def _collision(statements: Statements[Any], dead: TableSchema[Column], key: froz
 def regrouping_problem(statements: Statements[Any]) -> str | None:
     """Check that no unique key prevents two rows from being in the group of the dead letters."""
     schema, group = statements.schema, statements.group
-    for key in schema.unique if group else ():
+    cleared = schema.fold(statements.table.unique_key or "")
+    for key in (key for key in schema.unique if cleared not in key):
         if group and schema.fold(group.name) in key and schema.fold(statements.table.id) not in key:
             return (
                 f"the table is unique by ({', '.join(sorted(schema[name].name for name in key))}), so a row that has "

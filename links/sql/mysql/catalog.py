@@ -19,7 +19,7 @@ from links.sql.engine.validate import times_hint
 from links.sql.mysql.ddl import DDL, MAX_NAME
 from links.sql.mysql.errors import NO_SUCH_TABLE, code_of
 from links.sql.mysql.session import MysqlSession, literal
-from links.sql.mysql.statements import Index, MysqlColumn, MysqlSchema, MysqlStatements, MysqlTime
+from links.sql.mysql.statements import Index, MysqlColumn, MysqlSchema, MysqlStatements, MysqlTime, sorted_by
 from links.sql.table import Table, split_name
 
 _INTEGER_TYPES: Final = {"tinyint", "smallint", "mediumint", "int", "bigint"}
@@ -270,9 +270,13 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
             return None
         return "scans the rows of other groups" if table.group else "scans finished rows"
 
-    async def has_lease_index(self, session: MysqlSession, statements: Statements[MysqlSchema]) -> bool:
-        wanted = ((statements.table.group or "").lower(), statements.lease.name.lower())
-        return any(index.columns[:2] == wanted for index in statements.schema.indexes)
+    async def indexes(self, session: MysqlSession, schema: MysqlSchema) -> list[tuple[Sequence[str], str]]:
+        return [(sorted_by(index, schema.indexes), "") for index in schema.indexes]
+
+    def key_problem(self, session: MysqlSession, column: MysqlColumn) -> str | None:
+        if column.base_type in _ID_TYPES - {"enum"}:  # an enum sorts by position, and compares as text
+            return None
+        return f"is {column.type}, which ordered=True does not support; declare it {self.advice['partition_key']}"
 
     async def warnings(self, session: MysqlSession, statements: Statements[MysqlSchema]) -> dict[str, str]:
         if (group := statements.schema.get(statements.table.group)) is None:

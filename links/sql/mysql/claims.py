@@ -113,6 +113,15 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
             if fifo:
                 await session.rollback(statements.release_guard)  # noqa: ASYNC102 -- runs in a thread
 
+    async def claim_heads(self, session: MysqlSession, ids: Sequence[Any]) -> list[ClaimedRow]:
+        statements, parameters = self.queue.statements, self._parameters(ids=ids)
+        try:
+            async with _TwoTrips(session) as trips:
+                _, found = await trips.read((statements.guard_keys, parameters), (statements.claim_heads, parameters))
+                return (await self._commit(trips, [], {}, found))[1] or []
+        finally:
+            await session.rollback("DO RELEASE_ALL_LOCKS()")  # noqa: ASYNC102 -- runs in a thread
+
     async def settle(
         self, session: MysqlSession, actions: Sequence[SettlementAction], tokens: Sequence[Token]
     ) -> Collection[int]:

@@ -7,6 +7,7 @@ from typing import ClassVar, Final
 
 from links.sql.engine.ddl import Ddl, IndexSpec, Name
 from links.sql.table import MAX_INBOX_ID
+from settlement.delivery import MAX_UNIQUE_KEY
 
 MAX_NAME: Final = 64
 _CASE_SENSITIVE: Final = "CHARACTER SET utf8mb4 COLLATE utf8mb4_bin"
@@ -27,6 +28,7 @@ class MysqlDdl(Ddl):
         "locked_until": "DATETIME(6) NULL",
         "processed_at": "DATETIME(6) NULL",
         "partition_key": f"VARCHAR(255) {_CASE_SENSITIVE} NULL",
+        "unique_key": f"VARCHAR({MAX_UNIQUE_KEY}) {_EXACT} NULL",
         "headers": "JSON NULL",
         "payload": "LONGBLOB NOT NULL",
     }

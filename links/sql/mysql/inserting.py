@@ -1,12 +1,12 @@
 """INSERT statements for MySQL and MariaDB.
 
-A duplicate id is detected by its error. INSERT IGNORE would hide other errors too, and ON DUPLICATE KEY UPDATE would
-match any unique key.
+A duplicate id or unique key is detected by its error. INSERT IGNORE would hide other errors too, and ON DUPLICATE KEY
+UPDATE would match any unique index.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import closing
 from datetime import datetime
 from typing import Any, Final
@@ -15,8 +15,21 @@ import pymysql
 from pymysql.cursors import Cursor
 
 from links.errors import PublishNotAccepted
-from links.sql.engine.publish import ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, When, known_columns
-from links.sql.engine.session import Failure, ProxyCursor, Result
+from links.sql.engine.publish import (
+    ApplicationRow,
+    Binding,
+    FromNow,
+    Inserter,
+    NewRow,
+    Style,
+    When,
+    known_columns,
+    unknown_id,
+)
+from links.sql.engine.schema import Column
+from links.sql.engine.session import Failure, Parameters, ProxyCursor, Query, Result, result_of
+from links.sql.engine.statements import all_of
+from links.sql.engine.unique_keys import KeyAction, UniqueKeySql, key_columns, no_unique_index
 from links.sql.mysql.ddl import DDL
 from links.sql.mysql.errors import classify
 from links.sql.mysql.session import MysqlSession
@@ -33,6 +46,7 @@ _TRUNCATES: Final = (
 _REQUIRED: Final = "IS_NULLABLE = 'NO' AND COLUMN_DEFAULT IS NULL AND EXTRA = ''"
 _NEEDS_TEXT: Final = "DATA_TYPE = 'json' OR COALESCE(LEFT(CHARACTER_SET_NAME, 4) <> 'utf8', FALSE)"
 """A UTF-8 column takes bytes as they are, whatever the character set of the application's connection."""
+_COUNTS: Final = "INSTR(EXTRA, 'auto_increment') > 0"
 _ZONE: Final = "@@session.time_zone"
 
 
@@ -41,6 +55,16 @@ def _column(table: Table[Any], column: str, bind: Binding) -> str:
     *schema, name = split_name(table.name)
     where = f"TABLE_SCHEMA = {bind.value(schema[0]) if schema else 'DATABASE()'} AND TABLE_NAME = {bind.value(name)}"
     return f"FROM information_schema.COLUMNS WHERE {where} AND COLUMN_NAME = {bind.value(column)}"
+
+
+def _is_unique(table: Table[Any]) -> str:
+    """Return a condition for the catalog's row of `unique_key`. Without an index, no INSERT would fail."""
+    same_table = "s.TABLE_SCHEMA = COLUMNS.TABLE_SCHEMA AND s.TABLE_NAME = COLUMNS.TABLE_NAME"
+    index = (
+        f"SELECT 1 FROM information_schema.STATISTICS s WHERE {same_table} AND s.COLUMN_NAME = COLUMNS.COLUMN_NAME "
+        f"AND s.NON_UNIQUE = 0 AND s.SUB_PART IS NULL AND s.SEQ_IN_INDEX <= {len(key_columns(table))}"
+    )
+    return f"COALESCE(COLLATION_NAME REGEXP '_0900_bin|_nopad_bin', DATA_TYPE = 'varbinary') AND EXISTS ({index})"
 
 
 def _completed(cursor: Cursor, row: ApplicationRow) -> ApplicationRow:
@@ -53,6 +77,12 @@ def _completed(cursor: Cursor, row: ApplicationRow) -> ApplicationRow:
                 known[table.name, name] = bool(int(cursor.fetchall()[0][0]))
         return known.get((table.name, name), False)
 
+    if row.keyed and table.unique_key and not holds(table.unique_key, _is_unique(table)):
+        known.pop((table.name, table.unique_key), None)  # it may be corrected
+        problem = no_unique_index(table, "lacks a unique index that compares keys exactly", DDL.types["unique_key"])
+        raise PublishNotAccepted(f"table {table.name!r}: nothing was written: {problem}")
+    if row.returning and row.returning is not int and table.id not in row.columns and not holds(table.id, _COUNTS):
+        raise unknown_id(table)
     if table.payload and row.text is not None and holds(table.payload, _NEEDS_TEXT):
         row = row.with_text()
     return row.completed([name for name in row.omitted if holds(name, _REQUIRED)], (dict, list))
@@ -105,10 +135,33 @@ def _check_modes(cursor: Cursor, row: ApplicationRow) -> None:
         )
 
 
+class _UniqueKeySql(UniqueKeySql):
+    latest = MysqlSchema.latest
+
+    def _proposed(self, column: str) -> str:
+        return f"VALUES({self._name(column)})"
+
+    def on_conflict(self, action: KeyAction, columns: Iterable[str]) -> str:
+        if action is KeyAction.KEEP:
+            return ""
+        same_key = all_of(*(f"{self._stored(column)} = {self._proposed(column)}" for column in self._values))
+        return f" ON DUPLICATE KEY UPDATE {self._set(action, columns, same_key)}"
+
+    def lock(self) -> Query:
+        """A settlement locks the row and then its entry in the unique index. The other order would deadlock."""
+        bind, row_id = self._bind(), self._name(self.table.id)
+        found = f"SELECT {row_id} FROM {self._source} WHERE {self._has_key(bind)} LIMIT 1"
+        return f"SELECT 1 FROM {self._source} WHERE {row_id} = ({found}) FOR UPDATE", bind.values
+
+
 class MysqlInserter(Inserter):
     """The inserts of MySQL and MariaDB."""
 
-    driver = "pymysql"
+    driver, unique_keys = "pymysql", _UniqueKeySql
+    quote, time = staticmethod(DDL.quote), staticmethod(_due)
+
+    def reports_id(self, column: Column) -> bool:
+        return column.integer and column.filled and column.default is None
 
     def max_bytes(self, session: MysqlSession) -> int:
         """Bytes are sent in hexadecimal, and text may be escaped."""
@@ -122,6 +175,7 @@ class MysqlInserter(Inserter):
         *,
         once: str | None,
         returning: str | None,
+        end: str = "",
     ) -> Result:
         if once and schema.partitioned and schema.narrowest_key(once) != 1:
             raise PublishNotAccepted(
@@ -133,16 +187,24 @@ class MysqlInserter(Inserter):
             return schema[name].time.from_now(bind.value(value.offset)) if type(value) is FromNow else bind.value(value)
 
         values = ", ".join(f"({', '.join(map(expression, row, row.values()))})" for row in rows)
-        return await session.execute(schema.insert(rows[0], f"VALUES {values}"), bind.values)
+        result = await session.execute(schema.insert(rows[0], f"VALUES {values}{end}"), bind.values)
+        return result._replace(rowcount=1) if end else result  # the count depends on whether a value has changed
 
     def statement(self, row: ApplicationRow, style: Style) -> tuple[str, dict[str, Any]]:
         table, bind = row.table, Binding(style, DDL.quote)
         columns = {bind.name(name): bind.value(value) for name, value in row.columns.items()}
         columns |= {bind.name(name): _due(table, name, when, bind) for name, when in row.times.items()}
-        name = bind.name(*split_name(table.name))
-        return f"INSERT INTO {name} ({', '.join(columns)}) VALUES ({', '.join(columns.values())})", bind.values
+        source = f"({', '.join(columns)}) VALUES ({', '.join(columns.values())}){self.on_conflict(row, style)}"
+        return f"INSERT INTO {bind.name(*split_name(table.name))} {source}", bind.values
 
-    def insert(self, connection: pymysql.Connection[Any] | ProxyCursor, row: ApplicationRow) -> Any:
+    async def execute(self, connection: Any, sql: str, values: Parameters) -> Result:
+        if isinstance(connection, ProxyCursor):
+            return connection.run(sql, values)
+        with closing(connection.cursor(Cursor)) as cursor:
+            cursor.execute(sql, values)
+            return result_of(cursor)
+
+    async def insert(self, connection: pymysql.Connection[Any] | ProxyCursor, row: ApplicationRow) -> Any:
         opened: Any = connection if isinstance(connection, ProxyCursor) else connection.cursor(Cursor)
         with closing(opened) as cursor:
             _check_modes(cursor, row)
@@ -152,11 +214,13 @@ class MysqlInserter(Inserter):
                 original = pymysql.MySQLError(*(getattr(error, "orig", None) or error).args)  # from any driver
                 bind = Binding("pyformat", DDL.quote)
                 # A locking read also sees rows newer than a REPEATABLE READ snapshot. The INSERT already has the lock.
-                duplicate = row.once and Failure.DUPLICATE in classify(original)
-                if duplicate and cursor.execute(f"{bind.exists(row)} LOCK IN SHARE MODE", bind.values):
+                duplicate = Failure.DUPLICATE in classify(original)
+                if duplicate and row.once and cursor.execute(f"{bind.exists(row)} LOCK IN SHARE MODE", bind.values):
+                    return False
+                if duplicate and row.keyed is KeyAction.KEEP:
                     return False
                 raise
-            return cursor.lastrowid if row.returning else True
+            return (row.columns.get(row.table.id) or cursor.lastrowid,) if row.returning else True
 
 
 INSERTER: Final = MysqlInserter()

@@ -21,6 +21,8 @@ import attrs
 
 from links.errors import PublishNotAccepted
 from links.sql.engine.custom import CUSTOM_PARAMETERS, to_pyformat
+from links.sql.engine.ddl import IndexSpec, key_index
+from links.sql.engine.key_statements import KeyStatements
 from links.sql.engine.schema import Column, TableSchema, TimeCodec
 from links.sql.engine.session import Parameters, Query
 from links.sql.engine.statements import QueueSpec, Statements, all_of
@@ -138,6 +140,10 @@ class MysqlColumn(Column):
         return f"CAST({self.sql} AS CHAR) <=> %({name})s"
 
 
+def _forced(index: str | None) -> str:
+    return f" FORCE INDEX ({DDL.quote(index).replace('%', '%%')})" if index else ""
+
+
 class Index(NamedTuple):
     """A visible B-tree index.
 
@@ -187,14 +193,14 @@ class MysqlSchema(TableSchema[MysqlColumn]):
 
     def by_key(self, key: str) -> str:
         """The optimizer would rather scan a small table, and wait for every locked or uncommitted row on the way."""
-        names = [DDL.quote(index.name) for index in self.indexes if index.unique and index.columns == (key.lower(),)]
-        return f"{self.sql} AS j" + (f" FORCE INDEX ({names[0].replace('%', '%%')})" if names else "")
+        names = [index.name for index in self.indexes if index.unique and index.columns == (key.lower(),)]
+        return f"{self.sql} AS j{_forced(names[0] if names else None)}"
 
     def delete_some(self, key: Sequence[str], condition: str, limit: int) -> str:
         names = [self[name].sql for name in key]
         index = next(each.name for each in self.indexes if each.unique and {*each.columns} == {*map(self.fold, key)})
         chosen = f"SELECT {', '.join(names)} FROM {self.sql} WHERE {condition} LIMIT {limit}{self.skip_locked}"
-        table = f"{self.sql} AS j FORCE INDEX ({DDL.quote(index).replace('%', '%%')})"  # see `by_key`
+        table = f"{self.sql} AS j{_forced(index)}"  # see `by_key`
         return f"DELETE j FROM ({chosen}) AS g STRAIGHT_JOIN {table} ON {all_of(*(f'j.{n} = g.{n}' for n in names))}"
 
     def delete(self, key: str, *conditions: str) -> str:
@@ -206,16 +212,21 @@ class MysqlSchema(TableSchema[MysqlColumn]):
         return f"DELETE j FROM {self.by_key(key)} WHERE {where}"
 
 
+def sorted_by(index: Index, indexes: Sequence[Index]) -> Sequence[str]:
+    """Return the columns that order one of a table's indexes. InnoDB appends those of the primary key."""
+    primary = next((each.columns for each in indexes if each.name == "PRIMARY"), ())
+    return [*dict.fromkeys((*index.columns, *primary))] if index.complete else index.columns
+
+
 def choose_index(indexes: Sequence[Index], constant: Sequence[str], order: Sequence[str]) -> tuple[str | None, int]:
     """Find an index that yields rows in `order` if the `constant` columns each have one value.
 
     Returns its name, and how many of the constant columns it starts with.
     """
-    primary = next((index.columns for index in indexes if index.name == "PRIMARY"), ())
     fixed, wanted = {name.lower() for name in constant}, [name.lower() for name in order]
     usable: dict[str, int] = {}
     for index in indexes:
-        columns = [*dict.fromkeys((*index.columns, *primary))] if index.complete else index.columns  # InnoDB appends it
+        columns = sorted_by(index, indexes)
         if [name for name in columns if name not in fixed][: len(wanted)] == wanted:
             usable[index.name] = columns.index(wanted[0])
     best = max(usable, key=lambda name: (usable[name], name == "PRIMARY"), default=None)
@@ -232,15 +243,19 @@ class MysqlStatements(Statements[MysqlSchema]):
         self.not_skipped = f"({self.id.among('skip')}) IS NOT TRUE"  # an empty list is written as (NULL)
         self.next_attempt = f"CAST({self.next_attempt} AS SIGNED)"  # for an UNSIGNED column it would be a DECIMAL
         constant = [name for name in (self.table.group, self.table.processed_at, self.table.dead_at) if name]
-        index, leading = choose_index(schema.indexes, constant, self.order)
-        self.index_hint = f" FORCE INDEX ({DDL.quote(index).replace('%', '%%')})" if index else ""
+        keyless = [self.table.roles["partition_key"]] if self.table.ordered else []
+        index, leading = choose_index(schema.indexes, [*constant, *keyless], self.order)
+        self.index_hint = _forced(index)
         self._has_own_index = index not in (None, "PRIMARY")
         self.index_is_selective = leading >= len(constant) - bool(self.dead_at)  # dead letters are few
-        # The guard's name is shared between versions. It may have at most 64 characters.
-        group = f"CONCAT(CONVERT(DATABASE() USING utf8mb4), '.', {self.literal(self.table.name)}, ':', %(group)s)"
-        guard = f"CONCAT('trio-settlement.', LEFT(SHA2({group}, 256), 40))"
+        guard = self._lock_name("%(group)s")
         self.take_guard = f"SELECT GET_LOCK({guard}, 0)", {"group": spec.group}
         self.release_guard = f"DO RELEASE_LOCK({guard})", {"group": spec.group}
+
+    def _lock_name(self, parts: str) -> str:
+        """Name a lock on a part of the table. The name is shared between versions, and has at most 64 characters."""
+        whole = f"CONCAT(CONVERT(DATABASE() USING utf8mb4), '.', {self.literal(self.table.name)}, ':', {parts})"
+        return f"CONCAT('trio-settlement.', LEFT(SHA2({whole}, 256), 40))"
 
     def update(self, assignments: str, written: Column | None = None) -> str:
         return f"UPDATE {self.schema.by_key(self.table.id)} SET {assignments} WHERE {self.by_ids}"
@@ -274,6 +289,18 @@ class MysqlStatements(Statements[MysqlSchema]):
         return to_pyformat(sql, known, _TOKENS), parameters
 
 
+class _Keys(KeyStatements):
+    def _hint(self, index: IndexSpec) -> str:
+        indexes: Sequence[Index] = self._queue.schema.indexes
+        return _forced(next((each.name for each in indexes if index.is_served_by(sorted_by(each, indexes))), None))
+
+    def _page(self, start: str) -> str:
+        """A correlated subquery cannot seek to the next key, but DISTINCT can."""
+        key = self.key.sql
+        rows = self._rows("h", key_index(self._roles), f"h.{key} {start}")
+        return f"{self._select(f'SELECT DISTINCT h.{key} {rows} ORDER BY h.{key} LIMIT {self.PAGE}')} ORDER BY w.{key}"
+
+
 class LeaseStatements(MysqlStatements):
     """There is no UPDATE … SKIP LOCKED, so rows are first locked and read, and then written by id.
 
@@ -287,9 +314,12 @@ class LeaseStatements(MysqlStatements):
         extend: Lease rows until `until`.
         count_leased: Count the rows of a FIFO group that have a lease, expired or not.
         lock_expired: Lock those whose lease has expired, except for `held`.
+        guard_keys: Try to take a named lock for the key of each of the rows `ids`. Names are shared between versions.
+        claim_heads: Like `claim`, for those of the rows whose key this session has locked and that are heads.
     """
 
     checked = ("claim", "take", "lock", "lock_to_extend", "extend", "read_leases", "count_leased", "lock_expired")
+    checked += ("guard_keys", "claim_heads")
 
     def __init__(self, spec: QueueSpec, schema: MysqlSchema) -> None:
         super().__init__(spec, schema)
@@ -298,6 +328,15 @@ class LeaseStatements(MysqlStatements):
             f"{self.lease.sql} = %(until)s",
         )
         self.expiry = f"SELECT {expiry}"
+        self.guard_keys = self.claim_heads = ""
+        if self.table.ordered:
+            keys = self.keys = _Keys(self)
+            # Keys that are equal under the column's collation have the same weights, but for trailing spaces.
+            name = self._lock_name(f"COALESCE(%(group)s, ''), ':', HEX(WEIGHT_STRING(RTRIM({keys.key.ref})))")
+            rows = f"FROM {schema.by_key(self.table.id)} WHERE {self.by_ids}"
+            self.guard_keys = f"SELECT COUNT(CASE WHEN {self.claimable} THEN GET_LOCK({name}, 0) END) {rows}"
+            heads = f"{rows} AND IS_USED_LOCK({name}) = CONNECTION_ID() AND {keys.claimable}"
+            self.claim_heads = f"SELECT {expiry}, {', '.join(self.selected())} {heads}{self.claim_lock}"
         self.claim, self.claim_one = (
             f"SELECT {expiry}, {', '.join(self.selected())} {self.next_rows(only, lock=self.claim_lock)}"
             for only in ("", self.id.equals("id"))

@@ -89,12 +89,12 @@ SELECT array_agg(a.attname::text), i.indimmediate, array_agg(a.attname::text) FI
 FROM pg_catalog.pg_index i, unnest(i.indkey::int2[], i.indcollation::oid[]) k(attnum, coll), pg_catalog.pg_attribute a
 WHERE i.indrelid = %(oid)s AND i.indisunique AND i.indisvalid AND i.indpred IS NULL AND i.indexprs IS NULL
   AND a.attrelid = i.indrelid AND a.attnum = k.attnum AND k.coll IS NOT NULL GROUP BY i.indexrelid, i.indimmediate"""
-_LEASE_INDEX = """
-SELECT 1 FROM pg_catalog.pg_index i
-JOIN pg_catalog.pg_attribute g ON g.attrelid = i.indrelid AND g.attnum = i.indkey[0] AND g.attname = %(group)s
-JOIN pg_catalog.pg_attribute l ON l.attrelid = i.indrelid AND l.attname = %(lock)s
-WHERE i.indrelid = %(oid)s AND i.indisvalid AND strpos(pg_get_expr(i.indpred, i.indrelid), quote_ident(l.attname)) > 0
-LIMIT 1"""
+_INDEXES = """
+SELECT ARRAY(
+    SELECT COALESCE(a.attname::text, '') FROM unnest(i.indkey[0:i.indnkeyatts - 1]) WITH ORDINALITY k(attnum, n)
+    LEFT JOIN pg_catalog.pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = k.attnum ORDER BY k.n),
+    COALESCE(pg_get_expr(i.indpred, i.indrelid), '')
+FROM pg_catalog.pg_index i WHERE i.indrelid = %(oid)s AND i.indisvalid"""
 _INDEXED = """
 SELECT a.attname FROM pg_catalog.pg_index i JOIN pg_catalog.pg_attribute a ON a.attrelid = i.indrelid
 WHERE i.indrelid = %(oid)s AND i.indisvalid AND (
@@ -381,6 +381,15 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
                     return f"scans {rows}"
         return None
 
-    async def has_lease_index(self, session: PostgresSession, statements: Statements[PostgresSchema]) -> bool:
-        parameters = {"oid": statements.schema.oid, "group": statements.table.group, "lock": statements.lease.name}
-        return bool((await session.execute(_LEASE_INDEX, parameters)).rows)
+    async def indexes(self, session: PostgresSession, schema: PostgresSchema) -> Sequence[Any]:
+        return (await session.execute(_INDEXES, {"oid": schema.oid})).rows
+
+    def key_problem(self, session: PostgresSession, column: PostgresColumn) -> str | None:
+        if column.category in {"A", "C"} or column.base_type in {*JSON_TYPES, "citext"}:
+            return f"is {column.type}, which ordered=True does not support; use a type such as text, bigint or uuid"
+        if column.textual and session.connection.info.parameter_status("server_encoding") == "SQL_ASCII":
+            return (
+                f"is {column.type} in a database whose encoding is SQL_ASCII, so a key that is not valid UTF-8 would "
+                "block the queue; declare it bigint or uuid"
+            )
+        return None

@@ -101,6 +101,20 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         self._plans.busy = len(results[-1].rows) == (1 if self.queue.table.fifo else limit)
         return await self._claimed(session, results)
 
+    async def claim_heads(self, session: PostgresSession, ids: Sequence[Any]) -> list[ClaimedRow]:
+        self._plans.busy = True
+        await self._check_plans(session)
+        statements = self.queue.statements
+        parameters = {"group": self.queue.group, "lease": self._lease, "ids": array(ids)}
+        _, claim = await session.pipeline(
+            (statements.guard_keys, parameters), (statements.claim_heads, parameters), binary=statements.binary
+        )
+        return await self._claimed(session, [claim]) or []
+
+    def probe(self, limit: int, skip: ClaimFilter) -> tuple[str, dict[str, Any]]:
+        sql, parameters = super().probe(limit, skip)
+        return with_limit(sql, limit), parameters
+
     def _settlement(self, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> tuple[str, Parameters]:
         if destination_of(actions[0]) is not None:
             sql, parameters = moves.move(self.queue, actions)

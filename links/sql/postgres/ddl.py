@@ -32,6 +32,7 @@ class PostgresDdl(Ddl):
         "locked_until": "timestamptz",
         "processed_at": "timestamptz",
         "partition_key": "text",
+        "unique_key": 'text COLLATE "C"',
         "headers": "jsonb",
         "payload": "bytea NOT NULL",
     }

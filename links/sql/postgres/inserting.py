@@ -24,7 +24,6 @@ from links.sql.engine.publish import (
     insert_suppressed,
     known_columns,
 )
-from links.sql.engine.runner import run_blocking
 from links.sql.engine.session import Parameters, ProxyCursor, Result
 from links.sql.postgres.ddl import DDL
 from links.sql.postgres.session import PostgresSession
@@ -115,6 +114,7 @@ class PostgresInserter(Inserter):
     """PostgreSQL's inserts."""
 
     driver = "psycopg"
+    quote, time = staticmethod(DDL.quote), staticmethod(_time)
 
     async def insert_rows(
         self,
@@ -124,6 +124,7 @@ class PostgresInserter(Inserter):
         *,
         once: str | None,
         returning: str | None,
+        end: str = "",
     ) -> Result:
         """Bind several rows as one array per column."""
         parameters: dict[str, Any] = {}
@@ -140,7 +141,7 @@ class PostgresInserter(Inserter):
         if once:
             source += f" ON CONFLICT ({schema[once].sql}) DO NOTHING"
         small = single and sum(map(length_hint, parameters.values())) < _MAX_KEPT
-        return await session.execute(schema.insert(rows[0], source, returning=returning), parameters, reuse=small)
+        return await session.execute(schema.insert(rows[0], source + end, returning=returning), parameters, reuse=small)
 
     def statement(self, row: ApplicationRow, style: Style) -> tuple[str, dict[str, Any]]:
         """Make a value of the wrong type a parse error.
@@ -159,20 +160,25 @@ class PostgresInserter(Inserter):
             columns[bind.name(column)] = placeholder
         columns |= {bind.name(column): _time(table, column, when, bind) for column, when in row.times.items()}
         source = f"({', '.join(columns)}) OVERRIDING SYSTEM VALUE VALUES ({', '.join(columns.values())})"
-        conflict = f" ON CONFLICT ({bind.name(table.id)}) DO NOTHING" if row.once else ""
+        conflict = f" ON CONFLICT ({bind.name(table.id)}) DO NOTHING" if row.once else self.on_conflict(row, style)
         returning = f" RETURNING {bind.name(table.id)}" if row.returning else ""
         return f"{guard}INSERT INTO {name} {source if columns else 'DEFAULT VALUES'}{conflict}{returning}", bind.values
 
-    def insert(self, connection: _Connection, row: ApplicationRow) -> Any:
+    def is_async(self, connection: Any) -> bool:
+        return isinstance(connection, psycopg.AsyncConnection)
+
+    async def execute(self, connection: Any, sql: str, values: Parameters) -> Result:
+        return await _execute(connection, sql, values)
+
+    def apply(self, connection: _Connection, row: ApplicationRow) -> Any:
         if not isinstance(connection, ProxyCursor) and connection.pgconn.pipeline_status != PipelineStatus.OFF:
             raise ValueError(
                 "connection must not be in pipeline mode, because the INSERT's result is needed immediately; use "
-                f"{'record' if row.returning else 'insert'}_statement(…)"
+                f"{'record' if row.returning is int else 'insert'}_statement(…)"
             )
-        inserting = self._insert(connection, row)
-        return inserting if isinstance(connection, psycopg.AsyncConnection) else run_blocking(inserting)
+        return super().apply(connection, row)
 
-    async def _insert(self, connection: Any, row: ApplicationRow) -> Any:
+    async def insert(self, connection: Any, row: ApplicationRow) -> Any:
         try:
             result = await _execute(connection, *self.statement(await _completed(connection, row), "pyformat"))
         except psycopg.errors.CannotCoerce as error:
@@ -180,7 +186,9 @@ class PostgresInserter(Inserter):
                 error.add_note(f"Nothing was inserted. If column {row.table.payload!r} is bytea, pass body.encode().")
             raise
         if result.rowcount:
-            return int(result.value) if row.returning else True
+            return (result.value,) if row.returning else True
+        if row.keyed:
+            return False
         bind = Binding("pyformat", DDL.quote)
         if row.once and (await _execute(connection, bind.exists(row), bind.values)).rows:
             return False

@@ -54,7 +54,7 @@ class PlanWatch:
     async def _analyze(self, session: PostgresSession, table: str) -> None:
         sql = self._queue.statements
         roles = (sql.group, sql.locked_until, sql.processed_at, sql.dead_at, *(sql.schema[name] for name in sql.order))
-        columns = ", ".join(column.sql for column in roles if column)
+        columns = ", ".join(column.sql for column in (*roles, sql.keys and sql.keys.key) if column)
         large = f"SELECT 1 FROM {table} ORDER BY {sql.id.sql} LIMIT 1 OFFSET {2 * _SMALL}"  # noqa: S608 -- quoted names
         if (await session.batch(*_QUICKLY, (large, {})))[-1].rows:
             await session.batch(*_QUICKLY, (f"ANALYZE (SKIP_LOCKED) {table} ({columns})", {}))

@@ -3,7 +3,8 @@
 Rows are locked FOR NO KEY UPDATE where possible, so that a handler can insert rows that refer to them.
 
 A FIFO claim is two statements in one transaction, `guard` and the claim, so that the claim's snapshot is taken after
-the guard. An earlier snapshot could miss a lease that another consumer has just committed.
+the guard. An earlier snapshot could miss a lease that another consumer has just committed. The same
+goes for `guard_keys` and `claim_heads`.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ from typing import Any, Final, cast
 import attrs
 
 from links.sql.engine.custom import CUSTOM_PARAMETERS, to_pyformat
+from links.sql.engine.ddl import key_index
+from links.sql.engine.key_statements import KeyStatements
 from links.sql.engine.schema import Column, TableSchema, TimeCodec
 from links.sql.engine.session import Parameters, Query
 from links.sql.engine.statements import MovedRow, MoveStatements, QueueSpec, Statements, all_of
@@ -36,6 +39,7 @@ CTE_NAMES: Final = frozenset(
 )
 """The statements' WITH queries would hide a table of the same name, so such a table is named with its schema."""
 _GUARD_SETTING: Final = "trio_settlement.guard"
+_HEADS_SETTING: Final = "trio_settlement.heads"
 _CUSTOM: Final = {name: f"%({name})s" for name in CUSTOM_PARAMETERS} | {"key": "%(key)s::text"}
 
 
@@ -229,9 +233,9 @@ class PostgresStatements(Statements[PostgresSchema]):
         types = {schema[name].base_type for name in content if name}
         self.binary = self.table.payload is not None and types <= _ROUND_TRIP_TYPES | JSON_TYPES
         """Whether claims can be read in binary format. As text, a bytea takes twice its size."""
+        name, group = schema.sql.replace("'", "''"), " || ':' || %(group)s::text" if self.group else ""
+        key = self._queue_hash = f"hashtextextended('{name}'::regclass::oid::text{group}, 0)"
         if self.table.fifo:
-            name = schema.sql.replace("'", "''")
-            key = f"hashtextextended('{name}'::regclass::oid::text || ':' || %(group)s::text, 0)"
             self.guard = f"SELECT set_config('{_GUARD_SETTING}', pg_try_advisory_xact_lock({key})::text, true) = 'true'"
             self.guarded = f"current_setting('{_GUARD_SETTING}', true) = 'true'"
 
@@ -282,14 +286,27 @@ class PostgresStatements(Statements[PostgresSchema]):
         return ", ".join(inner), ", ".join(outer)
 
 
+class _Keys(KeyStatements):
+    def _oldest(self, key: str) -> str:
+        """Given an equality, the planner may scan the primary key instead, if one key has most of the rows."""
+        column = f"h.{self.key.sql}"
+        rows = self._rows("h", key_index(self._roles), f"{column} BETWEEN {key} AND {key}")
+        return f"{rows} ORDER BY {column}, h.{self._queue.id.sql}"
+
+
 class LeaseStatements(PostgresStatements):
     """Each operation is one statement.
 
     Claimed rows are bound as the arrays `ids`, `tokens`, `attempts` and `delays`. A write returns each row's array
     position, from 1, and a value that is false or NULL if a trigger has undone the change.
+
+    Attributes:
+        guard_keys: Try to lock the keys of the rows `ids` until the transaction ends. The locks' numbers are shared
+            between versions.
+        claim_heads: Lease those of the rows whose key it has locked and that are heads.
     """
 
-    checked = ("guard", "claim", "claim_one", "lock", "extend", "read_leases")
+    checked = ("guard", "claim", "claim_one", "guard_keys", "claim_heads", "lock", "extend", "read_leases")
     delay_placeholder = "held.delay"
 
     def __init__(self, spec: QueueSpec, schema: PostgresSchema) -> None:
@@ -300,6 +317,18 @@ class LeaseStatements(PostgresStatements):
             f"{lease.sql} = {expiry}",
             f"CASE WHEN {live} THEN {lease.time.exact(lease.ref)} END",
         )
+        self.guard_keys = self.claim_heads = ""
+        if self.table.ordered:
+            keys = self.keys = _Keys(self)
+            # An array's hash is that of its type and collation, so equal keys have the same lock.
+            won = f"pg_try_advisory_xact_lock(hash_array_extended(ARRAY[{keys.key.ref}], {self._queue_hash}))"
+            ids = f"array_agg({self.id.ref}) FILTER (WHERE CASE WHEN {self.claimable} THEN {won} END)"
+            source = f"FROM {schema.sql} AS j WHERE"
+            self.guard_keys = f"SELECT set_config('{_HEADS_SETTING}', COALESCE({ids}, '{{}}')::text, true) = '{{}}'"
+            self.guard_keys += f" {source} {self.by_ids}"
+            guarded = f"CAST((SELECT current_setting('{_HEADS_SETTING}')) AS {schema[self.table.id].cast}[])"
+            heads = f"{source} {self.id.ref} = ANY ({guarded}) AND {keys.claimable}{self.claim_lock}"
+            self.claim_heads = self._lease_rows(heads)
         self.claim, self.claim_one = self._claim(), self._claim(f"{self.id.ref} = {self.id.bound('id')}")
         self.lock = f"{self._held('UPDATE')} SELECT n, true FROM held"
         written = f"{lease.ref} <> held.token"  # unless a trigger has undone the change
@@ -311,7 +340,6 @@ class LeaseStatements(PostgresStatements):
         self.expiry = f"SELECT {lease.time.exact(expiry)}, set_config('lock_timeout', '1s', true)"
 
     def _claim(self, *conditions: str) -> str:
-        """Lease `next_rows` for `lease` seconds, and return the token and `selected` of each."""
         table, expired = self.schema.sql, ""
         if self.table.fifo:
             # Claim nothing while a row of the group is leased or `held`. Lock the expired ones against renewal.
@@ -321,9 +349,13 @@ class LeaseStatements(PostgresStatements):
                 f"AND NOT ({self.id.among('held')}){self.claim_lock}), "
             )
             conditions += (self.guarded, f"(SELECT count(*) {leased} IS NOT NULL) = (SELECT count(*) FROM expired)")
-        inner, outer = self._claimed_columns("d", "l.attempt")
+        return self._lease_rows(self.next_rows(*conditions, lock=self.claim_lock), expired)
+
+    def _lease_rows(self, source: str, cte: str = "") -> str:
+        """Lease the rows that `source` locks for `lease` seconds, and return the token and `selected` of each."""
+        table, (inner, outer) = self.schema.sql, self._claimed_columns("d", "l.attempt")
         return (
-            f"WITH {expired}due AS MATERIALIZED (SELECT {inner} {self.next_rows(*conditions, lock=self.claim_lock)}), "
+            f"WITH {cte}due AS MATERIALIZED (SELECT {inner} {source}), "
             "numbered AS MATERIALIZED (SELECT row_number() OVER () AS n, * FROM due), "
             f"leased AS (UPDATE {table} j SET {', '.join(filter(None, (self._renew, self.increment)))} FROM numbered d "
             f"WHERE {self.id.ref} = d.c0 RETURNING d.n, {self._new_token} AS token, {self.stored_attempt} AS attempt) "

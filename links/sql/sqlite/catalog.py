@@ -11,7 +11,7 @@ import sqlite3
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import groupby
 from operator import itemgetter
-from typing import Any, ClassVar, Final, NamedTuple, cast
+from typing import Any, ClassVar, Final, NamedTuple
 
 from links.errors import OperationFailed
 from links.sql.engine.catalog import NOT_UNIQUE, Catalog
@@ -21,7 +21,7 @@ from links.sql.engine.statements import Statements, all_of
 from links.sql.engine.validate import times_hint
 from links.sql.sqlite.ddl import DDL, DEFAULTS
 from links.sql.sqlite.session import SqliteSession
-from links.sql.sqlite.statements import NOT_A_TIME, TIMES, LeaseStatements, SqliteColumn, SqliteSchema, quote
+from links.sql.sqlite.statements import NOT_A_TIME, TIMES, SqliteColumn, SqliteSchema, quote
 from links.sql.table import Table, split_name
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
@@ -106,12 +106,17 @@ async def _plan(session: SqliteSession, statements: Statements[Any], sql: str) -
     return [str(step) for *_, step in (await _explain(session, sql, statements.sample_parameters(), "QUERY PLAN")).rows]
 
 
+def _condition(session: SqliteSession, table: str, index: _Index) -> str:
+    """Return the condition of a partial index in lower case, or else an empty string."""
+    definition = _definition(session, locate(table)[0], "index", index.name) if index.partial else None
+    return " ".join(re.split(r"\bwhere\b", (definition or "").lower())[-1].split())
+
+
 def _uses_partial_index(session: SqliteSession, table: str, column: str, plan: Sequence[str]) -> bool:
     """Return whether the plan uses an index whose condition tests this column for NULL."""
     for index in _indexes(session, table):
         if index.partial and any(re.search(rf"INDEX {re.escape(index.name)}( \(|$)", step) for step in plan):
-            definition = _definition(session, locate(table)[0], "index", index.name) or ""
-            condition = re.split(r"\bwhere\b", definition.lower())[-1]
+            condition = _condition(session, table, index)
             return column.lower() in condition and "null" in condition
     return False
 
@@ -309,9 +314,13 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
             return "scans finished rows"
         return None
 
-    async def has_lease_index(self, session: SqliteSession, statements: Statements[SqliteSchema]) -> bool:
-        plan = await _plan(session, statements, cast("LeaseStatements", statements).leased_in_group)
-        return _uses_partial_index(session, statements.table.name, statements.lease.name, plan)
+    async def indexes(self, session: SqliteSession, schema: SqliteSchema) -> list[tuple[Sequence[str], str]]:
+        database, found = locate(schema.name)[0], list[tuple[Sequence[str], str]]()
+        rowid = [column.name for column in schema.columns.values() if column.rowid]
+        for index in _indexes(session, schema.name):
+            parts = session.query(f"PRAGMA {quote(database)}.index_info({quote(index.name)})")
+            found.append(([*(name or "" for *_, name in parts), *rowid], _condition(session, schema.name, index)))
+        return found
 
     async def warnings(self, session: SqliteSession, statements: Statements[SqliteSchema]) -> dict[str, str]:
         """Look for NULL ids, and for times in another format among the newest rows."""

@@ -58,16 +58,25 @@ class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
                 if any(unexpired or row_id in skip.held for row_id, unexpired in leased.rows):
                     return []
             sql = statements.claim if only is None else statements.claim_one
-            if not (found := await self._select(session, sql, limit, skip, only)):
-                return []
-            until = await self.expiry(session)
-            rows = [statements.row(values, until) for values in found]
-            count = session.write_many(statements.take, {"until": until}, ("ids",), [(row.id,) for row in rows])
-            if statements.schema.triggers or count != len(rows):
-                live = await self._live(session, [row.id for row in rows], until)
-                for row in rows:
-                    _, row.until, row.attempt = live.get(row.id, (None, None, None))
-            return rows
+            return await self._take(session, await self._select(session, sql, limit, skip, only))
+
+    async def claim_heads(self, session: SqliteSession, ids: Sequence[Any]) -> list[ClaimedRow]:
+        async with session.atomic():
+            found = await session.execute(self.queue.statements.claim_heads, {"group": self.queue.group, "ids": [*ids]})
+            return await self._take(session, found.rows)
+
+    async def _take(self, session: SqliteSession, found: Sequence[Any]) -> list[ClaimedRow]:
+        """Lease rows that the open transaction has read."""
+        if not found:
+            return []
+        statements, until = self.queue.statements, await self.expiry(session)
+        rows = [statements.row(values, until) for values in found]
+        count = session.write_many(statements.take, {"until": until}, ("ids",), [(row.id,) for row in rows])
+        if statements.schema.triggers or count != len(rows):
+            live = await self._live(session, [row.id for row in rows], until)
+            for row in rows:
+                _, row.until, row.attempt = live.get(row.id, (None, None, None))
+        return rows
 
     async def _live(self, session: SqliteSession, ids: list[Any], until: Any) -> dict[Any, Token]:
         """Read back leases that were set to `until`. One that a trigger has changed counts only if it is unexpired."""

@@ -38,6 +38,7 @@ class SqliteDdl(Ddl):
         "locked_until": "REAL",
         "processed_at": "REAL",
         "partition_key": "TEXT",
+        "unique_key": "TEXT",
         "headers": "TEXT",
         "payload": "BLOB NOT NULL",
     }
@@ -52,6 +53,12 @@ class SqliteDdl(Ddl):
         if _PLAIN.fullmatch(name) and name.upper() not in _KEYWORDS.split():
             return name
         return '"' + name.replace('"', '""') + '"'
+
+    def _index_definition(self, index: IndexSpec) -> str:
+        """The planner prefers an index that has the key among its columns, even if it must then sort."""
+        if index.suffix.startswith("no_key"):
+            index = index._replace(equal=[*index.equal, index.tested[-1]])
+        return super()._index_definition(index)
 
     def _index_target(self, name: Name, index: IndexSpec) -> str:
         return f"{self.qualified((*name[:-1], self.index_name(name, index)))} ON {self.quote(name[-1])}"

@@ -20,7 +20,7 @@ from links.sql.engine.publish import (
     insert_suppressed,
     looks_numeric,
 )
-from links.sql.engine.session import ProxyCursor, Result
+from links.sql.engine.session import Parameters, ProxyCursor, Result, result_of
 from links.sql.sqlite.session import SqliteSession
 from links.sql.sqlite.statements import TIMES, SqliteSchema, quote, time_codec
 from links.sql.table import Table, split_name, time_format
@@ -55,10 +55,20 @@ def _time(table: Table[Any], name: str, when: When, bind: Binding) -> str:
     return f"CASE {_column(table, name, bind)} {cases} ELSE {value('NUMERIC')} END"
 
 
+def _new_id(cursor: Any, row: ApplicationRow) -> Any:
+    """Return the id of the row that a cursor has just inserted. It need not be the rowid."""
+    if (given := row.columns.get(row.table.id)) is not None or row.returning is int:
+        return cursor.lastrowid if given is None else given
+    bind = Binding("named", quote)
+    source = f"{bind.name(*split_name(row.table.name))} WHERE _rowid_ = {bind.value(cursor.lastrowid)}"
+    return cursor.execute(f"SELECT {bind.name(row.table.id)} FROM {source}", bind.values).fetchall()[0][0]
+
+
 class SqliteInserter(Inserter):
     """SQLite's inserts."""
 
-    driver = "sqlite3"
+    driver, style = "sqlite3", "named"
+    quote, time = staticmethod(quote), staticmethod(_time)
 
     async def insert_rows(
         self,
@@ -68,9 +78,10 @@ class SqliteInserter(Inserter):
         *,
         once: str | None,
         returning: str | None,
+        end: str = "",
     ) -> Result:
         names = [f"v{index}" for index in range(len(rows[0]))]
-        sql = schema.insert(rows[0], f"VALUES ({', '.join(f'%({name})s' for name in names)})")
+        sql = schema.insert(rows[0], f"VALUES ({', '.join(f'%({name})s' for name in names)}){end}")
         if once:
             sql += f" ON CONFLICT ({schema[once].sql}) DO NOTHING"
         values = [[value.offset if type(value) is FromNow else value for value in row.values()] for row in rows]
@@ -84,10 +95,16 @@ class SqliteInserter(Inserter):
         columns = {bind.name(name): bind.value(value) for name, value in row.columns.items()}
         columns |= {bind.name(name): _time(table, name, when, bind) for name, when in row.times.items()}
         source = f"({', '.join(columns)}) VALUES ({', '.join(columns.values())})" if columns else "DEFAULT VALUES"
-        conflict = f" ON CONFLICT ({bind.name(table.id)}) DO NOTHING" if row.once else ""
+        conflict = f" ON CONFLICT ({bind.name(table.id)}) DO NOTHING" if row.once else self.on_conflict(row, style)
         return f"INSERT OR ABORT INTO {bind.name(*split_name(table.name))} {source}{conflict}", bind.values
 
-    def insert(self, connection: sqlite3.Connection | ProxyCursor, row: ApplicationRow) -> Any:
+    async def execute(self, connection: Any, sql: str, values: Parameters) -> Result:
+        if isinstance(connection, ProxyCursor):
+            return connection.run(sql, values)
+        with contextlib.closing(sqlite3.Cursor(connection)) as cursor:
+            return result_of(cursor.execute(sql, values))
+
+    async def insert(self, connection: sqlite3.Connection | ProxyCursor, row: ApplicationRow) -> Any:
         bind = Binding("named", quote)
         opened = connection if isinstance(connection, ProxyCursor) else sqlite3.Cursor(connection)
         with contextlib.closing(opened) as cursor:
@@ -109,7 +126,9 @@ class SqliteInserter(Inserter):
                         "REAL, INTEGER or TEXT, unless Table(…, times=…) states what it holds"
                     )
             if cursor.execute(*self.statement(row, "named")).rowcount > 0:
-                return cursor.lastrowid if row.returning else True
+                return (_new_id(cursor, row),) if row.returning else True
+            if row.keyed:
+                return False
             if row.once and cursor.execute(bind.exists(row), bind.values).fetchall():
                 return False
         raise insert_suppressed(row.table.name)

@@ -18,6 +18,7 @@ from typing import Any, ClassVar, Final, NoReturn
 
 import attrs
 
+from links.sql.engine.key_statements import KeyStatements
 from links.sql.engine.schema import Column, TableSchema, TimeCodec
 from links.sql.engine.session import Parameters, StatementFailed
 from links.sql.engine.statements import QueueSpec, Statements, all_of
@@ -236,13 +237,18 @@ class SqliteStatements(Statements[SqliteSchema]):
 class LeaseStatements(SqliteStatements):
     """Identifies a claimed row by its token: `id`, `token` and `attempt`."""
 
-    checked = ("claim", "take", "extend", "leased_in_group", "read_leases")
+    checked = ("claim", "claim_heads", "take", "extend", "leased_in_group", "read_leases")
 
     def __init__(self, spec: QueueSpec, schema: SqliteSchema) -> None:
         super().__init__(spec, schema)
         same_attempt = self.attempt.unchanged("attempt") if self.attempt else None
         self._by_token = all_of(self.id.equals("id"), self.lease.equals("token"), same_attempt)
         until = f"{self.lease.sql} = %(until)s"
+        self.claim_heads = ""
+        if self.table.ordered:
+            keys = self.keys = KeyStatements(self)
+            heads = f"FROM {schema.sql} AS j WHERE {self.by_ids} AND {keys.claimable}"
+            self.claim_heads = f"SELECT {', '.join(self.selected())} {heads}"
         self.claim = self.lock_next
         self.claim_one = f"SELECT {', '.join(self.selected())} {self.next_rows(self.id.equals('id'))}"
         self.take = schema.update(", ".join(filter(None, (until, self.increment))), self.by_ids)

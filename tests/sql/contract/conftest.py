@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from tests.support.inbox_fixtures import Shop
+from tests.support.own_tables import Site
 from tests.support.postgres_tables import reusing_connections
 from tests.support.sql_variants import Backend
 
@@ -29,3 +30,9 @@ def backend(
 def shop(backend: Backend) -> Shop:
     """The backend, with an inbox table."""
     return Shop(backend)
+
+
+@pytest.fixture
+def site(backend: Backend) -> Site:
+    """The backend, for tables that the test defines."""
+    return Site(backend)

@@ -1,0 +1,167 @@
+"""The declaration of periodic messages and calls, and the calculation of their times. Nothing here does I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from datetime import UTC, datetime, timedelta, tzinfo
+from typing import Any, Final
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+from links.abc import Publisher, SchedulingPublisher
+from links.extras import missing_extra
+from settlement.callables import argument_problem
+from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message, check_unique_key
+from settlement.outcomes import Duration, seconds
+
+__all__ = ["Schedule"]
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_MAX_NAME: Final = 200
+_SHORTEST, _LONGEST = 0.001, 366 * 86_400
+
+
+class Schedule:
+    """A message to publish, or a function to call, at regular times that are called *ticks*. Pass it to a runtime.
+
+    Any number of processes can run the same schedule. Each publishes the message of the next tick ahead of time, due
+    then, and a unique key lets only one of them succeed. A function is instead called in every process.
+
+    Args:
+        name: A name of at most 200 characters that no other schedule of the queue has.
+        when: A cron expression such as `"0 3 * * *"`, which needs the `cron` extra, or an interval in seconds or as a
+            `timedelta`. Intervals count from 1970-01-01 in UTC, so that all processes agree.
+        target: A publisher to a memory queue or to a table with `unique_key` and `retry_after` columns. Or else an
+            async function without arguments, such as `functools.partial(broker.purge, table, older_than=86400)`.
+        body: The message body, or a synchronous function that makes it from the tick, a `datetime` in `zone`.
+        headers: The message's headers.
+        zone: The time zone of a cron expression, such as `"Europe/Berlin"`.
+        priority: The message's priority.
+
+    Attributes:
+        name: The name, which also appears in logs and in health.
+        target: The publisher or function.
+
+    Raises:
+        ValueError: An argument is invalid, or the cron expression never matches.
+        TypeError: `target` is neither a suitable publisher nor an async function.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        when: str | Duration,
+        target: Publisher | Callable[[], Awaitable[object]],
+        body: bytes | Callable[[datetime], bytes] = b"",
+        headers: Mapping[str, bytes] = NO_HEADERS,
+        *,
+        zone: str | tzinfo = "UTC",
+        priority: int | None = None,
+    ) -> None:
+        if not isinstance(name, str) or not 0 < len(name) <= _MAX_NAME:
+            raise ValueError(f"the name of a schedule must be a str of 1 to {_MAX_NAME} characters")
+        check_unique_key(name)
+        self.name, self._zone, self._body = name, _time_zone(zone), body
+        self.target: SchedulingPublisher | Callable[[], Awaitable[object]] = _checked(name, target)
+        self._message = OutgoingMessage(b"" if callable(body) else body, headers, priority=priority)
+        check_message(self._message, priorities=True)
+        if not isinstance(target, Publisher) and (body or headers or priority is not None):
+            raise ValueError(f"schedule {name!r} calls a function, so it takes no body, headers or priority")
+        self._when = when if isinstance(when, str) else _interval(when)
+        self.next_tick(datetime.now(UTC))
+
+    def __repr__(self) -> str:
+        return f"<Schedule {self.name!r}: {self._when} in {self._zone}>"
+
+    def next_tick(self, after: datetime) -> datetime:
+        """Calculate the first tick after a given time.
+
+        When daylight saving time skips a fixed time such as `30 2 * * *`, its tick comes right after the change. When
+        it repeats one, there is one tick. Expressions with `*` in the minute or hour follow real time.
+
+        Args:
+            after: A timezone-aware time.
+
+        Returns:
+            The tick, in UTC.
+
+        Raises:
+            ValueError: The cron expression is invalid or has no further match.
+        """
+        after = after.astimezone(UTC)
+        if isinstance(self._when, timedelta):
+            return _EPOCH + ((after - _EPOCH) // self._when + 1) * self._when
+        for match in self._matches(self._when, after.astimezone(self._zone)):
+            if (tick := match.astimezone(UTC)) > after:  # in a repeated hour, the first match may be an hour ago
+                return tick
+        raise ValueError(f"the cron expression {self._when!r} of schedule {self.name!r} never matches")
+
+    def _matches(self, expression: str, start: datetime) -> Iterator[datetime]:
+        try:
+            from cronsim import CronSim, CronSimError  # noqa: PLC0415 -- an extra
+        except ImportError as error:
+            raise missing_extra("cron", "a cron expression", error) from error
+        try:
+            return CronSim(expression, start)
+        except CronSimError as error:
+            raise ValueError(
+                f"the cron expression {expression!r} of schedule {self.name!r} is invalid: {str(error).lower()}; write "
+                "the minute, hour, day of the month, month and day of the week, as in '0 3 * * *'"
+            ) from None
+
+    def unique_key(self, tick: datetime) -> str:
+        """Name the message of a tick, as `cancel` needs. Processes of different versions agree on it.
+
+        Args:
+            tick: A result of `next_tick`.
+
+        Returns:
+            The name and the time, such as `cleanup@2027-01-01T03:00:00+00:00`.
+        """
+        return f"{self.name}@{tick.astimezone(UTC).isoformat()}"
+
+    def message(self, tick: datetime) -> OutgoingMessage:
+        """Make the message of a tick.
+
+        Args:
+            tick: A result of `next_tick`.
+
+        Returns:
+            The message, without its due time.
+        """
+        body = self._body(tick.astimezone(self._zone)) if callable(self._body) else self._body
+        return OutgoingMessage(body, self._message.headers, priority=self._message.priority)
+
+
+def _checked(name: str, target: object) -> SchedulingPublisher | Callable[[], Awaitable[object]]:
+    if isinstance(target, SchedulingPublisher):
+        return target
+    if isinstance(target, Publisher):
+        raise TypeError(
+            f"schedule {name!r} cannot publish to {target.name!r}, whose transport has no unique keys; publish to a "
+            "queue table, and relay its messages with links.sql.forward"
+        )
+    if not callable(target) or argument_problem(target):
+        raise TypeError(
+            f"the target of schedule {name!r} must be a publisher or an async function without arguments, not this "
+            f"{type(target).__name__}"
+        )
+    function: Callable[..., Any] = target
+    return function
+
+
+def _interval(when: Duration) -> timedelta:
+    if not _SHORTEST <= (interval := seconds("when", when, zero=False)) <= _LONGEST:
+        raise ValueError(f"the interval of a schedule must be between a millisecond and a year, not {interval:g} s")
+    return timedelta(seconds=interval)
+
+
+def _time_zone(zone: str | tzinfo) -> tzinfo:
+    if isinstance(zone, tzinfo):
+        return zone
+    try:
+        return UTC if zone == "UTC" else ZoneInfo(zone)
+    except (ZoneInfoNotFoundError, ValueError, TypeError, OSError):
+        raise ValueError(
+            f"zone must name a time zone such as 'Europe/Berlin', not {zone!r}; if this system has no time zone data, "
+            "install the tzdata package"
+        ) from None

@@ -1,0 +1,99 @@
+"""The actor that runs one `Schedule`. It never stops the runtime after start-up: it reports a failure and goes on."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime, timedelta
+from typing import Final
+
+import trio
+
+from actors.schedule import Schedule
+from links.abc import SchedulingPublisher, log
+from links.errors import LinkError, LinkRefused, PublishNotAccepted
+
+_FIRST_PAUSE, _LONGEST_PAUSE = 0.1, 5.0
+_PATIENCE: Final = 30.0
+"""The seconds after which an attempt to publish is reported and repeated."""
+
+
+class Scheduler:
+    """Publishes or calls for each tick.
+
+    Attributes:
+        broker: The broker that it publishes to, or None if it calls a function.
+        problem: What is failing and why, or None.
+    """
+
+    def __init__(self, schedule: Schedule) -> None:
+        self.schedule, self._name = schedule, schedule.name
+        self.broker = schedule.target.broker if isinstance(schedule.target, SchedulingPublisher) else None
+        self.problem: tuple[str, str] | None = None
+
+    async def check(self) -> None:
+        """Raise `LinkRefused` if the queue cannot take the messages. Cancellation: nothing is published."""
+        schedule, publisher = self.schedule, self.schedule.target
+        if not isinstance(publisher, SchedulingPublisher):
+            return
+        try:
+            now = await publisher.current_time()
+            past = now - timedelta(days=1)
+            await publisher.publish_ahead(schedule.unique_key(past), schedule.message(schedule.next_tick(now)), past)
+        except PublishNotAccepted as error:
+            raise LinkRefused(f"schedule {self._name!r}: {error}") from error.__cause__
+
+    async def run(self) -> None:
+        """Run forever. Cancellation: the next message may or may not be published, and a running call is cancelled."""
+        if isinstance(target := self.schedule.target, SchedulingPublisher):
+            await self._publish(target)
+        else:
+            await self._call(target)
+
+    async def _publish(self, publisher: SchedulingPublisher) -> None:
+        schedule, published, pause = self.schedule, None, _FIRST_PAUSE
+        while True:
+            try:
+                with trio.fail_after(_PATIENCE):
+                    now = await publisher.current_time()
+                    tick = schedule.next_tick(now)
+                    wake = trio.current_time() + (tick - now).total_seconds()
+                    if published is None or tick > published:  # the server's clock may be slower, or set back
+                        await publisher.publish_ahead(schedule.unique_key(tick), schedule.message(tick), tick)
+                        published = tick
+            except Exception as error:  # noqa: BLE001 -- reported; it may come from the function that makes the body
+                self._failed("publishing the next message", error, "it is tried again, and skipped if its time passes")
+                wake, pause = trio.current_time() + pause, min(2 * pause, _LONGEST_PAUSE)
+            else:
+                self._recovered()
+                pause = _FIRST_PAUSE
+            await trio.sleep_until(wake)
+
+    async def _call(self, function: Callable[[], Awaitable[object]]) -> None:
+        now = datetime.now(UTC)
+        while True:
+            tick = self.schedule.next_tick(now)
+            await trio.sleep((tick - now).total_seconds())
+            started = trio.current_time()
+            try:
+                await function()
+            except Exception as error:  # noqa: BLE001 -- reported
+                self.problem = None  # each failure is logged
+                self._failed("the scheduled call", error, "it is called again at the next tick")
+            else:
+                self._recovered()
+            # Under a mock clock, only trio's time advances.
+            now = max(datetime.now(UTC), tick + timedelta(seconds=trio.current_time() - started))
+
+    def _failed(self, operation: str, error: Exception, consequence: str) -> None:
+        expected = isinstance(error, LinkError | trio.TooSlowError)
+        # The text of the application's own exception may be private, so health names only its class.
+        cause = (str(error) or "timed out") if expected else f"it raised {type(error).__name__}"
+        if self.problem is None:
+            message = "schedule %r: %s failed: %s; %s"
+            log.error(message, self._name, operation, cause, consequence, exc_info=None if expected else error)
+        self.problem = operation, cause
+
+    def _recovered(self) -> None:
+        if self.problem is not None:
+            log.info("schedule %r: %s is no longer failing", self._name, self.problem[0])
+            self.problem = None

@@ -1,0 +1,378 @@
+"""`Table(ordered=True)`: each key's rows are handled in order across consumers, and keys take turns."""
+
+import logging
+import random
+import re
+from collections import defaultdict
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import attrs
+import pytest
+import trio
+
+from actors import BatchSubscription, Subscription, open_runtime
+from links.errors import LinkRefused
+from links.sql import Lease, SqlBroker, Table, insert, transaction
+from links.sql.engine.key_statements import KeyStatements
+from links.sql.engine.key_turns import KeyTurns
+from links.sql.engine.timing import TIMING
+from settlement import Ack, DeadLetter, Drop, OutgoingMessage, Policy, Retry, RetryAfter
+from settlement.sql import Delay, PutBack
+from tests.support.own_tables import everywhere, on_servers
+from tests.support.sql_databases import run_script
+from tests.support.sql_variants import linked, receive, record_calls, settle, shorten_retry_delays
+
+WORK = Table.standard("work", ordered=True)
+KEPT = attrs.evolve(WORK, group="queue", processed_at="done", dead_at="dead_at")
+POLICY = Policy(max_attempts=50, dead_letter="dead_work")
+NEVER = 3600
+
+
+@pytest.fixture(autouse=True)
+def small_pages(monkeypatch):
+    """A few keys then need several queries."""
+    monkeypatch.setattr(KeyStatements, "PAGE", 8)
+
+
+async def publish(site, *messages, table=WORK, group=None):
+    """Each message is text that starts with its key and a slash, unless it has none, or an `OutgoingMessage`."""
+    broker = site.broker()
+    await broker.create(table)
+    async with broker.connect():
+        await broker.publisher(table, group=group).publish_many(
+            [keyed(each) if type(each) is str else each for each in messages]
+        )
+
+
+def keyed(text, delay=None):
+    return OutgoingMessage(text.encode(), key=text.rpartition("/")[0] or None, deliver_after=delay)
+
+
+def texts(received):
+    return sorted(each.delivery.body.decode() for each in received)
+
+
+@asynccontextmanager
+async def consumer(site, table=WORK, **options):
+    async with linked(site.broker().queue(table, **{"poll_interval": 0.02, **options}), limit=100) as link:
+        yield link
+
+
+async def next_after_marker(site, link):
+    """Return what a link receives up to a new row that has a key of its own, and settle that."""
+    await publish(site, "~marker/0")
+    found = []
+    with trio.fail_after(30):
+        while "~marker/0" not in texts(found):
+            found += await link.receive(100)
+    await settle(link, [each for each in found if each.delivery.key == "~marker"])
+    return texts(found)[:-1]
+
+
+@everywhere
+@pytest.mark.parametrize("mode", ["single", "batch", "transaction", "kept"])
+async def test_three_consumers_keep_each_keys_order_through_every_outcome(site, mode, caplog):
+    chance = random.Random(1)  # noqa: S311 -- not cryptography
+    started, ended, busy, overlaps = defaultdict(list), defaultdict(list), set(), []
+    keys, depth = [f"k{number}" for number in range(30)], 6
+    table, group = (KEPT, "mail") if mode == "kept" else (WORK, None)
+    policy = attrs.evolve(POLICY, dead_letter="dead_at") if mode == "kept" else POLICY
+    await publish(site, *(f"{key}/{n}" for n in range(depth) for key in [*keys, ""]), table=table, group=group)
+    outcomes = [Retry(), RetryAfter(0.03), RetryAfter(0.02, counted=False), Drop(), DeadLetter(), *[Ack()] * 10]
+    done = trio.Event()
+
+    async def handle(delivery):
+        key, number = delivery.key, int(delivery.body.rpartition(b"/")[2])
+        if key in busy and key is not None:
+            overlaps.append(key)
+        busy.add(key)
+        started[key].append(number)
+        await trio.sleep(chance.random() / 200)
+        if mode == "transaction":
+            async with transaction(delivery):
+                pass
+        busy.discard(key)
+        if not isinstance(outcome := chance.choice(outcomes), Retry | RetryAfter):
+            ended[key].append(number)
+            if sum(map(len, ended.values())) == depth * (len(keys) + 1):
+                done.set()
+        return outcome
+
+    async def handle_batch(deliveries):
+        assert len({each.key or each.id for each in deliveries}) == len(deliveries)
+        return [await handle(each) for each in deliveries]
+
+    async with AsyncExitStack() as stack:
+        for _ in range(3):
+            queue = site.broker().queue(table, group=group, poll_interval=0.05)
+            if mode == "batch":
+                subscription = BatchSubscription(queue, handle_batch, size=4, wait=0.01, policy=policy)
+            else:
+                alone = mode == "transaction" and site.backend.sqlite
+                subscription = Subscription(queue, handle, concurrency=1 if alone else 4, policy=policy)
+            await stack.enter_async_context(open_runtime(subscription))
+        with trio.fail_after(60):
+            await done.wait()
+    assert not overlaps
+    assert sorted(ended.pop(None)) == [*range(depth)]
+    assert ended == {key: [*range(depth)] for key in keys}
+    assert all(started[key] == sorted(started[key]) for key in keys)
+    assert not [each.message for each in caplog.records if "index" in each.message]
+
+
+@everywhere
+@pytest.mark.parametrize("others", [2, 20])
+async def test_keys_take_turns_and_need_no_poll(site, others):
+    keys = ["busy", *(f"k{number:02}" for number in range(others))]
+    await publish(site, *(f"busy/{n}" for n in range(30)), *(f"{key}/{n}" for key in keys[1:] for n in range(3)))
+    seen = []
+
+    async def handle(delivery):
+        seen.append(delivery.key)
+
+    queue = site.broker().queue(WORK, poll_interval=NEVER)
+    async with open_runtime(Subscription(queue, handle, policy=POLICY)) as runtime:
+        await runtime.wait_for("work", acked=30 + 3 * others, within=30)
+    assert seen == keys * 3 + ["busy"] * 27
+
+
+@everywhere
+async def test_rows_without_a_key_run_concurrently_and_take_one_turn(site):
+    await publish(site, *(f"/{n}" for n in range(6)), "a/0", "a/1", keyed("/later", NEVER))
+    async with consumer(site) as link:
+        first = await receive(link, 3)
+        assert texts(first) == ["/0", "/1", "a/0"]
+        await settle(link, first)
+        assert texts(await receive(link, 5)) == ["/2", "/3", "/4", "/5", "a/1"]
+
+
+@everywhere
+@pytest.mark.parametrize("action", [None, Delay(NEVER, count=True)], ids=["in flight", "delayed"])
+async def test_a_row_holds_up_only_its_own_key(site, action):
+    await publish(site, "a/0", "a/1")
+    async with consumer(site) as first, consumer(site) as second:
+        head = await receive(first)
+        if action:
+            await settle(first, head, action)
+        assert await next_after_marker(site, second) == []
+
+
+@everywhere
+async def test_a_lower_id_that_arrives_late_waits_for_the_row_in_flight(site):
+    await publish(site, "a/0", "a/1", "a/2")
+    site.run("DELETE FROM work WHERE id = 1")
+    async with consumer(site) as first, consumer(site) as second:
+        running = await receive(first)
+        site.run("INSERT INTO work (id, partition_key, body) VALUES (1, 'a', ?)", b"a/0")
+        assert await next_after_marker(site, second) == []
+        await settle(first, running)
+        assert texts(await receive(second)) == ["a/0"]
+
+
+@on_servers
+async def test_two_claims_that_see_different_heads_do_not_both_succeed(site):
+    """A trigger stops the first claim after it has leased its row, and before it commits."""
+    await publish(site, "a/0", "a/1")
+    site.run("DELETE FROM work WHERE id = 1")
+    site.run("CREATE TABLE gate (open int PRIMARY KEY, n int)")
+    site.run("INSERT INTO gate VALUES (1, 0)")
+    wait = "IF NEW.id = 2 THEN UPDATE gate SET n = n + 1; END IF"
+    if site.backend.postgres:
+        site.run(f"CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {wait}; RETURN NEW; END $$")
+    site.run(
+        "CREATE TRIGGER hold BEFORE UPDATE ON work FOR EACH ROW "
+        + site.backend.choose(postgres="EXECUTE FUNCTION hold()", mysql=wait)
+    )
+    waiting = site.backend.choose(
+        postgres="SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'",
+        mysql="SELECT 1 FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND INFO LIKE '%%n + 1'",
+    )
+    won = []
+
+    async def claim():
+        won.extend(await receive(first))
+
+    async with consumer(site) as first, consumer(site) as second, trio.open_nursery() as nursery:
+        with site.backend.other_transaction() as execute:
+            execute("UPDATE gate SET n = 1")
+            nursery.start_soon(claim)
+            with trio.fail_after(30):
+                while not site.run(waiting):  # noqa: ASYNC110 -- another process
+                    await trio.sleep(0.01)
+            site.run("INSERT INTO work (id, partition_key, body) VALUES (1, 'a', ?)", b"a/0")
+            assert await next_after_marker(site, second) == []
+    assert texts(won) == ["a/1"]
+
+
+@everywhere
+async def test_a_row_whose_lease_has_expired_is_delivered_again_before_its_successors(site):
+    await publish(site, "a/0", "a/1")
+    async with consumer(site, claim=Lease(0.2)) as crashed, consumer(site) as other:
+        await receive(crashed)
+        (again,) = await receive(other)
+        assert (again.delivery.body, again.delivery.attempt) == (b"a/0", 2)
+        assert await next_after_marker(site, crashed) == []
+
+
+@everywhere
+async def test_leases_left_by_an_unordered_consumer_are_taken_over_one_at_a_time(site):
+    await publish(site, "a/0", "a/1", "a/2")
+    async with consumer(site, attrs.evolve(WORK, ordered=False)) as old, consumer(site) as new:
+        leased = await receive(old, 3)
+        await settle(old, leased[:1], PutBack(count=True))
+        assert await next_after_marker(site, new) == []
+        await settle(old, leased[1:], PutBack(count=True))
+        assert await next_after_marker(site, new) == ["a/0"]
+
+
+@everywhere
+@pytest.mark.parametrize("search", [0.0, 60.0], ids=["interrupted", "in one claim"])
+async def test_many_waiting_keys_are_not_searched_for_each_message(site, monkeypatch, search):
+    monkeypatch.setattr(TIMING, "key_search", search)
+    monkeypatch.setattr("links.sql.engine.key_turns._PAUSE_FACTOR", 1e9)
+    monkeypatch.setattr(TIMING, "between_laps", NEVER)
+    waiting = [f"k{number:02}" for number in range(60)]
+    heads = [keyed(f"{key}/0", NEVER) for key in waiting]
+    await publish(site, *(f"k30x/{n}" for n in range(20)), *heads, *(f"{key}/1" for key in waiting))
+    pages, seen = record_calls(monkeypatch, KeyTurns, "advance"), []
+
+    async def handle(delivery):
+        seen.append(delivery.body.decode())
+        return RetryAfter(0.05) if delivery.key == "new" and delivery.attempt == 1 else Ack()
+
+    broker = site.broker()
+    queue = broker.queue(WORK, poll_interval=NEVER)
+    async with open_runtime(Subscription(queue, handle, concurrency=4, policy=POLICY)) as runtime:
+        await runtime.wait_for("work", acked=20, within=30)
+        await broker.publisher(WORK).send(keyed("new/0"))
+        await runtime.wait_for("work", acked=21, within=30)
+    assert seen == [*(f"k30x/{n}" for n in range(20)), "new/0", "new/0"]
+    assert len(pages) == 8  # one lap
+
+
+@everywhere
+async def test_a_key_that_only_a_search_can_find_is_found_without_a_further_poll(site, monkeypatch):
+    waiting = [f"k{number:02}" for number in range(30)]
+    heads = [keyed(f"{key}/0", NEVER) for key in waiting]
+    await publish(site, *heads, *(f"{key}/1" for key in waiting), "z/0")
+    async with consumer(site, poll_interval=NEVER) as link:
+        last = await receive(link, 1)
+        site.run("DELETE FROM work WHERE id = 1")  # another process has freed the first key
+        await settle(link, last)
+        assert texts(await receive(link)) == ["k00/1"]
+
+
+@everywhere
+async def test_an_idle_table_with_many_keys_that_are_due_later_is_searched_once(site, monkeypatch):
+    await publish(site, *(keyed(f"k{number:02}/0", NEVER) for number in range(60)))
+    monkeypatch.setattr("links.sql.engine.key_turns._PAUSE_FACTOR", 0)
+    pages = record_calls(monkeypatch, KeyTurns, "advance")
+    async with consumer(site) as link:
+        for _ in range(3):
+            assert await next_after_marker(site, link) == []
+    assert len(pages) == 8
+
+
+@everywhere
+async def test_a_row_that_cannot_be_leased_holds_up_its_key_and_is_reported(site, monkeypatch):
+    shorten_retry_delays(monkeypatch)
+    table = attrs.evolve(WORK, payload="payload")
+    await publish(site, OutgoingMessage(b"bad", key="a"), "a/1", "b/0", "b/1", table=table)
+    site.backend.refuse("raise", "BEFORE UPDATE", "work")
+    seen = []
+
+    async def handle(delivery):
+        seen.append(delivery.body)
+
+    queue = site.broker().queue(table, poll_interval=0.02)
+    async with open_runtime(Subscription(queue, handle, concurrency=4, policy=POLICY)) as runtime:
+        await runtime.wait_for("work", acked=2, within=30)
+        assert "row 1 skipped" in str(runtime.health())
+        site.run("DELETE FROM refusing")
+        await runtime.wait_for("work", acked=4, within=30)
+    assert seen == [b"b/0", b"b/1", b"bad", b"a/1"]
+
+
+@everywhere
+async def test_a_message_that_a_handler_inserts_follows_the_others_of_its_key(site):
+    await publish(site, "a/0", "a/1")
+    seen = []
+
+    async def handle(delivery):
+        seen.append(delivery.body)
+        if delivery.body == b"a/0":
+            async with transaction(delivery) as connection:
+                await insert(connection, WORK, b"a/2", key="a")
+
+    queue = site.broker().queue(WORK, poll_interval=NEVER)
+    async with open_runtime(Subscription(queue, handle, policy=POLICY)) as runtime:
+        await runtime.wait_for("work", acked=3, within=30)
+    assert seen == [b"a/0", b"a/1", b"a/2"]
+
+
+@everywhere
+@pytest.mark.parametrize("kind", ["integer", "ignoring case", "text"])
+async def test_keys_are_compared_as_their_column_does(site, kind):
+    if kind == "ignoring case" and site.backend.postgres:
+        pytest.skip("the test server is built without ICU, which such collations need")
+    nocase = "VARCHAR(50) COLLATE utf8mb4_general_ci" if site.backend.mysql else "text COLLATE nocase"
+    usual = r"(?i)(partition_key\W?) (text|VARCHAR\(255\) .*? NULL)"
+    declared = {"integer": r"\1 bigint", "ignoring case": rf"\1 {nocase}", "text": r"\1 \2"}[kind]
+    run_script(site.backend, re.sub(usual, declared, WORK.ddl(site.url.partition(":")[0])))
+    keys = {
+        "integer": [str(number) for number in range(-3, 14)],
+        "ignoring case": [letter.upper() if ord(letter) % 2 else letter for letter in "abcdefghijklmnopq"],
+        "text": ["", "%s", "'", '"', "\\", "{a,b}", "NULL", "é", "🙂", "a", "A", "x" * 255],
+    }[kind]
+    again = [key.swapcase() for key in keys] if kind == "ignoring case" else keys
+    await publish(site, *(OutgoingMessage(b"%d" % n, key=key) for n, each in enumerate((keys, again)) for key in each))
+    async with consumer(site) as link:
+        for expected in ("0", "1"):
+            received = await receive(link, len(keys))
+            assert texts(received) == [expected] * len(keys)
+            await settle(link, received)
+
+
+@everywhere
+@pytest.mark.parametrize("table", [WORK, KEPT], ids=["standard", "kept"])
+async def test_start_up_names_the_indexes_that_an_existing_table_lacks(site, table, caplog):
+    await site.create(attrs.evolve(table, ordered=False))
+    group = "mail" if table.group else None
+    async with consumer(site, table, group=group):
+        (warning,) = [each.message for each in caplog.records if "ordered=True lacks an index" in each.message]
+    for statement in warning.partition("run: ")[2].split(";")[:-1]:
+        await site.backend.alter(statement)
+    caplog.clear()
+    async with consumer(site, table, group=group):
+        assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
+
+
+@on_servers
+async def test_a_key_column_that_cannot_be_sorted_is_refused(site):
+    await site.create(attrs.evolve(WORK, ordered=False, partition_key=None))
+    site.run("ALTER TABLE work ADD COLUMN partition_key json")
+    with pytest.raises(LinkRefused, match="which ordered=True does not support"):
+        async with consumer(site):
+            pass
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"partition_key": None}, "needs a partition_key column"),
+        ({"locked_until": None}, "needs a locked_until column"),
+        ({"group": "queue", "fifo": True}, "choose one"),
+        ({"priority": "priority"}, "cannot be combined with a priority column"),
+    ],
+)
+def test_a_definition_that_cannot_keep_the_order_is_refused(change, message):
+    with pytest.raises(ValueError, match=message):
+        attrs.evolve(WORK, **change)
+
+
+def test_a_custom_claim_and_stored_delays_are_refused():
+    broker = SqlBroker("sqlite:///unused.db")
+    with pytest.raises(ValueError, match="not supported for the ordered table"):
+        broker.queue(WORK, custom={"claim": "UPDATE work SET locked_until = :until RETURNING id LIMIT :limit"})
+    with pytest.raises(ValueError, match="ordered must be False"):
+        broker.queue(WORK).storage()

@@ -1,0 +1,279 @@
+"""Unique keys on tables: races, groups, dead letters, unsuitable tables and the application's own connections."""
+
+import json
+import random
+import re
+from contextlib import AsyncExitStack
+
+import attrs
+import pytest
+import sqlalchemy
+import trio
+
+from actors import Subscription, open_runtime
+from actors.admin import DeadLetters
+from actors.portal import Portal
+from links.errors import PublishNotAccepted
+from links.sql import Table, cancel, insert, insert_statement, replace
+from settlement import DeadLetter, Policy
+from tests.support.own_tables import everywhere, on_servers
+from tests.support.sql_databases import run_script
+from tests.support.sql_variants import linked, receive, settle
+
+WORK = Table.standard("work", priority=True, unique_key=True)
+DIALECTS = {"postgresql": "postgresql+psycopg", "mysql": "mysql+pymysql", "mariadb": "mysql+pymysql"}
+
+
+def engine_for(site):
+    scheme, _, rest = site.url.partition(":")
+    return sqlalchemy.create_engine(f"{DIALECTS.get(scheme, scheme)}:{rest}", poolclass=sqlalchemy.NullPool)
+
+
+def create_changed(site, old, new):
+    script, count = re.subn(old, new, WORK.ddl(site.url.partition(":")[0]))
+    assert count
+    run_script(site.backend, script)
+
+
+@everywhere
+async def test_of_many_concurrent_publishers_exactly_one_gets_each_key(site):
+    await site.create(WORK)
+    won = []
+
+    async def publish(jobs, key):
+        if await jobs.publish_unique(key, key.encode()):
+            won.append(key)
+
+    async def publish_all(broker):
+        async with broker.connect(), trio.open_nursery() as nursery:
+            for key in map(str, range(25)):
+                nursery.start_soon(publish, broker.publisher(WORK), key)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(4):
+            nursery.start_soon(publish_all, site.broker())
+    assert sorted(won) == sorted(map(str, range(25))) == sorted(body.decode() for body in site.bodies())
+
+
+@everywhere
+@pytest.mark.parametrize("way", ["publisher", "transaction", "autocommit"])
+async def test_racing_consumers_lose_no_replacement_and_handle_nothing_that_was_cancelled(site, way):
+    """Each key has one writer, so its calls have an order, and the consumers claim whatever they can in between."""
+    await site.create(WORK)
+    handled, last, cancelled = set(), {}, set()
+
+    async def handle(delivery):
+        handled.add(delivery.body)
+
+    def write(key, call):
+        chance, waiting = random.Random(key), None  # noqa: S311 -- not cryptography
+        for number in range(60):
+            body = f"{key}/{number}".encode()
+            if number < 59 and chance.random() < 0.3:
+                cancelled.update([waiting] if call("cancel", key) else [])
+            else:
+                call("replace", key, waiting := body)
+        last[key] = waiting
+
+    def write_directly(key):
+        with site.connection() as connection:
+            if way == "autocommit" and site.backend.mysql:
+                connection.autocommit(True)
+            elif way == "autocommit":
+                setattr(connection, *(("autocommit", True) if site.backend.postgres else ("isolation_level", None)))
+
+            def call(name, *arguments):
+                result = {"cancel": cancel, "replace": replace}[name](connection, WORK, *arguments)
+                connection.commit()
+                return result
+
+            write(key, call)
+
+    def write_through(jobs, key):
+        write(key, lambda name, *arguments: trio.from_thread.run(getattr(jobs, name), *arguments))
+
+    brokers = [site.broker() for _ in range(2)]
+    async with AsyncExitStack() as stack:
+        for broker in brokers:
+            subscription = Subscription(broker.queue(WORK, poll_interval=0.001), handle, concurrency=4)
+            await stack.enter_async_context(open_runtime(subscription))
+        async with trio.open_nursery() as nursery:
+            for key in "abc":
+                work = (write_through, brokers[0].publisher(WORK)) if way == "publisher" else (write_directly,)
+                nursery.start_soon(trio.to_thread.run_sync, *work, key)
+        with trio.fail_after(30):
+            while site.bodies():  # noqa: ASYNC110 -- the server's state
+                await trio.sleep(0.01)
+    assert len(last) == 3
+    assert {*last.values()} <= handled
+    assert way == "autocommit" or not cancelled & handled
+
+
+@everywhere
+@pytest.mark.parametrize("through", ["driver", "sqlalchemy"])
+async def test_each_call_belongs_to_the_applications_transaction(site, through):
+    table = await site.create(attrs.evolve(WORK, group="queue", processed_at="done"))
+    with site.connection() if through == "driver" else engine_for(site).connect() as connection:
+        for key in ("replaced", "cancelled"):
+            assert insert(connection, table, b"old", group="a", unique_key=key, return_id=True) in ("1", "2")
+        connection.commit()
+        for end in (connection.rollback, connection.commit):
+            assert insert(connection, table, b"duplicate", group="a", unique_key="replaced", return_id=True) is None
+            assert insert(connection, table, b"other group", group="b", unique_key="replaced") is True
+            replace(connection, table, "replaced", b"new", group="a", delay=60, keep_due=True, priority=3)
+            assert cancel(connection, table, "cancelled", group="b") is False
+            assert cancel(connection, table, "cancelled", group="a") is True
+            end()
+    rows = site.run("SELECT queue, unique_key, priority, done IS NULL FROM work ORDER BY id")
+    assert rows == [("a", "replaced", 3, True), ("a", None, 0, False), ("b", "replaced", 0, True)]
+    assert site.bodies() == [b"new", b"old", b"other group"]
+
+
+@everywhere
+async def test_a_statement_for_another_driver_carries_the_priority_and_key(site):
+    await site.create(WORK)
+    statement, values = insert_statement(site.url.partition(":")[0], WORK, b"x", priority=2, unique_key="k")
+    with engine_for(site).begin() as connection:
+        connection.execute(sqlalchemy.text(statement), values)
+    assert site.run("SELECT priority, unique_key FROM work") == [(2, "k")]
+
+
+@everywhere
+@pytest.mark.parametrize("id_type", ["text", "uuid"])
+async def test_ids_that_the_library_supplies_are_returned_too(site, id_type):
+    table, broker = await site.create(Table.standard("work", id_type=id_type)), site.broker()
+    with site.connection() as connection:
+        ids = {insert(connection, table, b"x", return_id=True)}
+        connection.commit()
+    async with linked(broker.queue(table), limit=2) as link:
+        ids.add(await broker.publisher(table).publish(b"x", return_id=True))
+        assert {each.delivery.id for each in await receive(link, 2)} == ids
+
+
+@everywhere
+async def test_a_finished_row_that_is_kept_holds_its_key_until_it_is_replaced(site):
+    table, broker = await site.create(attrs.evolve(WORK, processed_at="done")), site.broker()
+    async with linked(broker.queue(table)) as link:
+        jobs = broker.publisher(table)
+        await jobs.publish_unique("k", b"finished")
+        await settle(link, await receive(link))
+        assert (await jobs.publish_unique("k", b"duplicate"), await jobs.cancel("k")) == (False, False)
+        await jobs.replace("k", b"cancelled", delay=3600)
+        assert await jobs.cancel("k") is True
+        assert await jobs.publish_unique("k", b"last") is True
+        assert (await receive(link))[0].delivery.body == b"last"
+    assert site.bodies() == [b"finished", b"cancelled", b"last"]
+
+
+@everywhere
+async def test_a_row_whose_lease_has_expired_is_still_in_flight(site):
+    broker = site.broker()
+    jobs = broker.publisher(await site.create(WORK))
+    async with broker.connect():
+        await jobs.publish_unique("k", b"running")
+        site.run("UPDATE work SET locked_until = due")
+        assert await jobs.cancel("k") is False
+        await jobs.replace("k", b"new")
+    assert site.bodies() == [b"running", b"new"]
+
+
+@everywhere
+@pytest.mark.parametrize("grouped", [False, True])
+async def test_dead_letters_free_their_key_and_never_collide(site, grouped, caplog):
+    table, group = await site.create(attrs.evolve(WORK, group="queue") if grouped else WORK), "a" if grouped else None
+
+    async def handle(delivery):
+        return DeadLetter()
+
+    broker = site.broker()
+    policy = Policy(max_attempts=1, dead_letter="dead_work", on_undecodable=DeadLetter())
+    subscription = Subscription(broker.queue(table, group=group), handle, policy=policy, name="work")
+    async with open_runtime(subscription) as runtime:
+        for count in (1, 2):
+            assert await broker.publisher(table, group=group).publish_unique("k", b"%d" % count)
+            await runtime.wait_for("work", dead_lettered=count, within=30)
+    assert not [each.message for each in caplog.records if "unique" in each.message]
+    if not grouped:
+        report = await DeadLetters(subscription).replay()
+        assert (site.bodies(), site.bodies("dead_work")) == ([b"1"], [b"2"])
+        assert (report.done, report.failed) == (1, 1)
+
+
+@everywhere
+async def test_a_row_mode_table_takes_keys_too(site):
+    run_script(site.backend, WORK.ddl(site.url.partition(":")[0]))
+    site.run("ALTER TABLE work DROP COLUMN body")
+    site.run("ALTER TABLE work ADD COLUMN note text")
+    table, broker = attrs.evolve(WORK, payload=None), site.broker()
+    async with broker.connect():
+        await broker.publisher(table).replace("k", json.dumps({"note": "first"}).encode())
+    with site.connection() as connection:
+        replace(connection, table, "k", {"note": "second"})
+        connection.commit()
+    assert site.run("SELECT unique_key, note FROM work") == [("k", "second")]
+
+
+@everywhere
+@pytest.mark.parametrize(
+    ("table", "cause"),
+    [
+        (Table.standard("work"), "no writable unique_key column"),
+        (attrs.evolve(WORK, locked_until=None), "locked_until"),
+    ],
+)
+async def test_a_definition_without_the_column_is_refused(site, table, cause):
+    broker = site.broker()
+    jobs = broker.publisher(await site.create(table))
+    async with broker.connect():
+        with pytest.raises(PublishNotAccepted, match=cause):
+            await jobs.replace("k", b"x")
+        with pytest.raises(PublishNotAccepted, match=cause):
+            await jobs.cancel("k")
+        if table.priority is None:
+            with pytest.raises(PublishNotAccepted, match="cannot store a priority"):
+                await jobs.publish(b"x", priority=1)
+    with site.connection() as connection, pytest.raises(PublishNotAccepted, match=cause):
+        replace(connection, table, "k", b"x")
+    assert site.bodies() == []
+
+
+@everywhere
+async def test_a_table_without_the_unique_index_gets_no_row_and_start_up_warns(site, caplog):
+    create_changed(site, r",\n +UNIQUE \(.*\)", "")
+    broker = site.broker()
+    async with linked(broker.queue(WORK)):
+        with pytest.raises(PublishNotAccepted, match="has no unique index"):
+            await broker.publisher(WORK).publish_unique("k", b"x")
+    with site.connection() as connection:
+        with pytest.raises((PublishNotAccepted, site.backend.driver.Error), match=r"(?i)unique"):
+            insert(connection, WORK, b"x", unique_key="k")
+        connection.commit()
+    assert site.bodies() == []
+    assert "(unique_key) has no unique index" in caplog.text
+
+
+@on_servers
+async def test_another_unique_constraint_is_not_taken_for_the_key(site):
+    create_changed(site, r"UNIQUE \(.*\)", r"\g<0>, UNIQUE (partition_key)")
+    broker = site.broker()
+    async with broker.connect():
+        jobs = broker.publisher(WORK)
+        await jobs.publish_unique("a", b"kept", key="same")
+        for call in (jobs.publish_unique, jobs.replace):
+            with pytest.raises(PublishNotAccepted, match="unique constraint"):
+                await call("b", b"rejected", key="same")
+    assert (site.bodies(), site.run("SELECT unique_key FROM work")) == ([b"kept"], [("a",)])
+
+
+@everywhere
+def test_the_calls_work_through_a_portal(site):
+    trio.run(site.create, WORK)
+    broker = site.broker()
+    jobs = broker.publisher(WORK)
+    with Portal(brokers=[broker]) as portal:
+        assert portal.publish(jobs, b"plain", priority=1, return_id=True) == "1"
+        assert portal.call(jobs.publish_unique, "k", b"old") is True
+        portal.call(jobs.replace, "k", b"new", delay=60)
+        portal.call(jobs.replace, "other", b"cancelled")
+        assert portal.call(jobs.cancel, "other") is True
+    assert site.bodies() == [b"plain", b"new"]
