@@ -17,6 +17,7 @@ CHART_FOLDER: Final = PAGE.with_name("charts")
 
 SECTIONS: Final = {
     "growth": r"\w+-growth",
+    "ordered": r"\w+-ordered",
     "backlog": "postgres-burst|sqlite-scheduled",
     "payload-memory": "payload-memory",
     "memory": "memory",

@@ -7,14 +7,19 @@ exclude each other with a short lock on the key, which each dialect's `claim_hea
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import cached_property
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypeAlias
 
 from links.sql.engine.ddl import IndexSpec, claim_index, key_index, lease_index
 from links.sql.engine.schema import Column
+from links.sql.engine.session import Query, Result, Session
 from links.sql.engine.statements import Statements
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
+
+
+Rows: TypeAlias = Sequence[Sequence[Any]]
 
 
 class KeyStatements:
@@ -38,8 +43,8 @@ class KeyStatements:
         """Return the clauses that sort a key's rows by id."""
         return f"{self._rows('h', key_index(self._roles), f'h.{self.key.sql} = {key}')} ORDER BY h.{self._queue.id.sql}"
 
-    def _head(self, key: str) -> str:
-        """An unordered consumer may have left several leases. An unexpired one then holds up the key."""
+    def head(self, key: str) -> str:
+        """Return the id of a key's head. If an unordered consumer has left several leases, an unexpired one counts."""
         queue, row_id = self._queue, f"h.{self._queue.id.sql}"
         leased = self._rows(
             "h", lease_index(self._roles), f"h.{self.key.sql} = {key} AND {queue.lease.sql} IS NOT NULL"
@@ -52,15 +57,40 @@ class KeyStatements:
     @cached_property
     def claimable(self) -> str:
         """A condition that holds if row `j` can be claimed. The CASE keeps it from deciding which index is used."""
-        is_head = f"{self._queue.id.ref} = {self._head(self.key.ref)}"
+        is_head = f"{self._queue.id.ref} = {self.head(self.key.ref)}"
         return f"CASE WHEN {self._queue.claimable} THEN {is_head} END"
 
     def _select(self, keys: str, rest: str = "") -> str:
         """`keys` is a query whose column has the key column's name."""
         queue, key = self._queue, f"w.{self.key.sql}"
-        row = f"FROM {queue.schema.by_key(queue.table.id)} WHERE {queue.id.ref} = {self._head(key)}"
+        row = f"FROM {queue.schema.by_key(queue.table.id)} WHERE {queue.id.ref} = {self.head(key)}"
         head = f"(SELECT CASE WHEN {queue.claimable} THEN {queue.id.as_id} END {row})"
         return f"SELECT {self.key.as_id.replace(self.key.ref, key)}, {head}{rest} FROM ({keys}) AS w"
+
+    async def page(self, session: Session, after: Any, *also: Query) -> tuple[Rows, Any, list[Result]]:
+        """Read the keys that follow one, or with None the first keys, in the order of the index.
+
+        Returns them, the key to continue after or None at the end, and the results of further queries.
+        """
+        sql = self.first_keys if after is None else self.next_keys
+        found, *others = await session.pipeline(self._query(sql, after), *also)
+        return found.rows, found.rows[-1][0] if len(found.rows) == self.PAGE else None, others
+
+    async def latest(self, session: Session, *also: Query) -> tuple[Rows, bool, list[Result]]:
+        """Read the keys of the rows that have become due last.
+
+        Returns them, whether no other key has a row that is due, and the results of further queries.
+        """
+        found, *others = await session.pipeline(self._query(self.latest_keys), *also)
+        return found.rows, sum(count for *_, count in found.rows) < self.PAGE, others
+
+    async def look_up(self, session: Session, keys: Sequence[Any]) -> Rows:
+        """Read some keys, as far as they have rows."""
+        results = await session.pipeline(*(self._query(self.one_key, key) for key in keys))
+        return [row for result in results for row in result.rows]
+
+    def _query(self, sql: str, key: Any = None) -> Query:
+        return sql, {"group": self._queue.spec.group, "key": key}
 
     def _page(self, start: str) -> str:
         """Jump from each key to the next, so that the number of rows per key does not matter."""
@@ -91,14 +121,18 @@ class KeyStatements:
         return self._select(f"SELECT h.{self.key.sql} {self._oldest(self.key.bound('key'))} LIMIT 1")
 
     @cached_property
-    def latest_keys(self) -> str:
-        """Select the keys of the rows that have become due last, and as a third column how many of them each has."""
+    def _latest(self) -> str:
+        """Select the keys of the rows that have become due last, and how many of those rows each has."""
         queue, key = self._queue, self.key.sql
         order = ", ".join(f"h.{queue.schema[name].sql} DESC" for name in queue.order)
         source = f"FROM {self._table} AS h{self._hint(claim_index(self._roles, queue.order))}"
         rows = f"SELECT h.{key} {source} WHERE {queue.claimable} ORDER BY {order} LIMIT {self.PAGE}"
-        keys = f"SELECT {key}, COUNT(*) AS trio_settlement_rows FROM ({rows}) AS r GROUP BY {key}"
-        return self._select(keys, ", w.trio_settlement_rows")
+        return f"SELECT {key}, COUNT(*) AS trio_settlement_rows FROM ({rows}) AS r GROUP BY {key}"
+
+    @cached_property
+    def latest_keys(self) -> str:
+        """The query of `latest`, whose last column counts rows."""
+        return self._select(self._latest, ", w.trio_settlement_rows")
 
     def built_in(self) -> dict[str, str]:
         """Return the queries by name, for validation."""

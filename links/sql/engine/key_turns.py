@@ -10,11 +10,11 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Any, Final
 
-from links.sql.engine.key_statements import KeyStatements
+from links.sql.engine.key_statements import KeyStatements, Rows
 from links.sql.engine.lease import Claim, LeaseStore
 from links.sql.engine.session import Failure, Query, Session, StatementFailed
 from links.sql.engine.tables import ClaimFilter
@@ -50,25 +50,24 @@ class KeyTurns:
         self.heads += heads
         return len(heads)
 
-    def advance(self, page: Sequence[Sequence[Any]], skip: Container[Any], started: float, now: float) -> None:
+    def advance(self, page: Rows, after: Any, skip: Container[Any], started: float, now: float) -> None:
         """Continue the lap, or begin one, with keys that were read between two times."""
         if self.after is None:
             self._waiting, self._wasted, self.interrupted = 0, 0.0, False
         if waiting := len(page) - self.add(page, skip):
             self._waiting += waiting
             self._wasted += (now - started) * waiting / len(page)
-        self.many = self.after is not None
-        self.after = page[-1][0] if len(page) == KeyStatements.PAGE else None
+        self.many, self.after = self.after is not None, after
         if self.after is None and self._waiting >= KeyStatements.PAGE:
             self.next_lap = now + min(_PAUSE_FACTOR * self._wasted, TIMING.between_laps)
 
-    def take(self, count: int) -> list[Any]:
-        """Return the ids of the next heads."""
+    def take(self, count: int) -> dict[Any, Any]:
+        """Return the key of each of the next heads, by id."""
         taken = {row_id: key for key, row_id in (self.heads.popleft() for _ in range(min(count, len(self.heads))))}
         self._served |= taken
         for row_id in [*islice(self._served, max(len(self._served) - _REMEMBERED, 0))]:
             del self._served[row_id]
-        return [*taken]
+        return taken
 
     def freed(self, in_flight: Container[Any]) -> list[Any]:
         """Return and forget some keys that have had a turn which is over, the earliest first."""
@@ -88,8 +87,10 @@ class OrderedClaim(Claim):
         keys: KeyStatements = self._store.queue.statements.keys
         return keys
 
-    def _query(self, sql: str, key: Any = None) -> Query:
-        return sql, {"group": self._store.queue.group, "key": key}
+    @property
+    def _keyless(self) -> Query:
+        """A query for whether a row without a key can be claimed."""
+        return self._store.probe(1, ClaimFilter((), ()))
 
     async def _built_in(self, session: Session) -> None:
         self.skip.complete = await self._search(session, time.monotonic() + TIMING.key_search)
@@ -102,35 +103,27 @@ class OrderedClaim(Claim):
         pause = turns.next_lap - time.monotonic()
         between_laps = pause > 0 or (was_walking and interrupted)
         if turns.many:
-            latest = await self._read(session, self._query(self._keys.latest_keys))
-            saw_all = sum(rows for *_, rows in latest) < KeyStatements.PAGE
+            latest, saw_all, (keyless,) = await self._keys.latest(session, self._keyless)
+            turns.keyless = bool(keyless.rows)
             if saw_all or between_laps:
                 if not (saw_all or was_walking):
                     self.again_in = pause
                 if not saw_all and (freed := turns.freed(self._filter())):
-                    found = await session.pipeline(*(self._query(self._keys.one_key, key) for key in freed))
-                    turns.add((row for result in found for row in result.rows), self._filter())
+                    turns.add(await self._keys.look_up(session, freed), self._filter())
                     self.again_in = 0.0  # there may be more
                 turns.add(latest, self._filter())
                 return await self._serve(session) and saw_all
         return await self._walk(session, deadline)
-
-    async def _read(self, session: Session, query: Query) -> Sequence[Sequence[Any]]:
-        """Run a query for keys, and find out in the same round trip whether there is a row without one."""
-        found, keyless = await session.pipeline(query, self._store.probe(1, ClaimFilter((), ())))
-        self._turns.keyless = bool(keyless.rows)
-        return found.rows
 
     async def _walk(self, session: Session, deadline: float) -> bool:
         """Continue the lap or begin one, and return whether it has ended with room for more rows."""
         turns = self._turns
         while True:  # until the deadline at most
             started = time.monotonic()
-            if turns.after is None:
-                page = await self._read(session, self._query(self._keys.first_keys))
-            else:
-                page = (await session.execute(*self._query(self._keys.next_keys, turns.after))).rows
-            turns.advance(page, self._filter(), started, time.monotonic())
+            also = [self._keyless] if turns.after is None else []
+            page, after, keyless = await self._keys.page(session, turns.after, *also)
+            turns.keyless = any(result.rows for result in keyless)
+            turns.advance(page, after, self._filter(), started, time.monotonic())
             if not (room := await self._serve(session)) or turns.after is None:
                 return room
             if time.monotonic() > deadline:  # settlements and renewals are waiting for the connection
@@ -143,9 +136,9 @@ class OrderedClaim(Claim):
         while (wanted := self.limit - len(self.rows)) and not self.skip.exhausted:
             if turns.heads:
                 skip = self._filter()
-                ids = turns.take(min(wanted, store.rows_per_statement, KeyStatements.PAGE))
-                if ids := [row_id for row_id in ids if row_id not in skip]:
-                    await self._lease_heads(session, ids)
+                taken = turns.take(min(wanted, store.rows_per_statement, KeyStatements.PAGE))
+                if heads := {row_id: key for row_id, key in taken.items() if row_id not in skip}:
+                    await self._lease_heads(session, heads)
             elif turns.keyless:
                 turns.keyless = False
                 await super()._built_in(session)
@@ -153,15 +146,15 @@ class OrderedClaim(Claim):
                 return True
         return False
 
-    async def _lease_heads(self, session: Session, ids: Sequence[Any]) -> None:
+    async def _lease_heads(self, session: Session, heads: Mapping[Any, Any]) -> None:
         try:
-            return self.add(await self._store.claim_heads(session, ids))
+            return self.add(await self._store.claim_heads(session, heads, self._filter()))
         except StatementFailed as error:
             if not error.failure & (Failure.BAD_ROW | Failure.SCHEMA_CHANGED):
                 raise
             failure = error
         await self._rule_out_other_causes(session, failure)
-        for row_id in ids:
+        for row_id, key in heads.items():
             with self.skip.isolating(row_id):
-                self.add(await self._store.claim_heads(session, [row_id]))
+                self.add(await self._store.claim_heads(session, {row_id: key}, self._filter()))
         return None

@@ -94,8 +94,8 @@ class LeaseStore(ABC, Generic[N, Q]):
         """
 
     @abstractmethod
-    async def claim_heads(self, session: N, ids: Sequence[Any]) -> list[ClaimedRow]:
-        """Like `claim`, for those of these rows that are the heads of their keys. See `KeyStatements`."""
+    async def claim_heads(self, session: N, heads: Mapping[Any, Any], skip: ClaimFilter) -> list[ClaimedRow]:
+        """Like `claim`, for the heads of some keys, given by the ids that `KeyStatements` has found for them."""
 
     async def candidates(self, session: N, limit: int, skip: ClaimFilter) -> list[Any]:
         """Return the ids of the rows that `claim` would lease."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import deque
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Self
 
 from links.sql.engine.codec import ClaimedRow, Token
@@ -113,11 +113,12 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
             if fifo:
                 await session.rollback(statements.release_guard)  # noqa: ASYNC102 -- runs in a thread
 
-    async def claim_heads(self, session: MysqlSession, ids: Sequence[Any]) -> list[ClaimedRow]:
-        statements, parameters = self.queue.statements, self._parameters(ids=ids)
+    async def claim_heads(self, session: MysqlSession, heads: Mapping[Any, Any], skip: ClaimFilter) -> list[ClaimedRow]:
+        statements, keys = self.queue.statements, {f"key{number}": key for number, key in enumerate(heads.values())}
+        parameters, claim = self._parameters(ids=[*heads], skip=skip.ids(), **keys), statements.claim_heads_of([*keys])
         try:
             async with _TwoTrips(session) as trips:
-                _, found = await trips.read((statements.guard_keys, parameters), (statements.claim_heads, parameters))
+                _, found = await trips.read((statements.guard_keys, parameters), (claim, parameters))
                 return (await self._commit(trips, [], {}, found))[1] or []
         finally:
             await session.rollback("DO RELEASE_ALL_LOCKS()")  # noqa: ASYNC102 -- runs in a thread

@@ -21,12 +21,12 @@ import attrs
 
 from links.errors import PublishNotAccepted
 from links.sql.engine.custom import CUSTOM_PARAMETERS, to_pyformat
-from links.sql.engine.ddl import IndexSpec, key_index
-from links.sql.engine.key_statements import KeyStatements
+from links.sql.engine.ddl import IndexSpec
 from links.sql.engine.schema import Column, TableSchema, TimeCodec
 from links.sql.engine.session import Parameters, Query
 from links.sql.engine.statements import QueueSpec, Statements, all_of
 from links.sql.mysql.ddl import DDL
+from links.sql.mysql.keys import MysqlKeys
 from links.sql.times import TimeFormat, to_micros
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
@@ -289,18 +289,6 @@ class MysqlStatements(Statements[MysqlSchema]):
         return to_pyformat(sql, known, _TOKENS), parameters
 
 
-class _Keys(KeyStatements):
-    def _hint(self, index: IndexSpec) -> str:
-        indexes: Sequence[Index] = self._queue.schema.indexes
-        return _forced(next((each.name for each in indexes if index.is_served_by(sorted_by(each, indexes))), None))
-
-    def _page(self, start: str) -> str:
-        """A correlated subquery cannot seek to the next key, but DISTINCT can."""
-        key = self.key.sql
-        rows = self._rows("h", key_index(self._roles), f"h.{key} {start}")
-        return f"{self._select(f'SELECT DISTINCT h.{key} {rows} ORDER BY h.{key} LIMIT {self.PAGE}')} ORDER BY w.{key}"
-
-
 class LeaseStatements(MysqlStatements):
     """There is no UPDATE … SKIP LOCKED, so rows are first locked and read, and then written by id.
 
@@ -315,7 +303,6 @@ class LeaseStatements(MysqlStatements):
         count_leased: Count the rows of a FIFO group that have a lease, expired or not.
         lock_expired: Lock those whose lease has expired, except for `held`.
         guard_keys: Try to take a named lock for the key of each of the rows `ids`. Names are shared between versions.
-        claim_heads: Like `claim`, for those of the rows whose key this session has locked and that are heads.
     """
 
     checked = ("claim", "take", "lock", "lock_to_extend", "extend", "read_leases", "count_leased", "lock_expired")
@@ -330,13 +317,13 @@ class LeaseStatements(MysqlStatements):
         self.expiry = f"SELECT {expiry}"
         self.guard_keys = self.claim_heads = ""
         if self.table.ordered:
-            keys = self.keys = _Keys(self)
+            self.keys = self._keys = MysqlKeys(self, self._hint)
             # Keys that are equal under the column's collation have the same weights, but for trailing spaces.
-            name = self._lock_name(f"COALESCE(%(group)s, ''), ':', HEX(WEIGHT_STRING(RTRIM({keys.key.ref})))")
+            name = self._lock_name(f"COALESCE(%(group)s, ''), ':', HEX(WEIGHT_STRING(RTRIM({self.keys.key.ref})))")
             rows = f"FROM {schema.by_key(self.table.id)} WHERE {self.by_ids}"
             self.guard_keys = f"SELECT COUNT(CASE WHEN {self.claimable} THEN GET_LOCK({name}, 0) END) {rows}"
-            heads = f"{rows} AND IS_USED_LOCK({name}) = CONNECTION_ID() AND {keys.claimable}"
-            self.claim_heads = f"SELECT {expiry}, {', '.join(self.selected())} {heads}{self.claim_lock}"
+            self._guarded = all_of(self.claimable, self.not_skipped, f"IS_USED_LOCK({name}) = CONNECTION_ID()")
+            self.claim_heads = self.claim_heads_of(["key"])
         self.claim, self.claim_one = (
             f"SELECT {expiry}, {', '.join(self.selected())} {self.next_rows(only, lock=self.claim_lock)}"
             for only in ("", self.id.equals("id"))
@@ -353,6 +340,16 @@ class LeaseStatements(MysqlStatements):
             others = all_of(expired, f"({self.id.among('held')}) IS NOT TRUE")
             source = self._found("", others, [self.table.id])
             self.lock_expired = f"SELECT {self.id.ref} {source} WHERE {expired}{self.claim_lock}"
+
+    def _hint(self, index: IndexSpec) -> str:
+        indexes = self.schema.indexes
+        return _forced(next((each.name for each in indexes if index.is_served_by(sorted_by(each, indexes))), None))
+
+    def claim_heads_of(self, keys: Sequence[str]) -> str:
+        """Like `claim`, for the heads of the keys in these parameters, as far as this session has locked them."""
+        heads = " UNION ALL ".join(f"SELECT {self._keys.head(f'%({name})s')} AS found_0" for name in keys)
+        rows = f"({heads}) AS found STRAIGHT_JOIN {self.schema.by_key(self.table.id)} ON {self.id.ref} = found.found_0"
+        return f"{self.expiry}, {', '.join(self.selected())} FROM {rows} WHERE {self._guarded}{self.claim_lock}"
 
     def _found(self, hint: str, where: str, names: Sequence[str]) -> str:
         """Return a FROM clause that finds rows in a subquery, to which no locking clause applies, and joins them by id.

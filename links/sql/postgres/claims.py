@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Hashable, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from operator import length_hint
 from typing import Any, Final
 
@@ -101,11 +101,13 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         self._plans.busy = len(results[-1].rows) == (1 if self.queue.table.fifo else limit)
         return await self._claimed(session, results)
 
-    async def claim_heads(self, session: PostgresSession, ids: Sequence[Any]) -> list[ClaimedRow]:
+    async def claim_heads(
+        self, session: PostgresSession, heads: Mapping[Any, Any], skip: ClaimFilter
+    ) -> list[ClaimedRow]:
         self._plans.busy = True
         await self._check_plans(session)
         statements = self.queue.statements
-        parameters = {"group": self.queue.group, "lease": self._lease, "ids": array(ids)}
+        parameters = {"group": self.queue.group, "lease": self._lease, "ids": array([*heads])}
         _, claim = await session.pipeline(
             (statements.guard_keys, parameters), (statements.claim_heads, parameters), binary=statements.binary
         )
@@ -301,7 +303,7 @@ class PostgresCustomLocks(PostgresAdvisoryLocks):
         skip.complete = False
         while not skip.complete:  # each round adds to `tried`
             parameters = self._parameters(limit + _LOOKAHEAD, skip) | {"tried": tried}
-            candidates = (await session.execute(self.queue.statements.keys, parameters)).rows
+            candidates = (await session.execute(self.queue.statements.key_texts, parameters)).rows
             for row_id, key in candidates:
                 if key not in tried:
                     tried.append(key)

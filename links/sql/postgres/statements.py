@@ -449,7 +449,7 @@ class AdvisoryStatements(PostgresStatements):
         claim: Lock up to `wanted` of the first `limit` rows. See `_claim`.
         claim_unlocked: The same, ignoring rows whose lock is held. Slower, because it reads all of the server's locks.
         claim_one: The same, for the row `id`.
-        keys: For custom locks, select the id and key text of the next rows whose keys are not in `tried`.
+        key_texts: For custom locks, select the id and key text of the next rows whose keys are not in `tried`.
         take: For custom locks, count the attempt of the row `id`. Returns whether that worked, and `selected`.
     """
 
@@ -462,7 +462,7 @@ class AdvisoryStatements(PostgresStatements):
         self._inner, self._outer = self._claimed_columns("m", "t.attempt")
         self.claim, self.claim_one = self._claim(), self._claim(one)
         self.claim_unlocked = self._claim(f"{self._key} NOT IN (SELECT key FROM held)", _HELD)
-        self.keys = f"SELECT {self.id.as_id}, {text} {self.next_rows(f'NOT ({text} = ANY (%(tried)s::text[]))')}"
+        self.key_texts = f"SELECT {self.id.as_id}, {text} {self.next_rows(f'NOT ({text} = ANY (%(tried)s::text[]))')}"
         self.take = (
             f"WITH {self._take(one)} SELECT t.c0 IS NOT NULL, {self._outer} FROM mine m LEFT JOIN taken t USING (c0)"
         )

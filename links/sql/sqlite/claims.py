@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Generator, Iterable, Sequence
+from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, cast
@@ -60,9 +60,12 @@ class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
             sql = statements.claim if only is None else statements.claim_one
             return await self._take(session, await self._select(session, sql, limit, skip, only))
 
-    async def claim_heads(self, session: SqliteSession, ids: Sequence[Any]) -> list[ClaimedRow]:
+    async def claim_heads(
+        self, session: SqliteSession, heads: Mapping[Any, Any], skip: ClaimFilter
+    ) -> list[ClaimedRow]:
         async with session.atomic():
-            found = await session.execute(self.queue.statements.claim_heads, {"group": self.queue.group, "ids": [*ids]})
+            parameters = {"group": self.queue.group, "ids": [*heads]}
+            found = await session.execute(self.queue.statements.claim_heads, parameters)
             return await self._take(session, found.rows)
 
     async def _take(self, session: SqliteSession, found: Sequence[Any]) -> list[ClaimedRow]:

@@ -48,6 +48,12 @@ def keyed(text, delay=None):
     return OutgoingMessage(text.encode(), key=text.rpartition("/")[0] or None, deliver_after=delay)
 
 
+def laps(pages):
+    """Count the searches of all keys, given the calls of `KeyTurns.advance`."""
+    assert len(pages) > 1
+    return sum(after is None for _, _, after, *_ in pages)
+
+
 def texts(received):
     return sorted(each.delivery.body.decode() for each in received)
 
@@ -121,10 +127,10 @@ async def test_three_consumers_keep_each_keys_order_through_every_outcome(site, 
 
 
 @everywhere
-@pytest.mark.parametrize("others", [2, 20])
-async def test_keys_take_turns_and_need_no_poll(site, others):
+@pytest.mark.parametrize(("others", "depth"), [(2, 3), (20, 3), (13, 17)])
+async def test_keys_take_turns_and_need_no_poll(site, others, depth):
     keys = ["busy", *(f"k{number:02}" for number in range(others))]
-    await publish(site, *(f"busy/{n}" for n in range(30)), *(f"{key}/{n}" for key in keys[1:] for n in range(3)))
+    await publish(site, *(f"busy/{n}" for n in range(40)), *(f"{key}/{n}" for key in keys[1:] for n in range(depth)))
     seen = []
 
     async def handle(delivery):
@@ -132,8 +138,8 @@ async def test_keys_take_turns_and_need_no_poll(site, others):
 
     queue = site.broker().queue(WORK, poll_interval=NEVER)
     async with open_runtime(Subscription(queue, handle, policy=POLICY)) as runtime:
-        await runtime.wait_for("work", acked=30 + 3 * others, within=30)
-    assert seen == keys * 3 + ["busy"] * 27
+        await runtime.wait_for("work", acked=40 + depth * others, within=30)
+    assert seen == keys * depth + ["busy"] * (40 - depth)
 
 
 @everywhere
@@ -247,7 +253,7 @@ async def test_many_waiting_keys_are_not_searched_for_each_message(site, monkeyp
         await broker.publisher(WORK).send(keyed("new/0"))
         await runtime.wait_for("work", acked=21, within=30)
     assert seen == [*(f"k30x/{n}" for n in range(20)), "new/0", "new/0"]
-    assert len(pages) == 8  # one lap
+    assert laps(pages) == 1
 
 
 @everywhere
@@ -270,7 +276,7 @@ async def test_an_idle_table_with_many_keys_that_are_due_later_is_searched_once(
     async with consumer(site) as link:
         for _ in range(3):
             assert await next_after_marker(site, link) == []
-    assert len(pages) == 8
+    assert laps(pages) == 1
 
 
 @everywhere

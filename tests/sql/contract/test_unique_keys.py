@@ -6,6 +6,7 @@ import re
 from contextlib import AsyncExitStack
 
 import attrs
+import pymysql
 import pytest
 import sqlalchemy
 import trio
@@ -83,9 +84,16 @@ async def test_racing_consumers_lose_no_replacement_and_handle_nothing_that_was_
                 setattr(connection, *(("autocommit", True) if site.backend.postgres else ("isolation_level", None)))
 
             def call(name, *arguments):
-                result = {"cancel": cancel, "replace": replace}[name](connection, WORK, *arguments)
-                connection.commit()
-                return result
+                for _ in range(10):  # as the manual advises for MySQL
+                    try:
+                        result = {"cancel": cancel, "replace": replace}[name](connection, WORK, *arguments)
+                    except pymysql.OperationalError as error:
+                        assert error.args[0] == pymysql.constants.ER.LOCK_DEADLOCK  # noqa: PT017 -- or else raise
+                        connection.rollback()
+                    else:
+                        connection.commit()
+                        return result
+                raise AssertionError("every attempt ended in a deadlock")
 
             write(key, call)
 
