@@ -115,7 +115,7 @@ class Schedule:
             tick: A result of `next_tick`.
 
         Returns:
-            The name and the time, such as `cleanup@2027-01-01T03:00:00+00:00`.
+            The name, `@`, and the time in UTC as ISO 8601.
         """
         return f"{self.name}@{tick.astimezone(UTC).isoformat()}"
 

@@ -91,7 +91,7 @@ class Sampler:
         due = sorted((-math.inf, dead, name) for name in subscriptions for dead in (False, True))
         try:
             while True:  # until cancelled
-                await trio.sleep_until(due[0][0])
+                await trio.sleep_until(due[0][0] if due else math.inf)  # a runtime may have only schedules
                 if runtime.draining:
                     await trio.sleep_forever()
                 _, dead, name = due[0]

@@ -201,7 +201,7 @@ class SqlBroker(Broker):
           and `:group` (the row's group, or the destination's name for `"dead_letter"`).
         * `"claim"` returns the ids of at most `:limit` rows. It must set their `locked_until` to `:until` or, with
           `RowLock`, lock them. It can also use `:now` and `:group`. Returned rows that are not held or not eligible are
-          skipped. Not supported with `AdvisoryLock` or FIFO tables.
+          skipped. Not supported with `AdvisoryLock`, or with FIFO or ordered tables.
         * `"fetch"` returns the content of row `:id` under the table's column names, and can also use `:group`. It
           requires `"claim"`. Except on PostgreSQL, `"claim"` also requires `"fetch"`.
         * `"extend"` sets `locked_until` to `:until` if it still equals `:token`. It has the settlement parameters

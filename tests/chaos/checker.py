@@ -381,6 +381,33 @@ def reports_are_true(case):
             yield Miss("reports", "A message was delivered although its publish was refused.", publish.message)
 
 
+def by_key(case, publishes):
+    groups = {}
+    for each in publishes:
+        groups.setdefault(case.configuration.key_of(each.message), []).append(each)
+    return groups.values()
+
+
+def serial_keys(case):
+    """A handler that a fault has cancelled may still be ending."""
+    for group in by_key(case, case.publishes) if case.configuration.keys else ():
+        calls = sorted((each for each in case.calls(*group) if each.outcome != "Cancelled"), key=lambda e: e.process)
+        for earlier, later in pairwise(calls):
+            if earlier.process == later.process and later.start < earlier.end:
+                yield Miss("order", "One process handled two messages of a key at once.", later.message)
+
+
+def ticks_once(case):
+    episode, first, seen = case.episode, {}, False
+    for name, time, tick, row in case.history.ticks:
+        during = name == case.configuration.name and episode.began <= time <= episode.ended
+        seen |= during
+        if first.setdefault((name, tick), row) != row and during:
+            yield Miss("ticks", "A tick was published twice.", tick)
+    if case.configuration.jobs and not seen:
+        yield Miss("ticks", "No tick was delivered.")
+
+
 def order(case):
     if not case.configuration.ordered:
         return
@@ -388,13 +415,13 @@ def order(case):
     def keeps_its_place(publish):
         """`Backoff` delays a row whose handler has raised, and a delayed row moves behind those that are due."""
         undelayed = (*CONCLUSIVE, "Retry", "Cancelled", None)
-        return not case.configuration.claim or all(call.outcome in undelayed for call in case.calls(publish))
+        return not case.configuration.fifo or all(call.outcome in undelayed for call in case.calls(publish))
 
     ordered = list(filter(keeps_its_place, case.confirmed))
-    handled = [each for each in ordered if case.history.conclusions(each.message)]
-    for earlier, later in pairwise(handled):
-        if case.calls(later)[0].start < case.history.conclusions(earlier.message)[0].end:
-            yield Miss("order", "A message started before an earlier one was concluded.", later.message)
+    for group in by_key(case, (each for each in ordered if case.history.conclusions(each.message))):
+        for earlier, later in pairwise(group):
+            if case.calls(later)[0].start < case.history.conclusions(earlier.message)[0].end:
+                yield Miss("order", "A message started before an earlier one was concluded.", later.message)
     place = {each.message: number for number, each in enumerate(ordered)}
     for earlier, later in pairwise(message for message in case.leftovers.effects if message in place):
         if place[later] < place[earlier]:
@@ -402,13 +429,14 @@ def order(case):
 
 
 def one_holder(case):
-    """Two calls share a message, or a FIFO group, only if the fault has ended the first one's lease or connection."""
+    """Two calls share a message, FIFO group or ordered key only if the fault has ended the first one's claim."""
     configuration, episode = case.configuration, case.episode
     if configuration.relay:
         return  # two copies of a message have two leases
     # A lease is renewed after a third of its length on SQL, and after at most 60% on Pub/Sub.
     expiry = episode.injected + configuration.lease * (0.5 if configuration.claim else 0.3)
-    groups = [case.publishes] if configuration.ordered and configuration.claim else [[e] for e in case.publishes]
+    exclusive = configuration.ordered and configuration.claim
+    groups = by_key(case, case.publishes) if exclusive else [[each] for each in case.publishes]
     for group in groups:
         running, copied = [], math.inf
         for call in case.calls(*group):
@@ -461,6 +489,8 @@ RULES = (
     work_resumes,
     reports_are_true,
     order,
+    serial_keys,
+    ticks_once,
     one_holder,
     no_early_retry,
 )

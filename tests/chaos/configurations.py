@@ -3,6 +3,8 @@
 To add one, list it here. If it needs more than these fields say, build it in its transport's module in `app`.
 """
 
+import zlib
+
 import attrs
 
 from tests.chaos.messages import BAD, LAST, PLAIN, RETRY, THROTTLED
@@ -16,6 +18,8 @@ SQL_RECOVERY = 30.0
 BROKER_RECOVERY = 75.0
 """How long a broker's queue may take. Artemis needs a minute to notice that a consumer has vanished."""
 BREAKER_AFTER, BREAKER_WAIT, BREAKER_MAX_WAIT = 3, 0.5, 2.0
+TICK = 1.0
+"""The interval of the schedule that both workers run for `jobs`."""
 SERVICE_RETRY = 0.5
 """The delay after a `ServiceError` under a breaker. Without the breaker, an outage of 4 s would use up all attempts."""
 
@@ -38,6 +42,10 @@ class Configuration:
     """Whether the handler writes an effect in its handler transaction."""
     ordered: bool = False
     """Whether the messages must be handled in order, one at a time."""
+    keys: int = 0
+    """How many keys the messages have, if each is `ordered` on its own, or else handled with `serial_by`."""
+    jobs: str = ""
+    """On SQL: the call with which messages are published under their ids as unique keys, beside a schedule."""
     batch: bool = False
     """Whether it is a `BatchSubscription`, which always has `isolate_failures`."""
     breaker: str = ""
@@ -57,6 +65,14 @@ class Configuration:
     @property
     def dead_letters(self):
         return f"dead_{self.queue}"
+
+    @property
+    def fifo(self):
+        return self.ordered and bool(self.claim) and not self.keys
+
+    def key_of(self, message):
+        """Return the key of a message, or None if all have that of their route."""
+        return f"key-{zlib.crc32(message.encode()) % self.keys}" if self.keys else None
 
     @property
     def lease(self):
@@ -96,6 +112,8 @@ CONFIGURATIONS = (
     Configuration("lease-tx", SQL, claim="lease", transaction=True),
     Configuration("lease-batch", SQL, claim="lease", batch=True),
     Configuration("lease-fifo", SQL, claim="lease", ordered=True),
+    Configuration("ordered", SQL, claim="lease", ordered=True, keys=4, jobs="publish_unique"),
+    Configuration("serial", SQL, claim="lease", keys=4, jobs="replace"),
     Configuration("row-lock", SQL_SERVERS, claim="row lock"),
     Configuration("row-lock-tx", SQL_SERVERS, claim="row lock", transaction=True),
     Configuration("row-lock-batch", SQL_SERVERS, claim="row lock", batch=True),
@@ -112,6 +130,7 @@ CONFIGURATIONS = (
     Configuration("breaker-batch", SQL_SERVERS, claim="row lock", batch=True, breaker="shared"),
     Configuration("breaker-batch", ("sqlite",), claim="lease", batch=True, breaker="shared"),
     Configuration("hold", AMQP, delays="Hold"),
+    Configuration("serial", AMQP, delays="Hold", keys=4),
     Configuration("hold-batch", AMQP, delays="Hold", batch=True),
     Configuration("hold-classic", ("rabbitmq",), delays="Hold", classic=True),
     Configuration("native", ("rabbitmq",), delays="Native"),
@@ -122,6 +141,7 @@ CONFIGURATIONS = (
     Configuration("inbox", ("artemis",), delays="Scheduled", transaction=True, inbox="pool", breaker="shared"),
     Configuration("breaker-batch", AMQP, delays="Hold", batch=True, breaker="shared"),
     Configuration("plain", PUBSUB),
+    Configuration("serial", ("pubsub",), keys=4),
     Configuration("batch", PUBSUB, batch=True),
     Configuration("ordered", PUBSUB, ordered=True),
     Configuration("inbox", PUBSUB, transaction=True, inbox="pool", breaker="shared"),

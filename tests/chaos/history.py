@@ -144,6 +144,8 @@ class History:
     exits: list = attrs.field(factory=list)
     leftovers: dict = attrs.field(factory=lambda: defaultdict(Leftovers))
     """By configuration."""
+    ticks: list = attrs.field(factory=list)
+    """For each delivery of a schedule's message: the configuration, when it came, its tick and its row's id."""
     _running: dict = attrs.field(factory=dict)
 
     def add(self, record):
@@ -167,6 +169,8 @@ class History:
                 call.end, call.outcome = time, record["outcome"]
                 call.delay, call.counted = record.get("delay", DELAY), record.get("counted", True)
                 call.skipped = record["skipped"]
+            case {"event": "tick"}:
+                self.ticks.append((record["configuration"], time, record["tick"], record["row"]))
             case {"event": "health", "health": health}:
                 self.samples += [Sample(process, name, time, *state) for name, state in health.items()]
 

@@ -21,6 +21,7 @@ class Story:
         self.episode = Episode("fault", 0.0, INJECTED, HEALED, ENDED, emptied={name: HEALED + 2}, **effects)
         self.history.episodes.append(self.episode)
         self.server = self.history.leftovers[name]
+        self.history.ticks.append((name, 1.0, "first", "1"))
 
     def publish(self, message, time=1.0, kind=PLAIN, result="confirmed"):
         self.history.publishes[message] = Publish(message, self.name, "fault", kind, time, time + 0.01, result)
@@ -221,6 +222,33 @@ def test_only_a_delayed_row_may_be_overtaken(outcome, missed):
     story.call("first", 1.5, outcome)
     story.handled("second", 2)
     story.call("first", 6, attempt=2)
+    assert story.missed() == missed
+
+
+@pytest.mark.parametrize(("second", "missed"), [("m5", ["order"]), ("m1", [])])
+def test_an_ordered_table_keeps_the_order_of_each_key_even_after_a_delay(second, missed):
+    story = Story("ordered")
+    assert (CONFIGURATIONS["ordered"].key_of(second) == CONFIGURATIONS["ordered"].key_of("m7")) == bool(missed)
+    story.publish("m7", 1, RETRY)
+    story.call("m7", 1.5, "RetryAfter")
+    story.handled(second, 2)
+    story.call("m7", 6, attempt=2)
+    assert story.missed() == missed
+
+
+@pytest.mark.parametrize(("process", "missed"), [("a-1", ["order"]), ("b-1", [])])
+def test_serial_by_allows_a_key_once_per_process(process, missed):
+    story = Story("serial")
+    for message, where in (("m7", "a-1"), ("m5", process)):
+        story.publish(message)
+        story.call(message, 2, process=where)
+    assert story.missed() == missed
+
+
+@pytest.mark.parametrize(("rows", "missed"), [("11", []), ("12", ["ticks"]), ("", ["ticks"])])
+def test_a_tick_may_be_delivered_twice_but_not_published_twice(rows, missed):
+    story = Story("serial")
+    story.history.ticks = [("serial", 2.0, "tick", row) for row in rows]
     assert story.missed() == missed
 
 

@@ -35,6 +35,7 @@ SOURCES = {
     "All: Turn to isolate": constant("actors.supervision.isolation:LOCK_TIMEOUT"),
     "All: Grace period": default("actors:Runtime", "grace"),
     "All: Closing": default("actors:Runtime", "close_timeout"),
+    "All: Schedule": constant("actors.supervision.scheduler:_PATIENCE"),
     "All: Portal start-up": default("actors.portal:Portal", "start_timeout"),
     "All: Operator call": constant("actors.admin.queues:RESPONSE_TIMEOUT"),
     "All: Depth sample": constant("actors.monitoring.sampler:_TIMEOUT"),

@@ -41,6 +41,7 @@ ONLY_WITHOUT_INBOX = {"size", "wait", "isolate"}
 """An inbox refuses batches."""
 ONLY_WITHOUT_KEYS = {*ONLY_WITHOUT_INBOX, "alone"}
 """So does `serial_by`, which also refuses a connection per delivery."""
+ONLY_WITH_JOBS = {"job", "schedule"}
 
 
 def action(weight: float, **choices: Sequence[Any]) -> Callable[[Any], Any]:
@@ -96,6 +97,38 @@ async def publish(world: World, step: Any) -> None:
         process.nursery.start_soon(send, process.broker, messages)
 
 
+@action(
+    14,
+    call=("publish_unique", "replace", "replace", "cancel"),
+    name=("x", "x", "y"),
+    process=PROCESSES,
+    priority=(None, -1, 1),
+    delay=(None, None, 10, 500),
+    seconds=(0, 1, 30),
+    result=("ack", "ack", "raise", "delay", "dead letter", "crash"),
+)
+async def job(world: World, step: Any) -> None:
+    """Publish, replace or cancel by a unique key."""
+    name = f"m{len(world.messages)}".encode()
+    sent = OutgoingMessage(name, {"name": name, "event": name})
+    message = world.messages[name] = Message("a", sent, step.seconds, step.result, 1)
+
+    async def run(broker: Client) -> None:
+        publisher = broker.publisher("a")
+        with trio.move_on_after(60), suppress(LinkError):
+            if step.call == "cancel":
+                result = await publisher.cancel(step.name)
+            else:
+                options = {"priority": step.priority, "delay": step.delay}
+                result = await getattr(publisher, step.call)(step.name, name, sent.headers, **options)
+                message.confirmed = result is not False and not broker.crashed
+            if not broker.crashed:
+                world.notify("job", step, message, result)
+
+    process = await world.process(step.process)
+    process.nursery.start_soon(run, process.broker)
+
+
 # --- workers
 
 
@@ -119,6 +152,7 @@ async def publish(world: World, step: Any) -> None:
     isolate=(False, True),
     within=(None, None, 8, 50),
     keys=(0, 1, 2, 2, 5),
+    schedule=(False, True, True),
 )
 async def start(world: World, step: Any) -> None:
     await world.start(step)

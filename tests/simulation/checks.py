@@ -5,6 +5,7 @@ A check is a function that asserts. It runs at one kind of moment:
 * `idle()`: no task can run, and the clock is about to advance. So this follows every step, and all that it leads to.
 * `start(consumer, batch)`: a handler is called.
 * `store(queue, message, outgoing)`: the server stores a message.
+* `job(step, message, result)`: a call with a unique key has returned.
 * `call(call)`: an operator's call has ended.
 * `exit(worker)`: a runtime has ended, other than by a crash.
 * `end()`: the history is over, and the queues are empty.
@@ -24,11 +25,13 @@ from links.memory import Returned, Settled
 from settlement import Ack, OutgoingMessage
 from settlement.groups import leaves
 from tests.simulation.actions import visible_state
+from tests.simulation.server import EPOCH
 from tests.simulation.world import (
     CLOSE_TIMEOUT,
     DEAD,
     HAS_STATES,
     MAX_WAIT,
+    TICK,
     Call,
     Consumer,
     Message,
@@ -132,7 +135,7 @@ def may_have_the_copy(visit: Visit) -> bool:
 @check("idle")
 def nothing_is_lost(world: World) -> None:
     for message in world.messages.values():
-        if message.confirmed and not message.stored:
+        if message.confirmed and not (message.stored or message.withdrawn):
             visits = message.visits
             if world.database is None or not any(map(is_acknowledged, visits)):  # otherwise its write is checked
                 assert any(map(is_finished, visits)) or any(map(may_have_the_copy, visits)), f"{message} is gone"
@@ -610,3 +613,47 @@ def tools_say_what_they_missed(world: World, call: Call) -> None:
     elif call.name == "replay":
         report = call.result
         assert report.incomplete or report.failed or not stayed, f"the replay silently left {stayed}"
+
+
+# --- Unique keys and schedules
+
+
+@check("job")
+def the_latest_call_decides_a_key(world: World, step: Any, message: Message, result: Any) -> None:
+    ids = [each for _, key, each in world.server.keyed if key == step.name and each in world.stored]
+    holders = [world.stored[each][1] for each in ids]
+    if step.call == "publish_unique":
+        assert (message in holders) == result, f"publish_unique returned {result} for {message}"
+        assert result or holders, f"{message} was refused although its key is free"
+    elif step.call == "replace":
+        assert holders[-1:] == [message], f"{message} did not get its key"
+    if step.call != "publish_unique":  # one that has been delivered may have lost its key
+        left = [each for each in holders if each is not message and not each.visits]
+        assert not left, f"{step.call} left {left[0]} waiting"
+
+
+@check("idle")
+def no_tick_is_published_twice(world: World) -> None:
+    counts = Counter(key for _, key, _ in world.server.keyed if key.startswith("tick@"))
+    assert max(counts.values(), default=1) == 1, f"{counts.most_common(1)}"
+
+
+@check("start")
+def no_tick_is_early(world: World, _consumer: Consumer, batch: list[Visit]) -> None:
+    for tick, message in world.ticks.items():
+        early = (tick - EPOCH).total_seconds() - now() > ROUNDING
+        assert not (early and any(each.message is message for each in batch)), f"{message} started before {tick}"
+
+
+@check("idle")
+def the_next_tick_is_waiting(world: World) -> None:
+    def lacks_it(each: Consumer) -> bool:
+        worker = each.worker
+        if not worker.options.schedule or worker.health.state != "running":
+            return False
+        reported = any(problem.name in ("tick", worker.process.broker.name) for problem in worker.health.problems)
+        ahead = (message for tick, message in world.ticks.items() if 0 < (tick - EPOCH).total_seconds() - now() <= TICK)
+        return not reported and not any(message.stored for message in ahead)
+
+    for consumer, since in lasting(world, "no tick", lacks_it):
+        assert world.next_time - since < 2 * SOON, f"{consumer} has published no tick since {since:g} s, silently"

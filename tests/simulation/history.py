@@ -13,7 +13,14 @@ import attrs
 import trio
 
 from tests.faults.schedule import same_schedule, seeded_rng
-from tests.simulation.actions import ACTIONS, ONLY_WITH_INBOX, ONLY_WITHOUT_INBOX, ONLY_WITHOUT_KEYS, wind_up
+from tests.simulation.actions import (
+    ACTIONS,
+    ONLY_WITH_INBOX,
+    ONLY_WITH_JOBS,
+    ONLY_WITHOUT_INBOX,
+    ONLY_WITHOUT_KEYS,
+    wind_up,
+)
 from tests.simulation.checks import CHECKS
 from tests.simulation.world import World
 
@@ -50,11 +57,14 @@ class Failure:
         return f"{self.check} failed at {self.time:g} s: {self.text}"
 
 
-def draw(seed: int, *, inbox: bool = False, keys: bool = False) -> History:
+def draw(seed: int, *, inbox: bool = False, keys: bool = False, jobs: bool = False) -> History:
     """Draw a history. Each leaves out some actions and options, so that the others meet more often."""
     rng = seeded_rng(seed)
     unused = (ONLY_WITHOUT_INBOX if inbox else ONLY_WITH_INBOX) | (ONLY_WITHOUT_KEYS if keys else {"keys"})
-    names = [name for name in ACTIONS if name not in unused and (name in ("start", "publish") or rng.random() < 0.55)]
+    unused |= set() if jobs else ONLY_WITH_JOBS
+    names = [
+        name for name in ACTIONS if name not in unused and (name in ("start", "publish", "job") or rng.random() < 0.55)
+    ]
     weights = [ACTIONS[name].weight for name in names]
     options = ("size", "rate", "limit", "lease", "alone", "copies", "process", "breaker")
     plain = {key for key in options if rng.random() < 0.3} | unused

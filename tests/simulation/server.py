@@ -4,12 +4,18 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import asynccontextmanager
+from datetime import UTC, datetime, timedelta
 from typing import Any
+
+import trio
 
 from links.errors import ConnectionBroken
 from links.memory import Entry, MemoryBroker, MemoryLink, MemoryQueue
 from links.memory.store import MemoryStore
 from settlement import OutgoingMessage
+
+EPOCH = datetime(2030, 1, 1, tzinfo=UTC)
+"""The date at which every history starts."""
 
 
 class Log(list[Entry]):
@@ -37,11 +43,19 @@ class Server(MemoryBroker):
         self.log = Log(logged)
         self.links: dict[MemoryLink, str] = {}
         """The name under which each link was attached."""
+        self.keyed: list[tuple[str, str, str]] = []
+        """The queue, unique key and id of each message that was stored with such a key."""
 
         class Store(MemoryStore):
-            def add(self, outgoing: OutgoingMessage) -> None:
-                super().add(outgoing)
+            def add(self, outgoing: OutgoingMessage) -> Any:
+                message = super().add(outgoing)
                 stored(self.name, str(self.broker.published), outgoing)
+                return message
+
+            def add_unique(self, outgoing: OutgoingMessage, unique_key: str) -> Any:
+                if message := super().add_unique(outgoing, unique_key):
+                    self.broker.keyed.append((self.name, unique_key, message.id))
+                return message
 
         self._stores = {name: Store(name, self) for name in queues}
 
@@ -59,6 +73,9 @@ class Client(MemoryBroker):
         """Drop the connection, which counts an attempt for all that it held. Later calls reach only empty queues."""
         self.sever_connection()
         self.crashed = True
+
+    def current_time(self) -> datetime:
+        return EPOCH + timedelta(seconds=trio.current_time())
 
     def store(self, name: str) -> MemoryStore:
         return super().store(name) if self.crashed else self.server.store(name)

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 
 from links.abc import Depth
 from links.sql.engine.handler_tx import InboxTransaction
@@ -33,6 +34,8 @@ SEEDS_WITH_INBOX = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_
 FULL_WITH_KEYS = 40
 SEEDS_WITH_KEYS = chosen("SETTLEMENT_SEED", range(3, 3 + sized(fast=3, full=FULL_WITH_KEYS, long=2000)))
 """Seed 2 passes too, but its breaker probes for hours of virtual time, which is slow."""
+FULL_WITH_JOBS = 30
+SEEDS_WITH_JOBS = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_JOBS, long=2000)))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -55,6 +58,30 @@ def test_the_promises_hold_with_serial_by(seed: int) -> None:
     history = draw(seed, inbox=seed % 5 == 4, keys=True)
     if failure := play(history):
         pytest.fail(explain(history, failure), pytrace=False)
+
+
+@pytest.mark.parametrize("seed", SEEDS_WITH_JOBS)
+def test_the_promises_hold_with_unique_keys_and_schedules(seed: int) -> None:
+    history = draw(seed, keys=seed % 3 == 2, jobs=True)
+    if failure := play(history):
+        pytest.fail(explain(history, failure), pytrace=False)
+
+
+PLANTED_IN_JOBS = {
+    "the_latest_call_decides_a_key": ("links.memory.store.MemoryStore.withdraw", lambda *_: None),
+    "no_tick_is_published_twice": ("links.memory.store.MemoryStore.add_unique", lambda self, new, _: self.add(new)),
+    "no_tick_is_early": ("links.memory.MemoryPublisher._delay", lambda *_: 1),
+    "the_next_tick_is_waiting": ("actors.supervision.scheduler.Scheduler.run", lambda _: trio.sleep_forever()),
+}
+
+
+@pytest.mark.parametrize("check", PLANTED_IN_JOBS)
+def test_a_planted_bug_is_found_in_jobs(check: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    starts = [("start", {"worker": number, "schedule": True, "then": 100}) for number in (0, 1)]
+    history = History(0, 3, [*starts, *[("job", {"call": "replace", "delay": 500, "then": 2})] * 2])
+    assert play(history) is None
+    monkeypatch.setattr(*PLANTED_IN_JOBS[check])
+    assert play(history, [check]).check == check
 
 
 def test_a_key_that_is_ignored_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -164,6 +191,7 @@ def test_a_full_run_makes_every_choice_of_every_action() -> None:
     steps = [step for seed in range(FULL) for step in draw(seed).steps]
     steps += [step for seed in range(FULL_WITH_INBOX) for step in draw(seed, inbox=True).steps]
     steps += [step for seed in range(3, 3 + FULL_WITH_KEYS) for step in draw(seed, keys=True).steps]
+    steps += [step for seed in range(FULL_WITH_JOBS) for step in draw(seed, keys=seed % 3 == 2, jobs=True).steps]
     for name, action in ACTIONS.items():
         for key in action.choices.keys() - {"then", "ticks"}:
             values = action.choices[key]

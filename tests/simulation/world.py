@@ -26,6 +26,8 @@ QUEUES = ("a", "b")
 DEAD = {queue: f"dead-{queue}" for queue in QUEUES}
 CLOSE_TIMEOUT = 5.0
 QUIET = 60.0
+TICK = 450
+"""The interval of the schedule that workers can have."""
 HAS_STATES = hasattr(actors, "SubscriptionState")
 """False for the release on which known_faults.py is run."""
 OUTCOMES = {"ack": Ack(), "retry": Retry(), "delay": RetryAfter(40), "drop": Drop(), "dead letter": DeadLetter()}
@@ -60,6 +62,8 @@ class Message:
     stored: set[str] = attrs.Factory(set)
     """The ids under which the server has it now, in any queue."""
     visits: list[Visit] = attrs.Factory(list)
+    withdrawn: bool = False
+    """Whether the server has removed it because it was cancelled or replaced."""
 
     def __str__(self) -> str:
         return self.sent.body.decode()
@@ -206,6 +210,7 @@ class World:
         self.messages: dict[bytes, Message] = {}
         self.stored: dict[str, tuple[str, Message]] = {}
         """The queue and the message of each id that the server has now."""
+        self.ticks: dict[Any, Message] = {}
         self.processes: dict[int, Process] = {}
         self.slots: dict[int, Worker] = {}
         """The latest worker in each of the deployment's places."""
@@ -327,6 +332,9 @@ class World:
         worker.consumers = [Consumer(f"{worker.name}.{queue}", queue, worker) for queue in options.queues]
         self.consumers.update({each.name: each for each in worker.consumers})
         limits = {"max_restarts": None, "outage_timeout": None} if options.patient and HAS_STATES else {}
+        if options.schedule:
+            publisher, headers = process.broker.publisher("a"), {"event": b"tick"}
+            limits["schedules"] = [actors.Schedule("tick", TICK, publisher, self._tick, headers)]
         worker.runtime = Runtime(
             *map(self._subscription, worker.consumers),
             grace=options.grace,
@@ -335,6 +343,12 @@ class World:
             **limits,
         )
         process.nursery.start_soon(self._run, worker)
+
+    def _tick(self, tick: Any) -> bytes:
+        if tick not in self.ticks:
+            sent = OutgoingMessage(b"m%d" % len(self.messages), {"event": b"tick"})
+            self.ticks[tick] = self.messages[sent.body] = Message("a", sent, 0, "ack", 1)
+        return self.ticks[tick].sent.body
 
     async def _run(self, worker: Worker) -> None:
         try:
@@ -498,6 +512,10 @@ class World:
                 consumer.visits[entry.id] = visit
                 consumer.held.append(visit)
                 consumer.served["delivered"] += 1
+        elif type(entry).__name__ == "Withdrawn":
+            _, message = self.stored.pop(entry.id)
+            message.stored.remove(entry.id)
+            message.withdrawn = True
         elif isinstance(entry, Settled | Returned):
             visit = self._visits.pop(entry.id)
             visit.end, visit.ended = entry, now()

@@ -219,7 +219,7 @@ class Inserter(ABC):
 
     @staticmethod
     @abstractmethod
-    def time(table: Table[Any], name: str, when: When, bind: Binding) -> str:
+    def time(table: Table[Any], name: str, when: When, bind: Binding, /) -> str:
         """Return an expression for a time that is right for a column, whatever its type, on any connection."""
 
     def key_sql(self, row: ApplicationRow, style: Style) -> UniqueKeySql:

@@ -71,7 +71,8 @@ class UniqueKeySql:
     """Makes a query see the row that an insert has just collided with."""
 
     def __init__(self, table: Table[Any], group: str | None, key: str, bind: Callable[[], Any]) -> None:
-        self.table, self._bind, self._name = table, bind, bind().name
+        self.table, self._bind = table, bind
+        self._name: Callable[..., str] = bind().name
         self._values = dict(zip(key_columns(table), [key] if group is None else [group, key], strict=True))
         self._source = self._name(*split_name(table.name))
 

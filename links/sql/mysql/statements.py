@@ -305,8 +305,18 @@ class LeaseStatements(MysqlStatements):
         guard_keys: Try to take a named lock for the key of each of the rows `ids`. Names are shared between versions.
     """
 
-    checked = ("claim", "take", "lock", "lock_to_extend", "extend", "read_leases", "count_leased", "lock_expired")
-    checked += ("guard_keys", "claim_heads")
+    checked = (
+        "claim",
+        "take",
+        "lock",
+        "lock_to_extend",
+        "extend",
+        "read_leases",
+        "count_leased",
+        "lock_expired",
+        "guard_keys",
+        "claim_heads",
+    )
 
     def __init__(self, spec: QueueSpec, schema: MysqlSchema) -> None:
         super().__init__(spec, schema)

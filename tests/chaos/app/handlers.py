@@ -100,7 +100,8 @@ class Handlers:
         # A message that a fault has already held up is not delayed, because that would count as time to recover.
         fresh = time.monotonic() < delivery.message["sent"] + DELAY
         if kind == RETRY and delivery.attempt == 1 and fresh:
-            return Retry() if self.configuration.ordered else RetryAfter(DELAY)  # a delayed row loses its place
+            loses_its_place = self.configuration.ordered and not self.configuration.keys
+            return Retry() if loses_its_place else RetryAfter(DELAY)
         if kind == LAST and delivery.attempt < MAX_ATTEMPTS and fresh:
             return Retry()
         if kind in (THROTTLED, LAST) and delivery.attempt <= MAX_ATTEMPTS and fresh:
@@ -113,7 +114,8 @@ class Handlers:
         calls, outcomes = [next(_numbers) for _ in deliveries], []
         for call, each in zip(calls, deliveries, strict=True):
             message = each.message["message"]
-            intact = each.headers.get(HEADER) == message.encode() and (each.key or None) == self.key
+            key = self.configuration.key_of(message) or self.key
+            intact = each.headers.get(HEADER) == message.encode() and (each.key or None) == key
             fields = {"intact": intact, "size": len(calls), "copy": "" if self.configuration.delays else each.id}
             self.journal.write("called", call=call, message=message, attempt=each.attempt, **fields)
         try:

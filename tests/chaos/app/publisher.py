@@ -1,6 +1,7 @@
 """The publisher process: one steady stream of messages for each configuration, one message at a time."""
 
 import random
+from functools import partial
 from itertools import count
 
 import trio
@@ -62,9 +63,13 @@ class Streams:
         journal = self._process.journal
         body, result, error = messages.encode(message, kind, padding), "confirmed", None
         journal.write("publishing", message=message, configuration=configuration.name, fault=self._fault, kind=kind)
+        publish, key = route.publisher.publish, configuration.key_of(message) or route.key
+        if configuration.jobs:
+            priority = {"priority": len(body) % 2} if configuration.jobs == "replace" else {}
+            publish = partial(getattr(route.publisher, configuration.jobs), message, **priority)
         try:
             with trio.fail_after(TIMEOUT):
-                await route.publisher.publish(body, {messages.HEADER: message.encode()}, key=route.key)
+                await publish(body, {messages.HEADER: message.encode()}, key=key)
         except (LinkError, trio.TooSlowError) as failure:
             result, error = "refused" if isinstance(failure, PublishNotAccepted) else "unknown", repr(failure)[:300]
         journal.write("published", message=message, result=result, error=error)

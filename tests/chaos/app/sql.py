@@ -18,9 +18,17 @@ def queue_table(configuration):
         retry_after="due",
         attempt="attempt",
         locked_until="locked_until" if configuration.claim == "lease" else None,
-        group="queue" if configuration.ordered else None,
-        fifo=configuration.ordered,
+        group="queue" if configuration.fifo else None,
+        fifo=configuration.fifo,
+        partition_key="partition_key" if configuration.keys else None,
+        ordered=configuration.ordered and not configuration.fifo,
+        unique_key="unique_key" if configuration.jobs else None,
+        priority="priority" if configuration.jobs == "replace" else None,
     )
+
+
+def ticks_table(configuration):
+    return Table.standard(f"{configuration.queue}_ticks", unique_key=True)
 
 
 def relay_table(configuration):
@@ -50,7 +58,7 @@ def route(configuration, url, folder):
     database, table, first = SqlBroker(url), queue_table(configuration), relay_table(configuration)
     broker = SqlBroker(side_file(configuration, folder)) if configuration.queue_is_aside else database
     claims = {"lease": Lease(LEASE), "row lock": RowLock(), "advisory lock": AdvisoryLock(table.name + "-{id}")}
-    group = GROUP if configuration.ordered else None
+    group = GROUP if configuration.fifo else None
     source = broker.queue(table, group=group, claim=claims[configuration.claim])
     publisher = broker.publisher(table, group=group)
     if configuration.relay == "outbox":

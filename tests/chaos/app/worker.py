@@ -6,21 +6,23 @@ from functools import cache, partial
 
 import trio
 
-from actors import BatchSubscription, Runtime, Subscription
-from links.sql import Inbox, SqlBroker
-from settlement import Backoff, Breaker, Policy, Retry, RetryAfter
+from actors import BatchSubscription, Runtime, Schedule, Subscription
+from links.sql import Inbox, Lease, SqlBroker
+from settlement import Backoff, Breaker, FailFast, Policy, Retry, RetryAfter
 from tests.chaos.app.gate import Gate
 from tests.chaos.app.handlers import Handlers
 from tests.chaos.app.process import Process
-from tests.chaos.app.sql import inbox_table, side_file
+from tests.chaos.app.sql import inbox_table, side_file, ticks_table
 from tests.chaos.children import GRACE
 from tests.chaos.configurations import (
     BREAKER_AFTER,
     BREAKER_MAX_WAIT,
     BREAKER_WAIT,
     CONCURRENCY,
+    LEASE,
     MAX_ATTEMPTS,
     SERVICE_RETRY,
+    TICK,
 )
 from tests.chaos.messages import ServiceError, outage_file
 
@@ -40,7 +42,7 @@ def make_runtime(process, gate, configuration, route):
     placeholder = "?" if on_sqlite or not route.database else "%s"
     handlers = Handlers(configuration, route.key, process.journal, gate, placeholder, outage_file(process.folder))
     locks_its_queue = configuration.transaction and on_sqlite and not configuration.queue_is_aside
-    alone = (configuration.ordered and configuration.claim) or locks_its_queue
+    alone = configuration.fifo or locks_its_queue
     # An immediate retry keeps a batch together, so that its neighbours would share all of a bad message's attempts.
     failures = {ServiceError: RetryAfter(SERVICE_RETRY) if configuration.breaker else Retry()}
     policy = Policy(
@@ -48,6 +50,8 @@ def make_runtime(process, gate, configuration, route):
     )
     options = {"decode": json.loads, "policy": policy, "concurrency": 1 if alone else CONCURRENCY}
     options["breaker"] = breaker_named(configuration.breaker)
+    if configuration.keys and not configuration.ordered:
+        options["serial_by"] = lambda delivery: configuration.key_of(delivery.message["message"])
     if configuration.batch:
         subscription = BatchSubscription(
             route.source, handlers.batch, size=5, wait=0.4, isolate_failures=True, **options
@@ -61,7 +65,19 @@ def make_runtime(process, gate, configuration, route):
         handler = route.outbox.tracked(handlers.one) if route.outbox else handlers.one
         subscription = Subscription(route.source, handler, **options)
     observers = [gate.observe, *([route.outbox.observe] if route.outbox else [])]
-    return Runtime(subscription, *route.relays, grace=GRACE, observers=observers)
+    others, schedules = ticking(process, configuration, route.database) if configuration.jobs else (route.relays, [])
+    return Runtime(subscription, *others, grace=GRACE, observers=observers, schedules=schedules)
+
+
+def ticking(process, configuration, broker):
+    """Return a subscription that records ticks, and their schedule."""
+
+    async def record(delivery):
+        process.journal.write("tick", configuration=configuration.name, tick=delivery.body.decode(), row=delivery.id)
+
+    table, policy = ticks_table(configuration), Policy(on_error=BACKOFF, on_undecodable=FailFast())
+    schedule = Schedule("tick", TICK, broker.publisher(table), lambda tick: tick.isoformat().encode())
+    return [Subscription(broker.queue(table, claim=Lease(LEASE)), record, policy=policy)], [schedule]
 
 
 async def consume(runtime, outbox):

@@ -13,7 +13,7 @@ import pymysql
 from pymysql.constants import ER
 
 from links.sql import Outbox, SqlBroker
-from tests.chaos.app.sql import GROUP, effects_table, queue_table, relay_table
+from tests.chaos.app.sql import GROUP, effects_table, queue_table, relay_table, ticks_table
 from tests.chaos.backends.base import Backend
 from tests.chaos.backends.tables import TIMEOUT, create_effects, read_effects, session_of, side_session
 from tests.chaos.history import Leftovers
@@ -57,6 +57,7 @@ class Sql(Backend):
                 statements += Outbox(relay_table(each), SqlBroker(self.address(each))).ddl_statements()
             elif each.relay:
                 statements += relay_table(each).ddl_statements(self.dialect)
+            statements += ticks_table(each).ddl_statements(self.dialect) if each.jobs else []
             with self.queue_session(each) as execute:
                 for statement in statements:
                     execute(statement)
@@ -66,7 +67,7 @@ class Sql(Backend):
     def _unfinished(self, configuration):
         """Return a query for the bodies of the unfinished messages."""
         query = f"SELECT body FROM {configuration.queue}"
-        if configuration.ordered:
+        if configuration.fifo:
             query += f" WHERE queue = '{GROUP}'"
         if configuration.relay:
             query += f" UNION ALL SELECT body FROM {configuration.queue}_relay"
@@ -85,7 +86,7 @@ class Sql(Backend):
 
     def leftovers(self, configuration):
         place = configuration.dead_letters
-        if configuration.ordered:
+        if configuration.fifo:
             place = f"{configuration.queue} WHERE queue = '{place}'"
         with self.session(configuration) as execute:
             effects, records = read_effects(execute, configuration)

@@ -1,0 +1,222 @@
+"""Schedules: their ticks, and how a runtime runs them. tests/sql/contract/test_schedules.py adds real databases."""
+
+from contextlib import AsyncExitStack
+from datetime import UTC, datetime, timedelta
+from itertools import pairwise
+
+import pytest
+import trio
+
+from actors import Runtime, Schedule, Subscription, open_runtime
+from actors.portal import Portal
+from links.abc import Publisher
+from links.errors import LinkRefused
+from links.memory import MemoryBroker, replay
+from settlement import Drop, OutgoingMessage, Policy
+from settlement.delivery import check_message
+
+pytestmark = pytest.mark.memory
+
+START = datetime(2027, 1, 1, 0, 0, 30, tzinfo=UTC)
+
+
+class Elsewhere(Publisher):
+    name = "jobs"
+
+    async def send(self, message):
+        pass
+
+
+async def nothing():
+    pass
+
+
+def memory(start=START):
+    broker = MemoryBroker(log=True)
+    broker.set_time(start)
+    return broker
+
+
+def stamped(broker, when=60, **options):
+    return Schedule("tick", when, broker.publisher("jobs"), lambda tick: f"{tick:%d %H:%M%z}".encode(), **options)
+
+
+def due(broker):
+    return [each.body.decode() for each in broker.ready("jobs")]
+
+
+@pytest.mark.parametrize(
+    ("day", "expression", "expected"),
+    [
+        ((3, 27), "30 2 * * *", ["27 02:30+0100", "28 03:00+0200", "29 02:30+0200"]),
+        ((10, 30), "30 2 * * *", ["30 02:30+0200", "31 02:30+0200", "01 02:30+0100"]),
+        ((3, 27), "*/30 1-3 28 * *", ["28 01:00+0100", "28 01:30+0100", "28 03:00+0200", "28 03:30+0200"]),
+        ((10, 30), "*/30 2 31 * *", ["31 02:00+0200", "31 02:30+0200", "31 02:00+0100", "31 02:30+0100"]),
+    ],
+)
+async def test_restarting_schedulers_publish_each_tick_once_across_daylight_saving_changes(
+    day, expression, expected, autojump_clock
+):
+    broker = memory(datetime(2027, *day, tzinfo=UTC))
+
+    async def keep_restarting(lifetime):
+        while True:
+            async with open_runtime(schedules=[stamped(broker, expression, zone="Europe/Berlin")]):
+                await trio.sleep(lifetime)
+
+    with trio.move_on_after(2.5 * 86_400):
+        async with trio.open_nursery() as nursery:
+            for lifetime in (1100, 7777, 86_400):
+                nursery.start_soon(keep_restarting, lifetime)
+    assert due(broker) == expected
+
+
+@pytest.mark.parametrize("when", ["30 2 * * *", "*/20 * * * *", "0 0,2,3 * * *", 7 * 60])
+@pytest.mark.parametrize("zone", ["Europe/Berlin", "Australia/Lord_Howe"])
+def test_processes_agree_on_the_next_tick_whenever_they_ask(when, zone):
+    schedule = Schedule("tick", when, nothing, zone=zone)
+    for day in ((3, 27), (4, 3), (10, 2), (10, 30)):
+        times = [datetime(2027, *day, tzinfo=UTC) + timedelta(minutes=13 * step, seconds=0.5) for step in range(220)]
+        for earlier, later in pairwise(times):
+            tick = schedule.next_tick(earlier)
+            assert tick > earlier
+            assert tick <= later or schedule.next_tick(later) == tick
+
+
+async def test_a_tick_is_delivered_on_time_and_the_first_one_of_a_downtime_waits(autojump_clock):
+    broker, seen = memory(), []
+
+    async def handle(delivery):
+        seen.append((delivery.body.decode()[3:8], f"{broker.current_time():%M:%S}"))
+        return Drop()
+
+    for _ in range(2):
+        subscription = Subscription(broker.queue("jobs"), handle, policy=Policy(on_undecodable=Drop()))
+        async with open_runtime(subscription, schedules=[stamped(broker)]):
+            await trio.sleep(100)
+        await trio.sleep(200)
+    assert seen == [("00:01", "01:00"), ("00:02", "02:00"), ("00:03", "05:30"), ("00:06", "06:00"), ("00:07", "07:00")]
+
+
+async def test_a_late_insert_is_not_published(autojump_clock):
+    """The process stalls until another has published the tick and it has been consumed."""
+    broker = memory()
+    broker.store("jobs").faults.slow_publishes = 20
+    async with open_runtime(schedules=[stamped(broker)]):  # the check takes 20 s, and the first insert ends at 01:10
+        await trio.sleep(80)
+    assert due(broker) == ["01 00:02+0000"]
+
+
+async def test_a_failure_to_publish_shows_in_health_until_it_ends(autojump_clock, caplog):
+    broker = memory()
+    async with open_runtime(schedules=[stamped(broker)]) as runtime:
+        await trio.sleep(1)
+        broker.close("jobs")
+        await trio.sleep(60)
+        (problem,) = runtime.health().problems
+        assert (problem.name, problem.operation, runtime.health().ready) == (
+            "tick",
+            "publishing the next message",
+            True,
+        )
+        broker.reopen("jobs")
+        await trio.sleep(40)
+        assert not runtime.health().degraded
+    assert due(broker) == ["01 00:01+0000", "01 00:02+0000"]
+    assert caplog.text.count("publishing the next message failed") == 1
+
+
+async def test_a_schedule_outlasts_an_outage_and_a_lost_confirmation(autojump_clock):
+    broker = memory()
+    async with open_runtime(schedules=[stamped(broker)]):
+        await trio.sleep(1)
+        broker.store("jobs").faults.lost_confirmations = 1
+        await trio.sleep(40)
+        broker.break_connects(5)
+        broker.sever_connection()
+        await trio.sleep(140)
+    assert due(broker) == ["01 00:01+0000", "01 00:02+0000", "01 00:03+0000"]
+
+
+async def test_the_waiting_tick_can_be_cancelled_as_the_manual_says(autojump_clock):
+    broker = memory()
+    async with open_runtime(schedules=[schedule := stamped(broker)]):
+        await trio.sleep(1)
+    async with broker.connect():
+        assert await schedule.target.cancel(schedule.unique_key(schedule.next_tick(broker.current_time())))
+    assert replay(broker.log).withdrawn == ("1",)
+
+
+async def test_a_function_is_called_at_each_tick_and_its_failure_is_reported_without_its_text(autojump_clock, caplog):
+    calls = []
+
+    async def purge():
+        calls.append(trio.current_time())
+        if len(calls) == 2:
+            raise RuntimeError("private")
+
+    async with open_runtime(schedules=[Schedule("purge", 3600, purge)]) as runtime:
+        while len(calls) < 2:  # noqa: ASYNC110 -- virtual time
+            await trio.sleep(600)
+        assert [*map(str, runtime.health().problems)] == ["purge: the scheduled call: it raised RuntimeError"]
+        await trio.sleep(3600)
+        assert not runtime.health().degraded
+    assert [later - earlier for earlier, later in pairwise(calls)] == pytest.approx([3600, 3600])
+    assert "RuntimeError: private" in caplog.text
+
+
+async def test_a_queue_that_refuses_the_message_fails_start_up():
+    broker = memory()
+    broker.close("jobs")
+    with pytest.raises(LinkRefused, match=r"schedule 'tick': .* is closed"):
+        async with AsyncExitStack() as stack:
+            await stack.enter_async_context(open_runtime(schedules=[stamped(broker)]))
+
+
+def test_a_portal_hosts_schedules_without_a_subscription():
+    broker = MemoryBroker()
+    with Portal(schedules=[stamped(broker, 0.01)]) as portal:
+        portal.call(_until_due, broker)
+
+
+async def _until_due(broker):
+    with trio.fail_after(30):
+        while not due(broker):  # noqa: ASYNC110 -- no event announces a due time
+            await trio.sleep(0.01)
+
+
+@pytest.mark.parametrize(
+    ("changes", "error", "message"),
+    [
+        ({"when": "61 * * * *"}, ValueError, "is invalid: bad minute"),
+        ({"when": "@daily"}, ValueError, "is invalid: wrong number of fields"),
+        ({"when": "0 0 30 2 *"}, ValueError, "is invalid: bad day-of-month"),
+        ({"when": "* * */20 * 1L"}, ValueError, "never matches"),
+        ({"when": 0}, ValueError, "when"),
+        ({"when": 1e-9}, ValueError, "between a millisecond and a year"),
+        ({"zone": "Mars/Olympus"}, ValueError, "zone must name a time zone"),
+        ({"zone": "../x"}, ValueError, "zone must name a time zone"),
+        ({"name": "x" * 201}, ValueError, "1 to 200 characters"),
+        ({"body": "text"}, ValueError, "must be bytes"),
+        ({"priority": "high"}, ValueError, "priority must be an integer"),
+        ({"target": nothing, "body": b"x"}, ValueError, "takes no body"),
+        ({"target": "jobs"}, TypeError, "must be a publisher or an async function"),
+        ({"target": Elsewhere()}, TypeError, "has no unique keys"),
+    ],
+)
+def test_bad_input_names_its_cause(changes, error, message):
+    with pytest.raises(error, match=message):
+        Schedule(**{"name": "tick", "when": 60, "target": MemoryBroker().publisher("jobs"), **changes})
+
+
+def test_a_runtime_refuses_misplaced_schedules():
+    schedule = Schedule("tick", 60, nothing)
+    with pytest.raises(ValueError, match="two schedules are named 'tick'"):
+        Runtime(schedules=[schedule, schedule])
+    with pytest.raises(TypeError, match="in schedules="):
+        Runtime(schedule)
+
+
+def test_a_transport_without_priorities_refuses_one():
+    with pytest.raises(ValueError, match="does not support priority"):
+        check_message(OutgoingMessage(b"", priority=1))

@@ -1,0 +1,37 @@
+"""The sign-up example does what its docstring says."""
+
+import sqlite3
+from contextlib import closing
+from datetime import UTC, datetime
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from examples import signup
+
+pytestmark = pytest.mark.sqlite
+
+
+def test_the_demonstration(capsys):
+    assert signup.main([]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    welcomed = ["user1@large.example", "user@small.example", "user2@large.example", "user3@large.example"]
+    assert [line.split()[1] for line in lines if line.startswith("welcome")] == welcomed
+    assert sorted(line for line in lines if not line.startswith("welcome")) == [
+        "delete user@small.example",
+        "remind user@small.example",
+    ]
+
+
+async def test_a_failed_request_leaves_neither_a_user_nor_a_job(tmp_path):
+    service = signup.Service(tmp_path / "signup.db", remind_after=-1)
+    await service.worker()
+    with pytest.raises(ValueError, match="delay"):
+        service.sign_up("small", "user@small.example")
+    with closing(sqlite3.connect(service.path)) as connection:
+        assert connection.execute("SELECT email FROM users UNION SELECT body FROM jobs").fetchall() == []
+
+
+async def test_the_cleanup_runs_at_night_by_default(tmp_path):
+    (schedule,) = (await signup.Service(tmp_path / "signup.db").worker()).schedules
+    assert schedule.next_tick(datetime.now(UTC)).astimezone(ZoneInfo("Europe/Berlin")).hour == 3
