@@ -48,6 +48,7 @@ class Encoded(OutgoingMessage):
         deliver_after: Ignored.
         original: Not used for encoding.
         durable: As in `OutgoingMessage`.
+        priority: Must be None.
     """
 
 

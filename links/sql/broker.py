@@ -302,7 +302,9 @@ class SqlBroker(Broker):
         group: str | None = None,
         dead_since: str | None = None,
     ) -> int:
-        """Permanently delete old finished rows, dead letters or inbox records. The broker must be open.
+        """Permanently delete old finished rows, dead letters or inbox records.
+
+        The broker must be open, except in a runtime's handler or `actors.Schedule`, where this opens it.
 
         Each transaction deletes up to 1,000 rows. Leased and locked rows are kept.
 
@@ -340,7 +342,8 @@ class SqlBroker(Broker):
         else:
             check_table(table)
             purge = Purge(catalog, table, age, group, dead_since)
-        keep_open(self)  # for a `Schedule`
+        if not self.is_open:
+            keep_open(self)
         total, after = 0, None
         while True:  # each batch continues after the previous one
             doing = f"purge of table {table.name!r} failed after deleting {total} row(s)"

@@ -12,6 +12,8 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final
 
+import attrs
+
 from links.abc import log
 from links.errors import PublishNotAccepted
 from links.sql.engine.catalog import Catalog
@@ -28,7 +30,10 @@ _REMEDY: Final = "use negative ids, or a table with text ids such as Table.stand
 
 def review_insert(table: Table[Any], row_id: Any) -> None:
     """Warn of an id for `insert(once=True)` in the generated range, if the definition tells that there is one."""
-    if type(row_id) is int and row_id > 0 and (table.id in table.generated or table == Table.standard(table.name)):
+    if type(row_id) is not int or row_id <= 0:
+        return
+    plain = attrs.evolve(table, priority=None, unique_key=None, ordered=False)  # type: ignore[misc]  # as in `renamed`
+    if table.id in table.generated or plain == Table.standard(table.name):
         _warn_of_insert(table.name)
 
 

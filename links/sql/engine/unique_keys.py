@@ -22,7 +22,14 @@ _TRIES: Final = 10
 
 
 class KeyAction(Enum):
-    """What to do about a row that has the key."""
+    """What to do about a row that has the key. Each value names the call, for errors.
+
+    Attributes:
+        KEEP: Keep it, and insert nothing.
+        REPLACE: Overwrite it if it is waiting, and otherwise take its key.
+        REPLACE_KEEPING_DUE: The same, without making it due later.
+        CANCEL: Finish it if it is waiting.
+    """
 
     KEEP = "publish_unique"
     REPLACE = "replace"
