@@ -14,6 +14,7 @@ from actors import Statistics
 from actors.monitoring.sampler import INTERVAL, Sampler, check_interval
 from actors.runtime import Instrument, Runtime
 from actors.subscription import AnyHandler, AnySubscription
+from actors.supervision.scheduler import OPERATIONS
 from links.extras import missing_extra
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Duration
@@ -45,6 +46,7 @@ _FAMILIES = {
     "paused": ("gauge", "1 if the subscription is paused."),
     "breaker_open": ("gauge", "1 if the subscription's breaker is open or probing."),
     "degraded": ("gauge", "Operations that are failing."),
+    "schedule_degraded": ("gauge", "1 if the schedule is failing."),
     "state": ("gauge", "Always 1. The labels give the subscription's state and the reason for it."),
     "oldest_handler_seconds": ("gauge", "How long the longest-running handler has run; 0 if none is running."),
     "queue_ready": ("gauge", "Messages in the queue that can be delivered now."),
@@ -93,6 +95,7 @@ class Metrics(Instrument, Collector):
         if not all(low < high for low, high in pairwise(self._bounds)):
             raise ValueError(f"buckets must be seconds in increasing order, not {self._bounds[:-1]}")
         self._calls: dict[str, _Calls] = {}
+        self._schedules: dict[str, Runtime] = {}
         self._runtimes: dict[str, tuple[Runtime, Sampler]] = {}
         self._registry = REGISTRY if registry is None else registry
         self._registry.register(self)
@@ -124,7 +127,8 @@ class Metrics(Instrument, Collector):
         return timed
 
     def bind(self, runtime: Runtime) -> None:
-        """Start exporting the subscriptions of `runtime`."""
+        """Start exporting the subscriptions and schedules of `runtime`."""
+        self._schedules.update(dict.fromkeys((each.name for each in runtime.schedules), runtime))
         self._runtimes.update(dict.fromkeys(runtime.statistics(), (runtime, Sampler.of(runtime, self._depth_interval))))
 
     async def run_alongside(self, runtime: Runtime) -> None:
@@ -149,6 +153,11 @@ class Metrics(Instrument, Collector):
             samples = (*self._samples(name, runtime, statistics[runtime][name]), *_counts(name, sampler))
             for key, suffix, labels, value in samples:
                 families[key].add_sample(families[key].name + suffix, {"subscription": name, **labels}, value)
+        for name, runtime in self._schedules.copy().items():
+            failing = any(each.name == name and each.operation in OPERATIONS for each in runtime.health().problems)
+            families["schedule_degraded"].add_sample(
+                "trio_settlement_schedule_degraded", {"schedule": name}, int(failing)
+            )
         return list(families.values())
 
     def _samples(self, name: str, runtime: Runtime, statistics: Statistics) -> Iterator[_Sample]:

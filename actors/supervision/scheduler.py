@@ -1,4 +1,4 @@
-"""The actor that runs one `Schedule`. It never stops the runtime after start-up: it reports a failure and goes on."""
+"""The actor that runs one `Schedule`. After start-up, it reports a failure and goes on."""
 
 from __future__ import annotations
 
@@ -12,6 +12,9 @@ from actors.schedule import Schedule
 from links.abc import SchedulingPublisher, log
 from links.errors import LinkError, LinkRefused, PublishNotAccepted
 
+_PUBLISHING, _CALLING = "publishing the next message", "the scheduled call"
+OPERATIONS: Final = _PUBLISHING, _CALLING
+"""What health can name as failing."""
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.1, 5.0
 _PATIENCE: Final = 30.0
 """The seconds after which an attempt to publish is reported and repeated."""
@@ -61,7 +64,7 @@ class Scheduler:
                         await publisher.publish_ahead(schedule.unique_key(tick), schedule.message(tick), tick)
                         published = tick
             except Exception as error:  # noqa: BLE001 -- reported; it may come from the function that makes the body
-                self._failed("publishing the next message", error, "it is tried again, and skipped if its time passes")
+                self._failed(_PUBLISHING, error, "it is tried again, and skipped if its time passes")
                 wake, pause = trio.current_time() + pause, min(2 * pause, _LONGEST_PAUSE)
             else:
                 self._recovered()
@@ -78,7 +81,7 @@ class Scheduler:
                 await function()
             except Exception as error:  # noqa: BLE001 -- reported
                 self.problem = None  # each failure is logged
-                self._failed("the scheduled call", error, "it is called again at the next tick")
+                self._failed(_CALLING, error, "it is called again at the next tick")
             else:
                 self._recovered()
             # Under a mock clock, only trio's time advances.

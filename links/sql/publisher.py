@@ -218,7 +218,8 @@ class SqlPublisher(SchedulingPublisher):
         """Insert a message, in place of any waiting one with its unique key. Needs `unique_key` and `locked_until`.
 
         A waiting row keeps its id, and starts again at its first attempt. In row mode, it keeps the values that the
-        body leaves out. A row that is in flight, finished or dead only gives up its key, and a new row is inserted.
+        body leaves out. A row that is in flight, finished or dead only gives up its key, and a new row is inserted. In
+        an ordered table, a waiting row is cancelled instead, unless `keep_due` is set, so the message goes last.
 
         Args:
             unique_key: Text of 1 to 255 characters, which is compared exactly, and within the group.

@@ -2,12 +2,15 @@
 
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import pairwise
 
 import pytest
 import trio
+from prometheus_client import CollectorRegistry
 
 from actors import Runtime, Schedule, Subscription, open_runtime
+from actors.monitoring.metrics import Metrics
 from actors.portal import Portal
 from links.abc import Publisher
 from links.errors import LinkRefused
@@ -108,8 +111,9 @@ async def test_a_late_insert_is_not_published(autojump_clock):
 
 
 async def test_a_failure_to_publish_shows_in_health_until_it_ends(autojump_clock, caplog):
-    broker = memory()
-    async with open_runtime(schedules=[stamped(broker)]) as runtime:
+    broker, registry = memory(), CollectorRegistry()
+    metric = partial(registry.get_sample_value, "trio_settlement_schedule_degraded", {"schedule": "tick"})
+    async with open_runtime(schedules=[stamped(broker)], instruments=[Metrics(registry=registry)]) as runtime:
         await trio.sleep(1)
         broker.close("jobs")
         await trio.sleep(60)
@@ -119,9 +123,10 @@ async def test_a_failure_to_publish_shows_in_health_until_it_ends(autojump_clock
             "publishing the next message",
             True,
         )
+        assert metric() == 1
         broker.reopen("jobs")
         await trio.sleep(40)
-        assert not runtime.health().degraded
+        assert (runtime.health().degraded, metric()) == (False, 0)
     assert due(broker) == ["01 00:01+0000", "01 00:02+0000"]
     assert caplog.text.count("publishing the next message failed") == 1
 

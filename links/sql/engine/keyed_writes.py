@@ -19,6 +19,10 @@ class _Late(Exception):
     """Rolls back a row that is already due."""
 
 
+def _now(schema: TableSchema[Column], name: str, _: Binding) -> str:
+    return time_column(schema, name).time.now
+
+
 async def _statements(
     writer: TableWriter, group: str | None, key: str, session: Session, schema: TableSchema[Column]
 ) -> UniqueKeySql:
@@ -62,7 +66,7 @@ class KeyedInsert(Insert):
         alone = action is KeyAction.KEEP and not (self._ahead or schema.suppresses_writes)
         with contextlib.suppress(_Late):
             async with contextlib.nullcontext() if alone else session.atomic():
-                written = await insert_keyed(sql, action, write, session.execute)
+                written = await insert_keyed(sql, action, write, partial(_now, schema), session.execute)
                 if written and self._ahead:
                     # If the row is not due after it was inserted, no earlier one with its key can have been consumed.
                     due = schema[column_for(table, "retry_after")]
@@ -77,7 +81,7 @@ async def cancel(writer: TableWriter, group: str | None, key: str, session: Sess
     async def attempt(schema: TableSchema[Column]) -> bool:
         sql = await _statements(writer, group, key, session, schema)
         async with session.atomic() if sql.lock() else contextlib.nullcontext():
-            return await cancel_keyed(sql, lambda name, _: time_column(schema, name).time.now, session.execute)
+            return await cancel_keyed(sql, partial(_now, schema), session.execute)
 
     return await retrying(session, partial(writer.cache.run, session, attempt))
 

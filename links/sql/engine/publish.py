@@ -289,12 +289,15 @@ class Inserter(ABC):
             results.append(await self.insert(connection, row))
             return results[-1]
 
+        def now(name: str, bind: Binding) -> str:
+            return self.time(row.table, name, 0.0, bind)
+
         if row.keyed is None:
             return row.result(await write())
         sql, run = self.key_sql(row, self.style), partial(self.execute, connection)
         if row.keyed is KeyAction.CANCEL:
-            return await cancel_keyed(sql, lambda name, bind: self.time(row.table, name, 0.0, bind), run)
-        return row.result(await insert_keyed(sql, row.keyed, write, run) and results[-1])
+            return await cancel_keyed(sql, now, run)
+        return row.result(await insert_keyed(sql, row.keyed, write, now, run) and results[-1])
 
 
 class SchemaCache:

@@ -18,6 +18,8 @@ from links.sql.table import Table, split_name
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
 Run: TypeAlias = Callable[[str, Parameters], Awaitable[Result]]
+Now: TypeAlias = Callable[[str, Any], str]
+"""Returns SQL for the current time, given a column and a `Binding`."""
 _TRIES: Final = 10
 
 
@@ -125,8 +127,8 @@ class UniqueKeySql:
         bind = self._bind()
         return f"SELECT 1 FROM {self._source} WHERE {all_of(self._has_key(bind), condition)}{self.latest}", bind.values
 
-    def cancel(self, now: Callable[[str, Any], str]) -> Query:
-        """Finish the row as `Drop` does, and free its key. `now` gives the time for a column and a `Binding`."""
+    def cancel(self, now: Now) -> Query:
+        """Finish the row as `Drop` does, and free its key."""
         bind, done, write = self._bind(), self.table.processed_at, f"DELETE FROM {self._source}"
         if done:
             key = self._name([*self._values][-1])
@@ -134,7 +136,9 @@ class UniqueKeySql:
         return f"{write} WHERE {self._has_key(bind)} AND {self._waiting}", bind.values
 
 
-async def insert_keyed(sql: UniqueKeySql, action: KeyAction, write: Callable[[], Awaitable[object]], run: Run) -> bool:
+async def insert_keyed(
+    sql: UniqueKeySql, action: KeyAction, write: Callable[[], Awaitable[object]], now: Now, run: Run
+) -> bool:
     """Insert or replace a row, and return whether it was written.
 
     `write` runs an INSERT that ends with `on_conflict`, and returns a false value if that was skipped. It is repeated,
@@ -143,7 +147,9 @@ async def insert_keyed(sql: UniqueKeySql, action: KeyAction, write: Callable[[],
     Cancellation: as for the statements, each of which leaves a valid state.
     """
     replaces = action is not KeyAction.KEEP
-    if replaces and (lock := sql.lock()):
+    if action is KeyAction.REPLACE and sql.table.ordered:  # with its old id, it would overtake later rows of its key
+        await cancel_keyed(sql, now, run)
+    elif replaces and (lock := sql.lock()):
         await run(*lock)
     for _ in range(_TRIES):
         written = await write()
@@ -156,7 +162,7 @@ async def insert_keyed(sql: UniqueKeySql, action: KeyAction, write: Callable[[],
     )
 
 
-async def cancel_keyed(sql: UniqueKeySql, now: Callable[[str, Any], str], run: Run) -> bool:
+async def cancel_keyed(sql: UniqueKeySql, now: Now, run: Run) -> bool:
     """Finish a waiting row, and return whether there was one. Cancellation: as for the statement."""
     if lock := sql.lock():
         await run(*lock)

@@ -11,8 +11,8 @@ import pytest
 import trio
 
 from actors import BatchSubscription, Subscription, open_runtime
-from links.errors import LinkRefused
-from links.sql import Lease, SqlBroker, Table, insert, transaction
+from links.errors import LinkRefused, PublishNotAccepted
+from links.sql import Lease, SqlBroker, Table, insert, replace, transaction
 from links.sql.engine.key_statements import KeyStatements
 from links.sql.engine.key_turns import KeyTurns
 from links.sql.engine.timing import TIMING
@@ -391,3 +391,21 @@ async def test_the_manuals_example(tmp_path, monkeypatch, capsys):
     page = Page("ordering")
     await page.load()["in_order"]()
     assert capsys.readouterr().out == page.blocks("text")[1]
+
+
+@everywhere
+@pytest.mark.parametrize(("keep_due", "expected"), [(False, [b"delete", b"new"]), (True, [b"new", b"delete"])])
+async def test_a_replacement_follows_the_other_messages_of_its_key(site, keep_due, expected):
+    table, broker = await site.create(attrs.evolve(WORK, unique_key="unique_key")), site.broker()
+    async with broker.connect():
+        jobs = broker.publisher(table)
+        await jobs.replace("index", b"old", key="a")
+        await jobs.publish(b"delete", key="a")
+        await jobs.replace("index", b"new", key="a", keep_due=keep_due)
+        with pytest.raises(PublishNotAccepted):
+            await jobs.replace("index", b"rejected", key="\ud800", keep_due=keep_due)
+        assert site.bodies() == expected
+        await jobs.replace("delete", b"again", key="a")
+        async with broker.transaction() as connection:
+            await replace(connection, table, "index", b"last", key="a", keep_due=keep_due)
+    assert site.bodies().index(b"last") == (0 if keep_due else 2)
