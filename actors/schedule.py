@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Any, Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
+from actors.subscription import is_async
 from links.abc import Publisher, SchedulingPublisher
 from links.extras import missing_extra
 from settlement.callables import argument_problem
@@ -27,7 +28,7 @@ class Schedule:
     then, and a unique key lets only one of them succeed. A function is instead called in every process.
 
     Args:
-        name: A name of at most 200 characters that no other schedule of the queue has.
+        name: A name of at most 200 characters that no other schedule of the queue or the runtime has.
         when: A cron expression such as `"0 3 * * *"`, which needs the `cron` extra, or an interval in seconds or as a
             `timedelta`. Intervals count from 1970-01-01 in UTC, so that all processes agree.
         target: A publisher to a memory queue or to a table with `unique_key` and `retry_after` columns. Or else an
@@ -140,10 +141,10 @@ def _checked(name: str, target: object) -> SchedulingPublisher | Callable[[], Aw
             f"schedule {name!r} cannot publish to {target.name!r}, whose transport has no unique keys; publish to a "
             "queue table, and relay its messages with links.sql.forward"
         )
-    if not callable(target) or argument_problem(target):
+    if not callable(target) or not is_async(target) or argument_problem(target):
         raise TypeError(
             f"the target of schedule {name!r} must be a publisher or an async function without arguments, not this "
-            f"{type(target).__name__}"
+            f"{type(target).__name__}; use functools.partial to supply arguments"
         )
     function: Callable[..., Any] = target
     return function

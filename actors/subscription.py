@@ -326,7 +326,7 @@ def check_handler(name: str, handler: object) -> None:
     """
     if not callable(handler):
         raise TypeError(f"{name}: handler must be an async function, not {handler!r}")
-    if not _is_async(handler):
+    if not is_async(handler):
         raise TypeError(
             f"{name}: handler {_name_of(handler)} must be an async function (async def), or be declared to return an "
             "Awaitable; to run blocking code, wrap it in actors.in_thread(...), which uses trio.to_thread.run_sync"
@@ -365,12 +365,13 @@ def _check_middleware(name: str, middleware: Iterable[Middleware]) -> tuple[Midd
         raise TypeError(f"{name}: middleware must be a list of async functions, not {middleware!r}")
     checked = tuple(middleware)
     for each in checked:
-        if not callable(each) or not _is_async(each) or argument_problem(each, "call_next", "delivery"):
+        if not callable(each) or not is_async(each) or argument_problem(each, "call_next", "delivery"):
             raise TypeError(f"{name}: middleware {_name_of(each)} must be an async function of (call_next, delivery)")
     return checked
 
 
-def _is_async(handler: Callable[..., object]) -> bool:
+def is_async(handler: Callable[..., object]) -> bool:
+    """Return whether a function is async, or is declared to return an awaitable."""
     while isinstance(handler, functools.partial | MethodType):
         handler = handler.func if isinstance(handler, functools.partial) else handler.__func__
     if not isinstance(handler, FunctionType | BuiltinFunctionType | type):
@@ -381,7 +382,7 @@ def _is_async(handler: Callable[..., object]) -> bool:
         return True
     wrapped = getattr(handler, "__wrapped__", None)
     declared = getattr(handler, "__annotations__", {}).get("return") if wrapped is None else None
-    return (wrapped is not None and _is_async(wrapped)) or _is_awaitable(declared)
+    return (wrapped is not None and is_async(wrapped)) or _is_awaitable(declared)
 
 
 def _is_awaitable(declared: object) -> bool:

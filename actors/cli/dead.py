@@ -88,6 +88,8 @@ def _filter(options: dict[str, Any]) -> Filter:
 
 
 def _choose(subscriptions: Sequence[AnySubscription], name: str | None) -> AnySubscription:
+    if not subscriptions:
+        raise click.UsageError("the application has no subscription, so it has no dead letters")
     found = [each for each in subscriptions if name in (None, each.name)]
     found = [each for each in found if each.policy.dead_letter is not None] or found
     if len(found) != 1:

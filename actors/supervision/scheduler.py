@@ -17,7 +17,11 @@ OPERATIONS: Final = _PUBLISHING, _CALLING
 """What health can name as failing."""
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.1, 5.0
 _PATIENCE: Final = 30.0
-"""The seconds after which an attempt to publish is reported and repeated."""
+"""The seconds after which an attempt to publish is reported and repeated, and for which a call can overrun a tick."""
+_SKIPPED: Final = (
+    "schedule %r: this process was too late for the ticks from %s until before %s; they are skipped unless another "
+    "process has published them"
+)
 
 
 class Scheduler:
@@ -62,6 +66,8 @@ class Scheduler:
                     wake = trio.current_time() + (tick - now).total_seconds()
                     if published is None or tick > published:  # the server's clock may be slower, or set back
                         await publisher.publish_ahead(schedule.unique_key(tick), schedule.message(tick), tick)
+                        if published is not None and (missed := schedule.next_tick(published)) < tick:
+                            log.warning(_SKIPPED, self._name, missed.isoformat(), tick.isoformat())
                         published = tick
             except Exception as error:  # noqa: BLE001 -- reported; it may come from the function that makes the body
                 self._failed(_PUBLISHING, error, "it is tried again, and skipped if its time passes")
@@ -77,15 +83,26 @@ class Scheduler:
             tick = self.schedule.next_tick(now)
             await trio.sleep((tick - now).total_seconds())
             started = trio.current_time()
-            try:
-                await function()
-            except Exception as error:  # noqa: BLE001 -- reported
-                self.problem = None  # each failure is logged
-                self._failed(_CALLING, error, "it is called again at the next tick")
-            else:
-                self._recovered()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._report_overrun, (self.schedule.next_tick(tick) - tick).total_seconds())
+                await self._call_once(function)
+                nursery.cancel_scope.cancel()
             # Under a mock clock, only trio's time advances.
             now = max(datetime.now(UTC), tick + timedelta(seconds=trio.current_time() - started))
+
+    async def _call_once(self, function: Callable[[], Awaitable[object]]) -> None:
+        try:
+            await function()
+        except Exception as error:  # noqa: BLE001 -- reported
+            self.problem = None  # each failure is logged
+            self._failed(_CALLING, error, "it is called again at the next tick")
+        else:
+            self._recovered()
+
+    async def _report_overrun(self, interval: float) -> None:
+        await trio.sleep(interval + _PATIENCE)
+        self.problem = _CALLING, "it is still running after the next tick, and ticks are skipped until it returns"
+        log.warning("schedule %r: %s: %s; limit it with trio.fail_after", self._name, *self.problem)
 
     def _failed(self, operation: str, error: Exception, consequence: str) -> None:
         expected = isinstance(error, LinkError | trio.TooSlowError)

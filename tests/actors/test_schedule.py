@@ -170,6 +170,27 @@ async def test_a_function_is_called_at_each_tick_and_its_failure_is_reported_wit
     assert "RuntimeError: private" in caplog.text
 
 
+async def test_a_call_that_hangs_is_reported_until_it_returns(autojump_clock):
+    released = trio.Event()
+    async with open_runtime(schedules=[Schedule("purge", 60, released.wait)]) as runtime:
+        await trio.sleep(60 + 60 + 31)
+        assert "still running after the next tick" in str(runtime.health().problems[0])
+        released.set()
+        await trio.sleep(1)
+        assert not runtime.health().degraded
+
+
+async def test_skipped_ticks_are_logged(autojump_clock, caplog):
+    broker = memory()
+    async with open_runtime(schedules=[stamped(broker)]):
+        await trio.sleep(1)
+        broker.close("jobs")
+        await trio.sleep(160)
+        broker.reopen("jobs")
+        await trio.sleep(10)
+    assert "from 2027-01-01T00:02:00+00:00 until before 2027-01-01T00:04:00+00:00" in caplog.text
+
+
 async def test_a_queue_that_refuses_the_message_fails_start_up():
     broker = memory()
     broker.close("jobs")
@@ -206,6 +227,7 @@ async def _until_due(broker):
         ({"priority": "high"}, ValueError, "priority must be an integer"),
         ({"target": nothing, "body": b"x"}, ValueError, "takes no body"),
         ({"target": "jobs"}, TypeError, "must be a publisher or an async function"),
+        ({"target": lambda: None}, TypeError, "must be a publisher or an async function"),
         ({"target": Elsewhere()}, TypeError, "has no unique keys"),
     ],
 )

@@ -33,6 +33,10 @@ T = TypeVar("T")
 _PAGE: Final = 100
 _SORTED: Final = 10_000
 """How many ids are sorted at once. The order may have no index, so each sort can read the whole table."""
+_KEY_TAKEN = (
+    "; a row of table {!r} probably has its unique key, so it is still a dead letter; replay it when that row is gone, "
+    "or delete it"
+)
 
 
 class Rows(QueueAdmin):
@@ -169,7 +173,10 @@ class TableBrowser(Browser):
             except (StatementFailed, PublishNotAccepted, ValueError) as error:
                 if isinstance(error, StatementFailed) and not error.failure & (Failure.BAD_ROW | Failure.DUPLICATE):
                     raise
-                raise NotApplied(str(error)) from error
+                text = str(error)
+                if isinstance(error, StatementFailed) and Failure.DUPLICATE in error.failure and target is not None:
+                    text += _KEY_TAKEN.format(target.table.name) if target.table.unique_key else ""
+                raise NotApplied(text) from error
 
         await (target or self._dead).call(transaction, f"table {self._dead.table.name!r}", idempotent=False)
         if target is not None:

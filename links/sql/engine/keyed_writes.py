@@ -49,6 +49,11 @@ class KeyedInsert(Insert):
         writer, table, action = self._writer, self._table, self._action
         sql = await _statements(writer, self._group, self._key, session, schema)
         row = writer.row(schema, self._group, self._messages[0]) | {column_for(table, "unique_key"): self._key}
+        if self._ahead and table.fifo and (table.priority or schema[column_for(table, "retry_after")].nullable):
+            raise PublishNotAccepted(
+                f"table {table.name!r} is FIFO and does not sort by due time first, so a message that is published "
+                "ahead of time could hold up its group; nothing was written; use another table for the schedule"
+            )
         conflict = sql.on_conflict(action, row)
 
         async def write() -> bool:

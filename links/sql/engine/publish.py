@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
 from contextlib import nullcontext
@@ -21,7 +22,7 @@ from links.sql.engine.runner import run_blocking
 from links.sql.engine.schema import Column, TableSchema
 from links.sql.engine.session import Disconnected, Failure, Operation, Parameters, Result, Session, StatementFailed
 from links.sql.engine.tables import check_cause, retrying, row_exists
-from links.sql.engine.unique_keys import KeyAction, UniqueKeySql, cancel_keyed, insert_keyed
+from links.sql.engine.unique_keys import KeyAction, UniqueKeySql, cancel_keyed, insert_keyed, no_unique_index
 from links.sql.engine.validate import CREATE_TABLE, times_hint
 from links.sql.ids import new_id
 from links.sql.table import Table, defaults_of, split_name
@@ -297,7 +298,12 @@ class Inserter(ABC):
         sql, run = self.key_sql(row, self.style), partial(self.execute, connection)
         if row.keyed is KeyAction.CANCEL:
             return await cancel_keyed(sql, now, run)
-        return row.result(await insert_keyed(sql, row.keyed, write, now, run) and results[-1])
+        try:
+            return row.result(await insert_keyed(sql, row.keyed, write, now, run) and results[-1])
+        except Exception as error:
+            if re.search("ON CONFLICT (clause does not|specification)", str(error)):  # only for the sake of advice
+                error.add_note(no_unique_index(row.table, "has no unique index, so nothing was written", "text"))
+            raise
 
 
 class SchemaCache:

@@ -205,6 +205,7 @@ async def test_dead_letters_free_their_key_and_never_collide(site, grouped, capl
         report = await DeadLetters(subscription).replay()
         assert (site.bodies(), site.bodies("dead_work")) == ([b"1"], [b"2"])
         assert (report.done, report.failed) == (1, 1)
+        assert "'work' probably has its unique key" in report.errors[0]
 
 
 @everywhere
@@ -253,7 +254,7 @@ async def test_a_table_without_the_unique_index_gets_no_row_and_start_up_warns(s
         with pytest.raises(PublishNotAccepted, match="has no unique index"):
             await broker.publisher(WORK).publish_unique("k", b"x")
     with site.connection() as connection:
-        with pytest.raises((PublishNotAccepted, site.backend.driver.Error), match=r"(?i)unique"):
+        with pytest.raises((PublishNotAccepted, site.backend.driver.Error), match="unique index on"):
             insert(connection, WORK, b"x", unique_key="k")
         connection.commit()
     assert site.bodies() == []
