@@ -111,8 +111,9 @@ def test_the_tutorial_and_a_replay_on_postgresql(database, tmp_path, monkeypatch
         assert_tables_after_the_tutorial(connection)
 
         ((replay, _),) = blocks("docs/retries.md", "sql")
+        connection.execute("""UPDATE dead_orders SET headers = '{"h": "1"}', partition_key = 'k'""")
         connection.execute(replay)
 
-        newest = connection.execute("SELECT body, attempt FROM orders ORDER BY id DESC").fetchone()
-        assert newest == (b'{"item": "unicorn"}', 1)
+        newest = connection.execute("SELECT body, attempt, headers, partition_key FROM orders ORDER BY id DESC")
+        assert newest.fetchone() == (b'{"item": "unicorn"}', 1, {"h": "1"}, "k")
         assert connection.execute("SELECT * FROM dead_orders").fetchall() == []
