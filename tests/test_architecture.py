@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors"}
 ALLOWED_IMPORTS: dict[str, set[str]] = {
     "actors.portal.asyncio_portal": SHARED | {"actors", "asyncio"},
-    "actors.schedule": SHARED | {"links.extras", "cronsim"},
+    "actors.schedule": SHARED | {"actors", "links.extras", "cronsim"},
     "actors.typed_json": {"links.extras", "msgspec"},
     "links.testing.pytest_plugin": {
         "pytest",

@@ -146,13 +146,12 @@ class WatchedStore(MemoryStore):
 
 
 class WatchedPublisher(MemoryPublisher):
-    def _store(self, store: MemoryStore, messages: list[OutgoingMessage]) -> None:
+    async def send(self, message: OutgoingMessage) -> None:
         try:
-            super()._store(store, messages)
-        except LinkBroken:
-            assert isinstance(store, WatchedStore)
-            for message in messages:
-                store.history.on_unconfirmed(self.name, message, message.body)
+            await super().send(message)
+        except LinkBroken as error:
+            if "the confirmation was lost" in str(error):
+                self.broker.store(self.name).history.on_unconfirmed(self.name, message, message.body)
             raise
 
 

@@ -15,7 +15,7 @@ from links.sql.engine.unique_keys import KeyAction, UniqueKeySql, cancel_keyed, 
 from links.sql.engine.validate import unique_key_problem
 
 
-class _Late(Exception):
+class _Late(StatementFailed):
     """Rolls back a row that is already due."""
 
 
@@ -76,7 +76,7 @@ class KeyedInsert(Insert):
                     # If the row is not due after it was inserted, no earlier one with its key can have been consumed.
                     due = schema[column_for(table, "retry_after")]
                     if (await session.execute(*sql.holder(due.time.reached(due.sql)))).rows:
-                        raise _Late
+                        raise _Late("the message is already due")
             self.inserted = written
 
 

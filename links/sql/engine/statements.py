@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property
 from itertools import zip_longest
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast
+from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 import attrs
 
@@ -29,9 +29,6 @@ from settlement.sql import (
     RowLock,
     SettlementAction,
 )
-
-if TYPE_CHECKING:
-    from links.sql.engine.key_statements import KeyStatements
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -94,8 +91,8 @@ def null_or_past(column: Column) -> str:
 class Statements(ABC, Generic[S]):
     """The SQL for one queue, valid until its schema changes. A statement is empty if the table lacks its column."""
 
-    keys: KeyStatements | None = None
-    """The further queries of an ordered table that is consumed."""
+    keys: Any = None
+    """The `KeyStatements` of an ordered table that is consumed, which are built from these."""
 
     def __init__(self, spec: QueueSpec, schema: S) -> None:
         table = self.table = spec.table
@@ -452,7 +449,7 @@ class Statements(ABC, Generic[S]):
         """Return the statements that this queue can run, by name."""
         names = (*self.checked, "candidates", "finish", "put_back", "refund", "delay", "regroup", "mark_dead")
         own = {name: sql for name in names if (sql := getattr(self, name))}
-        return own | self.keys.built_in() if self.keys else own
+        return {**own, **(self.keys.built_in() if self.keys else {})}
 
     def sample_parameters(self) -> dict[str, Any]:
         """Return parameters with which any of the statements affects no rows."""

@@ -17,7 +17,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final, cast
 
-from links.errors import ConnectionBroken, LinkRefused, TransactionUsageError
+from links.errors import ConnectionBroken, LinkError, LinkRefused, TransactionUsageError
 from links.sql.engine.codec import BadText
 from links.sql.engine.session import (
     EXPLICIT_TRANSACTION,
@@ -374,7 +374,7 @@ class _ReplayOnError:
         pass
 
     async def __aexit__(self, kind: object, error: object, traceback: object) -> None:
-        if isinstance(error, Exception) and not isinstance(error, Disconnected | Busy):
+        if error is not None and isinstance(error, StatementFailed | LinkError):
             raise _Replay
 
 

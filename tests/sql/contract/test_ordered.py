@@ -21,12 +21,14 @@ from settlement.sql import Delay, PutBack
 from tests.support.manual_pages import Page
 from tests.support.own_tables import everywhere, on_servers
 from tests.support.sql_databases import run_script
-from tests.support.sql_variants import linked, receive, record_calls, settle, shorten_retry_delays
+from tests.support.sql_variants import cases, linked, receive, record_calls, settle, shorten_retry_delays
 
 WORK = Table.standard("work", ordered=True)
 KEPT = attrs.evolve(WORK, group="queue", processed_at="done", dead_at="dead_at")
 POLICY = Policy(max_attempts=50, dead_letter="dead_work")
 NEVER = 3600
+CASE_INSENSITIVE = [(f"{name} lease", "ignoring case") for name in ("sqlite", "mariadb", "mysql")]
+"""PostgreSQL needs ICU for that, which the test server lacks."""
 
 
 @pytest.fixture(autouse=True)
@@ -317,11 +319,8 @@ async def test_a_message_that_a_handler_inserts_follows_the_others_of_its_key(si
     assert seen == [b"a/0", b"a/1", b"a/2"]
 
 
-@everywhere
-@pytest.mark.parametrize("kind", ["integer", "ignoring case", "text"])
+@cases("kind", ("lease", "integer"), ("lease", "text"), *CASE_INSENSITIVE, long=())
 async def test_keys_are_compared_as_their_column_does(site, kind):
-    if kind == "ignoring case" and site.backend.postgres:
-        pytest.skip("the test server is built without ICU, which such collations need")
     nocase = "VARCHAR(50) COLLATE utf8mb4_general_ci" if site.backend.mysql else "text COLLATE nocase"
     usual = r"(?i)(partition_key\W?) (text|VARCHAR\(255\) .*? NULL)"
     declared = {"integer": r"\1 bigint", "ignoring case": rf"\1 {nocase}", "text": r"\1 \2"}[kind]
