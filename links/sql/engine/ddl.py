@@ -48,6 +48,8 @@ class IndexSpec(NamedTuple):
         """Return whether an index on some columns, which is partial if it has a condition, does the same job."""
         tests = re.sub(r"""["`()\[\]]""", "", condition.lower())
         partial = {name.lower() for name in self.tested if f"{name} {self.test}".lower() in tests}
+        if tests and not partial:  # it leaves out rows for another purpose
+            return False
         equal, tested = {name.lower() for name in self.equal}, {name.lower() for name in self.tested} - partial
         names = [name.lower() for name in columns if name.lower() not in partial]
         if self.test == "IS NULL":

@@ -20,7 +20,7 @@ from settlement import Ack, DeadLetter, Drop, OutgoingMessage, Policy, Retry, Re
 from settlement.sql import Delay, PutBack
 from tests.support.manual_pages import Page
 from tests.support.own_tables import everywhere, on_servers
-from tests.support.sql_databases import run_script
+from tests.support.sql_databases import run_script, variants
 from tests.support.sql_variants import cases, linked, receive, record_calls, settle, shorten_retry_delays
 
 WORK = Table.standard("work", ordered=True)
@@ -408,3 +408,11 @@ async def test_a_replacement_follows_the_other_messages_of_its_key(site, keep_du
         async with broker.transaction() as connection:
             await replace(connection, table, "index", b"last", key="a", keep_due=keep_due)
     assert site.bodies().index(b"last") == (0 if keep_due else 2)
+
+
+@pytest.mark.parametrize("variant", variants("lease", on=("sqlite",)))
+async def test_the_index_of_leased_rows_is_not_taken_for_that_of_all_keys(site, caplog):
+    await site.create(WORK)
+    site.run("DROP INDEX work_keys")
+    async with consumer(site):
+        assert "CREATE INDEX work_keys ON" in caplog.text
