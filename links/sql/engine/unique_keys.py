@@ -147,10 +147,13 @@ async def insert_keyed(
     Cancellation: as for the statements, each of which leaves a valid state.
     """
     replaces = action is not KeyAction.KEEP
-    if action is KeyAction.REPLACE and sql.table.ordered:  # with its old id, it would overtake later rows of its key
-        await cancel_keyed(sql, now, run)
-    elif replaces and (lock := sql.lock()):
+    if replaces and (lock := sql.lock()):
         await run(*lock)
+    if action is KeyAction.REPLACE and sql.table.ordered and (await run(*sql.holder())).rows:
+        # With its old id, the message would overtake later rows of its key. Writing it in place first makes sure that
+        # the table accepts it before the old row is cancelled.
+        await write()
+        await cancel_keyed(sql, now, run)
     for _ in range(_TRIES):
         written = await write()
         if written and not replaces:

@@ -416,3 +416,16 @@ async def test_the_index_of_leased_rows_is_not_taken_for_that_of_all_keys(site, 
     site.run("DROP INDEX work_keys")
     async with consumer(site):
         assert "CREATE INDEX work_keys ON" in caplog.text
+
+
+@pytest.mark.parametrize("variant", variants("lease", on=("sqlite", "mariadb", "mysql")))
+async def test_a_rejected_replacement_leaves_the_waiting_row_in_a_transaction_that_goes_on(site):
+    """On PostgreSQL, the error would end the transaction."""
+    table = await site.create(attrs.evolve(WORK, unique_key="unique_key", payload="payload"))
+    site.backend.create_trigger("BEFORE INSERT", "raise", "work")
+    with site.connection() as connection:
+        replace(connection, table, "index", b"kept", key="a")
+        with pytest.raises(site.backend.driver.Error, match="not this one"):
+            replace(connection, table, "index", b"bad", key="a")
+        connection.commit()
+    assert site.run("SELECT payload, unique_key FROM work") == [(b"kept", "index")]
