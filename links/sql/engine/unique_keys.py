@@ -149,10 +149,10 @@ async def insert_keyed(
     replaces = action is not KeyAction.KEEP
     if replaces and (lock := sql.lock()):
         await run(*lock)
-    if action is KeyAction.REPLACE and sql.table.ordered and (await run(*sql.holder())).rows:
-        # With its old id, the message would overtake later rows of its key. Writing it in place first makes sure that
-        # the table accepts it before the old row is cancelled.
-        await write()
+    # With its old id, the message would overtake later rows of its key. Writing it in place first makes sure that the
+    # table accepts it before the old row is cancelled.
+    moves = action is KeyAction.REPLACE and sql.table.ordered
+    if moves and (await run(*sql.holder())).rows and await write():
         await cancel_keyed(sql, now, run)
     for _ in range(_TRIES):
         written = await write()
