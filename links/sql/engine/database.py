@@ -61,6 +61,10 @@ class Connections:
         self._closing = trio.Event()
         self._failure: ConnectionBroken | None = None
 
+    def announce(self, table: str, group: str | None) -> None:
+        """Tell other processes that a queue has rows."""
+        self.notifier.notify(self.dialect.canonical(table), group)
+
     async def run(self, broker: Broker, close_timeout: float, started: Callable[[], None]) -> None:
         """Connect, and serve until cancelled. Raises `LinkRefused` or `ConnectionBroken`.
 
@@ -173,10 +177,6 @@ class LinkContext(NamedTuple):
     def spec(self) -> QueueSpec:
         """What the link consumes."""
         return self.queue.spec
-
-    def announce(self) -> None:
-        """Tell other processes that the queue has rows."""
-        self.connections.notifier.notify(self.connections.dialect.canonical(self.spec.table.name), self.spec.group)
 
 
 Identity: TypeAlias = tuple["Database", str, str | None]
@@ -327,7 +327,7 @@ class Database:
     def published(self, table: str, group: str | None) -> None:
         """Announce new rows, to this process and to others."""
         self.wake(table, group)
-        self.connections.notifier.notify(self.dialect.canonical(table), group)
+        self.connections.announce(table, group)
 
 
 async def _ping(session: Session) -> None:

@@ -602,7 +602,8 @@ class LeaseLink(Link[R]):
                 self._rows.remove(received)
                 self._schedule.wake()
                 if self._stopped:  # only another process can take it now
-                    self._context.announce()
+                    spec = self._context.spec
+                    self._context.connections.announce(spec.table.name, spec.group)
         if locked:  # giving up would delay the rows until their leases expire, and cost each an attempt
             pause = backoff(pause, 0.05, 1.0)
             self._executor.call_later(pause, partial(self._retry_release, locked, pause))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from typing import Final, Self, cast
 
@@ -10,7 +9,7 @@ import attrs
 import psycopg
 import trio
 
-from links.errors import ConnectionBroken, LinkError
+from links.errors import LinkError
 from links.sql.engine.dialect import Consumers, Dialect, Notifier, SessionMutex, Store
 from links.sql.engine.executor import Executor
 from links.sql.engine.runner import Runner
@@ -21,6 +20,7 @@ from links.sql.engine.timing import TIMING
 from links.sql.postgres.catalog import PostgresCatalog, regclass
 from links.sql.postgres.claims import PostgresAdvisoryLocks, PostgresCustomLocks, PostgresLeases, PostgresRowLocks
 from links.sql.postgres.ddl import canonical
+from links.sql.postgres.errors import NoFreeConnection
 from links.sql.postgres.inserting import INSERTER
 from links.sql.postgres.listener import Listener
 from links.sql.postgres.session import PostgresSession
@@ -39,7 +39,6 @@ _NO_TIMEOUTS: Final = (
     "SELECT set_config(name, '0', true) FROM pg_catalog.pg_settings "
     "WHERE name IN ('idle_in_transaction_session_timeout', 'transaction_timeout')"
 )
-_TOO_MANY: Final = re.compile("too many (clients|connections)|connection slots are reserved")
 _IDENTITY: Final = b"SELECT pg_postmaster_start_time()::text, oid FROM pg_database WHERE datname = current_database()"
 
 
@@ -103,8 +102,8 @@ class PostgresDialect(Dialect):
         while True:  # for a second at most
             try:
                 return await super().connect(**options)
-            except ConnectionBroken as error:
-                if not (self._listener and _TOO_MANY.search(str(error)) and self._listener.make_room()):
+            except NoFreeConnection:
+                if not (self._listener and self._listener.make_room()):
                     raise
             await trio.sleep(TIMING.tick)
 

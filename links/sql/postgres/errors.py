@@ -49,6 +49,16 @@ _REFUSED: Final = re.compile(
 _INTERRUPTED: Final = re.compile(
     "unexpected eof|SSL SYSCALL error|closed (the connection )?unexpectedly|alert internal error"
 )
+_FULL: Final = re.compile(":  53300: |too many (clients|connections)|connection slots are reserved")
+"""The SQLSTATE too_many_connections, and its English messages in case there is none."""
+
+
+class NoFreeConnection(ConnectionBroken):
+    """The server, the role or the database has reached its connection limit."""
+
+
+class _Full(psycopg.OperationalError):
+    """A host has no free connection."""
 
 
 class _Refused(psycopg.OperationalError):
@@ -102,10 +112,11 @@ def dial_error(failures: Mapping[Address, str]) -> psycopg.OperationalError:
         hosts.setdefault((host, port), {}).setdefault(":" in ip, []).append(is_refusal(message))
     refused = all(any(map(all, kinds.values())) for kinds in hosts.values())
     reasons = (_LOGIN_STATE.sub("", _LOCATION.sub("", message)).strip() for message in failures.values())
-    return (_Refused if refused else psycopg.OperationalError)("; ".join(dict.fromkeys(reasons)))
+    full = any(_FULL.search(_QUOTED.sub('""', message)) for message in failures.values())
+    return (_Refused if refused else _Full if full else psycopg.OperationalError)("; ".join(dict.fromkeys(reasons)))
 
 
 def connect_error(error: psycopg.OperationalError, url: PostgresUrl) -> LinkRefused | ConnectionBroken:
     """Translate a `dial_error`, and describe it without credentials."""
-    kind = LinkRefused if isinstance(error, _Refused) else ConnectionBroken
+    kind = {_Refused: LinkRefused, _Full: NoFreeConnection}.get(type(error), ConnectionBroken)
     return kind(f"{url.name}: {HIDDEN_DETAILS if url.ambiguous else ' '.join(str(error).split())}")

@@ -7,7 +7,6 @@ claimable behind it: those that were retried, released or committed late, and mo
 
 from __future__ import annotations
 
-import contextlib
 import math
 import time
 from collections.abc import Sequence
@@ -118,17 +117,21 @@ class DeadRows:
 
     async def _scan(self, session: PostgresSession, skip: ClaimFilter) -> None:
         """Find the first row from the head. If many entries are in the way, look for an old snapshot."""
-        started, statements, rows, age = time.monotonic(), self._queue.statements, None, -math.inf
+        started, statements, rows = time.monotonic(), self._queue.statements, None
         self._next_scan, pause = started + TIMING.snapshot_check, TIMING.dead_row_check
         count = _ENTRIES_READ, {"oid": statements.schema.oid}
-        with contextlib.suppress(StatementFailed):  # the queue is only slower
+        try:
             before, first, after = await session.batch(count, self._first_row(skip), count)
-            if after.value - before.value >= _MANY_ENTRIES:
-                age, pause = self._age_of(await _oldest(session)), TIMING.snapshot_check
-                rows = first.rows if age >= TIMING.snapshot_check else None
+            slow = after.value - before.value >= _MANY_ENTRIES
+            age = self._age_of(await _oldest(session)) if slow else -math.inf
+        except StatementFailed:  # claims start at the head, and the last report stands
+            pass
+        else:
+            pause = TIMING.snapshot_check if slow else pause
+            rows = first.rows if age >= TIMING.snapshot_check else None
+            self._queue.slowdown = None if rows is None or age < TIMING.old_snapshot else self._describe()
         now = time.monotonic()
         self._next_scan = max(started + pause, now + min(_PAUSE_FACTOR * (now - started), TIMING.longest_skip))
-        self._queue.slowdown = None if rows is None or age < TIMING.old_snapshot else self._describe()
         if rows is None or not self._may_skip or self._skipping is not statements:
             self._skipping = self._start = None
         if rows is not None and self._may_skip:

@@ -18,6 +18,7 @@ import trio.testing
 
 from links.errors import ConnectionBroken, LinkRefused
 from links.sql import SqlBroker
+from links.sql.postgres.errors import NoFreeConnection
 from links.sql.postgres.trio_connection import TrioConnection
 from tests.servers.pgbouncer import pgbouncer
 from tests.support.availability import skip_if_unavailable
@@ -69,7 +70,7 @@ async def failure(url: str) -> Exception:
         ("08P01", "SSL required", LinkRefused),
         ("08P01", "no more connections allowed (max_client_conn)", ConnectionBroken),
         ("08P01", 'database "certificates" is disabled', ConnectionBroken),
-        ("53300", "trop de connexions pour le rôle « certificate »", ConnectionBroken),
+        ("53300", "trop de connexions pour le rôle « certificate »", NoFreeConnection),
         ("57P03", "the database system is starting up", ConnectionBroken),
     ],
 )

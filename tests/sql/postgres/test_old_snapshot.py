@@ -5,6 +5,7 @@ import pytest
 
 from links.sql import SqlBroker
 from links.sql.engine.timing import TIMING
+from links.sql.postgres import old_snapshots
 from links.sql.postgres.old_snapshots import DeadRows
 from settlement import Ack, Retry
 from tests.support.sql_variants import Backend, backends, record_calls, serving
@@ -89,3 +90,19 @@ async def test_health_names_the_transaction_until_it_ends(backend, report, monke
         assert "no longer failing" not in caplog.text
         report.commit()
         await until(lambda: not runtime.health().degraded)
+
+
+@backends("postgres lease")
+async def test_a_failed_look_does_not_end_the_report(backend, report, monkeypatch, caplog):
+    async def handle(_):
+        pass
+
+    monkeypatch.setattr(TIMING, "old_snapshot", 0.0)
+    monkeypatch.setattr(TIMING, "dead_row_check", 0.1)
+    async with serving(backend, handle) as (runtime, _):
+        await until(lambda: "old snapshot" in str(runtime.health().problems))
+        monkeypatch.setattr(old_snapshots, "_ENTRIES_READ", "SELECT 1 / 0")
+        scans = record_calls(monkeypatch, DeadRows, "_scan")
+        await until(lambda: len(scans) > 4)
+        assert "old snapshot" in str(runtime.health().problems)
+        assert "no longer failing" not in caplog.text
