@@ -12,6 +12,7 @@ import hypothesis
 import pytest
 
 from tests.servers import shared
+from tests.support import sample
 from tests.support.availability import pytest_runtest_makereport
 from tests.support.mysql_fixtures import mariadb_database, mysql_database, mysql_databases, mysqls
 from tests.support.postgres_fixtures import database, databases, pooled, pooler, postgres
@@ -74,13 +75,17 @@ def part_of(item: pytest.Item) -> str:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--part", choices=[*PARTS_BY_ID, *PARTS_BY_MARKER, "core"], help="one part of tests/run --long")
+    parser.addoption("--sample", action="store_true", help="leave out combinations, as a plain tests/run does")
 
 
+@pytest.hookimpl(trylast=True)  # after -m, -k and the shuffle
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Select a part. Run the slow tests first, in their random order, so that all workers finish at about one time."""
+    """Select a part or the sample. Run the slow tests first, so that all workers finish at about one time."""
+    unwanted = sample.left_out(items) if config.getoption("--sample") else set()
     if part := config.getoption("--part"):
-        config.hook.pytest_deselected(items=[item for item in items if part_of(item) != part])
-        items[:] = [item for item in items if part_of(item) == part]
+        unwanted |= {item.nodeid for item in items if part_of(item) != part}
+    config.hook.pytest_deselected(items=[item for item in items if item.nodeid in unwanted])
+    items[:] = [item for item in items if item.nodeid not in unwanted]
     items.sort(key=lambda item: "faults" not in item.path.parts and item.get_closest_marker("slow") is None)
 
 

@@ -73,6 +73,7 @@ def breaker():
     return Breaker(on=ConnectionError, wait=0.02, max_wait=0.04)
 
 
+@pytest.mark.costly
 async def test_an_outage_dead_letters_only_the_bad_message(transport):
     healthy, service = [b"%d" % n for n in range(40)], Service(OUTAGE)
     assert await consume(transport, [b"bad", *healthy], service, concurrency=4, breaker=breaker()) == [b"bad"]
@@ -81,6 +82,7 @@ async def test_an_outage_dead_letters_only_the_bad_message(transport):
     assert service.last_attempt(b"bad") >= 5
 
 
+@pytest.mark.costly
 async def test_probes_use_no_attempts_of_the_only_two_messages(transport):
     service = Service(OUTAGE + 15)
     assert await consume(transport, [b"a", b"b"], service, breaker=breaker()) == []

@@ -94,6 +94,7 @@ def link(request, monkeypatch):
 @pytest.mark.parametrize("policy", [POLICY, IMMEDIATE], ids=["backoff", "immediate"])
 @pytest.mark.parametrize("shape", [(1, 1), (16, 1), (2, 10)], ids=["serial", "concurrent", "batches"])
 @pytest.mark.parametrize("order", [(0, 0), (1.05, 500)], ids=["from the start", "midway"])
+@pytest.mark.slow
 async def test_two_hours_of_outage_dead_letter_only_the_bad_message(link, policy, shape, order, autojump_clock):
     (concurrency, size), (begins, bad_at) = shape, order
     healthy, service, ends = numbered(1000), Service([(begins, begins + 2 * HOUR)]), begins + 2 * HOUR
@@ -135,6 +136,7 @@ async def test_the_wait_doubles_and_then_the_concurrency_does(autojump_clock):
 @pytest.mark.parametrize("delays", [Native(), Copies()])
 @pytest.mark.parametrize("count", [1, 2, 7])
 @pytest.mark.parametrize("max_attempts", [1, 5])
+@pytest.mark.slow
 async def test_probing_uses_no_attempt_of_a_few_unlucky_messages(link, count, max_attempts, delays, autojump_clock):
     service, broker = Service([(0, 2 * HOUR)]), filled(*numbered(count))
     policy = attrs.evolve(IMMEDIATE, max_attempts=max_attempts)
@@ -146,6 +148,7 @@ async def test_probing_uses_no_attempt_of_a_few_unlucky_messages(link, count, ma
 
 
 @pytest.mark.parametrize("concurrency", [1, 4])
+@pytest.mark.slow
 async def test_a_service_that_keeps_relapsing_dead_letters_nothing(link, concurrency, autojump_clock):
     """The messages that met the last outage are the first to meet the next. The queue never runs out of others."""
     service = Service([(start + 10, start + 70) for start in range(0, 2 * HOUR, 70)], seconds=1)
@@ -207,6 +210,7 @@ async def test_a_run_of_bad_messages_in_a_quiet_queue_delays_new_ones_little(aut
 
 
 @pytest.mark.parametrize("bad", [1, 3])
+@pytest.mark.slow
 async def test_bad_messages_at_the_head_do_not_hold_the_breaker_open(link, bad, autojump_clock):
     """All of these have failed, so none is an obvious probe."""
     service, broker = Service([(0, HOUR)]), filled(*(b"bad%d" % n for n in range(bad)), b"good")

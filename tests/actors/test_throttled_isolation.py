@@ -82,6 +82,7 @@ async def test_isolation_keeps_to_the_rate(
 
 @pytest.mark.parametrize("rate", [None, 2])
 @pytest.mark.parametrize("duration", [0.1, 30])
+@pytest.mark.slow
 async def test_isolation_continues_after_a_pause(
     autojump_clock: Clock, *, ahead: int, concurrency: int, size: int, rate: float | None, duration: float
 ) -> None:

@@ -91,6 +91,7 @@ def database_cases():
 
 
 @pytest.mark.parametrize(("backend", "layout", "id_type", "ids", "seed"), [*database_cases()], indirect=["backend"])
+@pytest.mark.costly
 async def test_within_a_database(backend, layout, id_type, ids, seed):
     ours, theirs = two_tables(backend, layout, id_type)
     broker, table = ours.source.broker, ours.source.table

@@ -104,6 +104,7 @@ def work_off_twelve_orders(folder, connection, monkeypatch, options):
 
 
 @pytest.mark.parametrize("options", [{}, {"CONN_MAX_AGE": 600, "CONN_HEALTH_CHECKS": True}], ids=["default", "reused"])
+@pytest.mark.costly
 def test_django_jobs_go_on_after_the_server_closes_a_connection(connection, options, tmp_path, monkeypatch):
     shipped, dead, log = work_off_twelve_orders(tmp_path, connection, monkeypatch, options)
     assert (shipped, dead) == (12, 0), log

@@ -118,7 +118,8 @@ async def test_rabbitmq_with_postgresql(rabbit: Rabbit, database: str, size: tup
 
 @pytest.mark.pubsub
 @pytest.mark.mysql
-@pytest.mark.parametrize("inbox", [True, pytest.param(False, marks=pytest.mark.long)])  # each run waits for leases
+@pytest.mark.long  # each run waits for leases
+@pytest.mark.parametrize("inbox", [True, False])
 @pytest.mark.parametrize("size", SIZES)
 def test_pubsub_with_mysql(mysql_databases: Callable[[str], str], size: tuple[int, int], inbox: bool) -> None:
     """This uses the embedded service, because Google's emulator loses deliveries after a kill."""

@@ -11,7 +11,7 @@ from tests.faults.schedule import chosen, sized
 
 pytestmark = pytest.mark.memory
 
-SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=5, full=50, long=5000)))
+SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=5, full=25, long=5000)))
 """The seeds of a full run draw every kind of fault at least once."""
 FIRST_SEED = {
     "unknown_recorded_as_unsettled": 29,

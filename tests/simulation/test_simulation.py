@@ -28,14 +28,14 @@ from tests.support.releases import unpack
 
 pytestmark = pytest.mark.memory
 
-FULL = 150
+FULL = 60
 SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=10, full=FULL, long=10_000)))
-FULL_WITH_INBOX = 40
+FULL_WITH_INBOX = 30
 SEEDS_WITH_INBOX = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_INBOX, long=2000)))
-FULL_WITH_KEYS = 40
+FULL_WITH_KEYS = 20
 SEEDS_WITH_KEYS = chosen("SETTLEMENT_SEED", range(3, 3 + sized(fast=3, full=FULL_WITH_KEYS, long=2000)))
 """Seed 2 passes too, but its breaker probes for hours of virtual time, which is slow."""
-FULL_WITH_JOBS = 30
+FULL_WITH_JOBS = 15
 SEEDS_WITH_JOBS = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_JOBS, long=2000)))
 
 

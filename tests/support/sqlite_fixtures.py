@@ -214,11 +214,11 @@ def bodies(received: Iterable[Received[Any]]) -> list[bytes]:
 
 
 async def until(condition: Callable[[], object], within: float = 30.0) -> None:
-    """Poll until `condition` is true. A slow condition is polled less often, so that other tasks can run."""
+    """Poll until `condition` is true. A slow condition or a long wait is polled less often, to leave others the CPU."""
     with trio.fail_after(within):
-        started = time.perf_counter()
+        began = started = time.perf_counter()
         while not condition():
-            await trio.sleep(max(0.005, time.perf_counter() - started))
+            await trio.sleep(max(0.005, time.perf_counter() - started, min((started - began) / 10, 0.05)))
             started = time.perf_counter()
 
 

@@ -40,7 +40,11 @@ class MysqlHarness(PostgresHarness):
 
 
 CASES = [
-    *((server, shape, []) for server in SERVERS for shape in ("tables", "row locks", "advisory locks")),
+    *(
+        (server, shape, [] if server == "mysql" else [pytest.mark.every_case])
+        for server in SERVERS
+        for shape in ("tables", "row locks", "advisory locks")
+    ),
     *(("postgres", shape, [pytest.mark.slow]) for shape in ("groups", "bare")),
     *((server, shape, [pytest.mark.long]) for server in ("mariadb", "mysql") for shape in ("groups", "bare", "stamps")),
 ]

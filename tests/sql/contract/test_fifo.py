@@ -354,6 +354,7 @@ async def test_a_head_locked_by_another_transaction_is_not_overtaken(fifo: FifoT
 
 
 @for_variants()
+@pytest.mark.costly
 async def test_eight_workers_never_overlap_and_never_overtake(fifo: FifoTable) -> None:
     """Despite random retries and delays, each row in flight is the head of its group."""
     groups, count = tuple("abcd"), sized(fast=20, full=20, long=60)

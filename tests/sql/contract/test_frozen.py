@@ -40,6 +40,7 @@ def expiry_of(row: dict[str, Any]) -> float:
 
 @pytest.mark.parametrize("store", STORES, indirect=True)
 @pytest.mark.parametrize("shielded", [False, True], ids=["cancelled", "shielded"])
+@pytest.mark.costly
 async def test_a_holder_that_resumes_after_its_lease_expired_is_superseded(
     shielded: bool, store: tuple[Any, dict[str, Any]], tmp_path: Path
 ) -> None:

@@ -197,6 +197,7 @@ async def test_create_beside_an_existing_table_copies_its_columns(backend, key):
 
 
 @backends("postgres")
+@pytest.mark.costly
 async def test_tables_that_are_named_like_parts_of_the_statements(backend):
     for name in ("due", "expired", "first", "held", "leased", "mine", "moved", "numbered", "taken", "tried", "walk"):
         jobs = attrs.evolve(EVENTS, name=name, fifo="advisory" not in backend.name)

@@ -10,7 +10,7 @@ from settlement import OutgoingMessage
 from tests.support.killed_workers import WORK, killing
 from tests.support.sql_databases import variants
 
-KEYS, DEPTH, KILLS, TICKS = 1000, 4, 4, 60
+DEPTH, KILLS, TICKS = 4, 4, 60
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("variant", variants("lease", long=("mysql",)))]
 
@@ -29,11 +29,12 @@ def run(site, role, journal, is_enough):
     return [line.split() for line in journal.read_text().splitlines()]
 
 
-def test_a_thousand_keys_show_no_overlap_and_no_reordering(site, tmp_path):
+@pytest.mark.parametrize("keys", [300, pytest.param(1000, marks=pytest.mark.long)])
+def test_keys_show_no_overlap_and_no_reordering(site, tmp_path, keys):
     async def fill():
         broker = site.broker()
         await broker.create(WORK)
-        messages = [OutgoingMessage(b"k%d %d" % (key, n), key=f"k{key}") for n in range(DEPTH) for key in range(KEYS)]
+        messages = [OutgoingMessage(b"k%d %d" % (key, n), key=f"k{key}") for n in range(DEPTH) for key in range(keys)]
         async with broker.connect():
             await broker.publisher(WORK).publish_many(messages)
 
@@ -53,8 +54,8 @@ def test_a_thousand_keys_show_no_overlap_and_no_reordering(site, tmp_path):
         else:
             del running[key]
             done.update([(key, number)] * (event == "done"))
-    assert len(done) == KEYS * DEPTH
-    assert sum(event == "retry" for event, *_ in lines) > KEYS * DEPTH / 20
+    assert len(done) == keys * DEPTH
+    assert sum(event == "retry" for event, *_ in lines) > keys * DEPTH / 20
     assert site.bodies("dead_work") == []
 
 

@@ -60,6 +60,7 @@ async def until_empty(backend: Backend) -> None:
         await trio.sleep(0.05)
 
 
+@pytest.mark.costly
 async def test_eight_consumers_and_four_producers(
     backend: Backend,
     seconds: float,
@@ -111,6 +112,7 @@ def victims(backend: Backend) -> list[str]:
     return [f"NOT {consumer}", f"NOT ({idle})", idle, *holder, "TRUE"]
 
 
+@pytest.mark.costly
 async def test_no_message_is_lost_when_connections_are_terminated_under_load(
     backend: Backend, seconds: float, tmp_path: Path, report_measurement: Callable[[str], None]
 ) -> None:

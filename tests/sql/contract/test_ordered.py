@@ -80,6 +80,7 @@ async def next_after_marker(site, link):
 
 @everywhere
 @pytest.mark.parametrize("mode", ["single", "batch", "transaction", "kept"])
+@pytest.mark.costly
 async def test_three_consumers_keep_each_keys_order_through_every_outcome(site, mode, caplog):
     chance = random.Random(1)  # noqa: S311 -- not cryptography
     started, ended, busy, overlaps = defaultdict(list), defaultdict(list), set(), []
@@ -131,6 +132,7 @@ async def test_three_consumers_keep_each_keys_order_through_every_outcome(site, 
 
 @everywhere
 @pytest.mark.parametrize(("others", "depth"), [(2, 3), (20, 3), (13, 17)])
+@pytest.mark.costly
 async def test_keys_take_turns_and_need_no_poll(site, others, depth):
     keys = ["busy", *(f"k{number:02}" for number in range(others))]
     await publish(site, *(f"busy/{n}" for n in range(40)), *(f"{key}/{n}" for key in keys[1:] for n in range(depth)))

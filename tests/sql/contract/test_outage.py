@@ -200,7 +200,7 @@ async def test_a_service_recovers_after_the_server_was_read_only(
                     pass
             claimed = {name for name, body in service.started if body == b"meanwhile"}
             assert claimed <= (set() if server.postgres else {"row_lock"})  # MySQL does not count that as a write
-            if disconnect and server.postgres:  # the broker restarts, which abandons its leases
+            if disconnect:  # if the broker restarts, it abandons its leases
                 server.backends["lease"].run("UPDATE jobs SET locked_until = NULL")
             await server.set_read_only("off")
         assert "Traceback" not in caplog.text

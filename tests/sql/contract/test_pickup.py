@@ -67,6 +67,7 @@ async def test_a_new_worker_knows_when_stored_rows_are_due(backend):
 
 @each_database
 @pytest.mark.parametrize("options", [{"priority": True}, {"ordered": True}, {"group": True}], ids=str)
+@pytest.mark.costly
 async def test_due_times_are_found_in_every_kind_of_table(site, options):
     """Future rows of a more urgent priority, or of another key or group, come first in the index."""
     table = Table.standard("work", **{name: True for name in options if name != "group"})

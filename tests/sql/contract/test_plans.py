@@ -160,6 +160,7 @@ async def test_one_claim_fills_the_slots_that_were_freed_while_the_queue_was_emp
 
 
 @backends(long=("mysql", "mariadb"))
+@pytest.mark.costly
 async def test_large_payloads_are_freed_after_their_settlement(backend: Backend) -> None:
     size, concurrency = 5_000_000, 4
     body = backend.choose(

@@ -210,6 +210,7 @@ SIZES = pytest.mark.parametrize("size", ["together", pytest.param("each", marks=
 @pytest.mark.mysql
 @SIZES
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.costly
 async def test_mysql(kind: Any, size: str) -> None:
     """The user has no administrator's privileges, with which the server would skip init_connect."""
     settings = [*MYSQL, *OF_ONE_SERVER[kind]]
@@ -321,6 +322,7 @@ async def settings_warned_of(url: str, caplog: pytest.LogCaptureFixture) -> list
 
 @pytest.mark.mysql
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.costly
 async def test_mysql_without_durability_is_accepted_with_one_warning(
     kind: Any, caplog: pytest.LogCaptureFixture
 ) -> None:

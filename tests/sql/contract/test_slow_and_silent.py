@@ -334,6 +334,7 @@ async def test_a_queue_without_a_server_becomes_unready_and_gives_up(backend: Ba
 
 
 @each_server
+@pytest.mark.costly
 async def test_heartbeats_disturb_nothing(backend: Backend, monkeypatch, caplog) -> None:
     set_timing(monkeypatch, heartbeat=0.002)
 

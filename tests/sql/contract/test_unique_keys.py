@@ -58,6 +58,7 @@ async def test_of_many_concurrent_publishers_exactly_one_gets_each_key(site):
 
 @everywhere
 @pytest.mark.parametrize("way", ["publisher", "transaction", "autocommit"])
+@pytest.mark.costly
 async def test_racing_consumers_lose_no_replacement_and_handle_nothing_that_was_cancelled(site, way):
     """Each key has one writer, so its calls have an order, and the consumers claim whatever they can in between."""
     await site.create(WORK)

@@ -17,7 +17,8 @@ pytestmark = [pytest.mark.postgres, pytest.mark.servers, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[3]
 CORE = ["contract/test_settle", "contract/test_lease", "contract/test_advisory", "postgres/test_settle"]
-SELECTION = ["-m", "postgres and not long", "-k", "not slow_handler"]
+LONG = os.environ.get("SETTLEMENT_TESTS") == "long"
+SELECTION = ["-m", "postgres and not long", "-k", "not slow_handler", *([] if LONG else ["--sample"])]
 
 
 def run_tests(binaries: Path, *names: str) -> None:
@@ -39,7 +40,7 @@ def test_core_tests_pass_on_the_system_postgres() -> None:
     binaries = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"), key=lambda path: int(path.parts[-3]))
     if not binaries:
         pytest.skip(f"{OPTIONAL}no /usr/lib/postgresql/*/bin/initdb")
-    more = ["postgres/test_row_lock", "postgres/test_advisory"] if os.environ.get("SETTLEMENT_TESTS") == "long" else []
+    more = ["postgres/test_row_lock", "postgres/test_advisory"] if LONG else []
     run_tests(binaries[-1].parent, *CORE, "postgres/test_prepared", *more)
 
 
