@@ -94,6 +94,12 @@ def test_a_failing_tool_fails_the_run(checkout, tool, culprit):
     assert done.stdout.endswith(f": {culprit};\n")
 
 
+@pytest.mark.parametrize("arguments", [[], ["--coverage"], ["--fast"], ["--only", "sqlite"], ["--", "-k", "drain"]])
+def test_only_a_run_that_selects_nothing_takes_a_sample(checkout, arguments):
+    assert checkout.run(*arguments).returncode == 0
+    assert ("--sample" in checkout.arguments_of("python -m pytest")) == (arguments in ([], ["--coverage"]))
+
+
 def test_a_fast_run_does_not_build_the_docs(checkout):
     checkout.stub("docs", "exit 1")
     assert checkout.run("--fast").returncode == 0

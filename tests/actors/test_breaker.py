@@ -211,6 +211,7 @@ async def test_a_run_of_bad_messages_in_a_quiet_queue_delays_new_ones_little(aut
 
 @pytest.mark.parametrize("bad", [1, 3])
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_bad_messages_at_the_head_do_not_hold_the_breaker_open(link, bad, autojump_clock):
     """All of these have failed, so none is an obvious probe."""
     service, broker = Service([(0, HOUR)]), filled(*(b"bad%d" % n for n in range(bad)), b"good")

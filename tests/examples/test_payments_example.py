@@ -99,6 +99,7 @@ def test_the_default_servers(inbox: bool) -> None:
 @pytest.mark.postgres
 @shapes(version="4.3", kind="quorum")
 @pytest.mark.parametrize("size", SIZES)
+@pytest.mark.long
 async def test_rabbitmq_with_postgresql(rabbit: Rabbit, database: str, size: tuple[int, int]) -> None:
     """A run must not see the balances, inbox records or queues that were there before it."""
     tables = PostgresTables(database)

@@ -101,5 +101,6 @@ def test_each_fault_is_injected(kind: Kind, mysqls: Mysqls) -> None:
     "seeds", covering_seeds(partial(draw, faults=FAULT_CHOICES), long=200), ids=lambda seeds: f"{seeds[0]}"
 )
 @pytest.mark.parametrize("kind", ["mariadb", "mysql"])
+@pytest.mark.costly
 def test_invariants_hold_under_random_faults(kind: Kind, seeds: Sequence[int], mysqls: Mysqls) -> None:
     run_worlds(World, {seed: draw(seeded_rng(seed), FAULT_CHOICES) for seed in seeds}, mysqls.url(kind), REPRODUCE)

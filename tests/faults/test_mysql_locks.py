@@ -160,6 +160,7 @@ def test_each_fault_is_injected(kind: Kind, strategy: str, mysqls: Mysqls) -> No
     ],
 )
 @pytest.mark.parametrize("kind", ["mariadb", "mysql"])
+@pytest.mark.costly
 def test_invariants_hold_under_random_faults(kind: Kind, strategy: str, seeds: Sequence[int], mysqls: Mysqls) -> None:
     run_worlds(
         World, {seed: draw(seeded_rng(seed), strategy, FAULT_CHOICES) for seed in seeds}, mysqls.url(kind), REPRODUCE

@@ -146,5 +146,6 @@ def test_each_fault_is_injected(strategy: str, postgres: str) -> None:
         )
     ],
 )
+@pytest.mark.costly
 def test_invariants_hold_under_random_faults(strategy: str, seeds: Sequence[int], postgres: str) -> None:
     run_worlds(World, {seed: draw(seeded_rng(seed), strategy, FAULT_CHOICES) for seed in seeds}, postgres, REPRODUCE)

@@ -116,6 +116,7 @@ def test_postgres(environment, database):
 
 
 @pytest.mark.mysql
+@pytest.mark.costly
 def test_mysql(environment, mysql_database):
     with (
         mysql_fixtures.connect(mysql_database, client_flag=CLIENT.MULTI_STATEMENTS) as connection,

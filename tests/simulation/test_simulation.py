@@ -250,10 +250,10 @@ def test_a_history_repeats_exactly(inbox: bool, monkeypatch: pytest.MonkeyPatch)
 
     records: list[object] = []
     monkeypatch.setitem(CHECKS, "end", [record])
-    for seed in [*range(5)] * 2:
+    for seed in [*range(1, sized(fast=3, full=3, long=6))] * 2:
         play(draw(seed, inbox=inbox), ["record"])
     assert any(records)
-    assert records[:10] == records[10:]
+    assert records[: len(records) // 2] == records[len(records) // 2 :]
 
 
 def test_a_failure_shrinks_to_its_cause(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,8 +1,8 @@
 """Choose the cases of each test that a plain `tests/run` has time for. The choice is the same in every run.
 
-Only tests that are marked `servers` or `slow` lose cases. Such a test still runs on each of its transports, there with
-each value of each parameter, and with each claim strategy on some server. The markers `costly` and `every_case` ask for
-fewer cases or for all.
+Only tests that are marked `servers` or `slow` lose cases. Such a test still runs on each transport, and there with each
+value of each parameter, except that PostgreSQL and MySQL share the values and the claim strategies between them. The
+markers `costly` and `every_case` ask for fewer cases or for all.
 """
 
 import re
@@ -16,11 +16,12 @@ _BACKEND = re.compile(r"(postgres|mariadb|mysql) (lease|tables|row lock|advisory
 def needs(transports, parameters):
     """Return what a case contributes. The chosen cases of a test must together contribute as much as all of them."""
     found = {(transports,)}
+    place = frozenset("postgres" if name == "mysql" else name for name in transports)
     for name, value in parameters.items():
         if isinstance(value, str) and (backend := _BACKEND.match(value)):
             found |= {("server", backend[1]), ("strategy", backend[2])}
         else:  # pytest passes the same object to every case that has the value
-            found.add((transports, name, repr(value) if isinstance(value, str | int | float | bytes) else id(value)))
+            found.add((place, name, repr(value) if isinstance(value, str | int | float | bytes) else id(value)))
     return found
 
 

@@ -118,5 +118,6 @@ def dial_error(failures: Mapping[Address, str]) -> psycopg.OperationalError:
 
 def connect_error(error: psycopg.OperationalError, url: PostgresUrl) -> LinkRefused | ConnectionBroken:
     """Translate a `dial_error`, and describe it without credentials."""
-    kind = {_Refused: LinkRefused, _Full: NoFreeConnection}.get(type(error), ConnectionBroken)
+    transient = NoFreeConnection if isinstance(error, _Full) else ConnectionBroken
+    kind = LinkRefused if isinstance(error, _Refused) else transient
     return kind(f"{url.name}: {HIDDEN_DETAILS if url.ambiguous else ' '.join(str(error).split())}")

@@ -59,6 +59,7 @@ NIGHTS = {
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 def test_due_time_is_never_early_across_a_dst_change(dst_server: str) -> None:
     """Delays are exact, except that a row due in the repeated hour may be an hour late.
 

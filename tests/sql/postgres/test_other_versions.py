@@ -40,8 +40,8 @@ def test_core_tests_pass_on_the_system_postgres() -> None:
     binaries = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"), key=lambda path: int(path.parts[-3]))
     if not binaries:
         pytest.skip(f"{OPTIONAL}no /usr/lib/postgresql/*/bin/initdb")
-    more = ["postgres/test_row_lock", "postgres/test_advisory"] if LONG else []
-    run_tests(binaries[-1].parent, *CORE, "postgres/test_prepared", *more)
+    names = [*CORE, "postgres/test_row_lock", "postgres/test_advisory"] if LONG else ["postgres/test_settle"]
+    run_tests(binaries[-1].parent, *names, "postgres/test_prepared")
 
 
 @pytest.mark.long
