@@ -124,3 +124,14 @@ async def test_a_closed_empty_backlog_always_returns_none(autojump_clock: trio.t
     assert await backlog.receive() is None
     assert await backlog.receive() is None
     assert backlog.take() is None
+
+
+async def test_a_change_wakes_everyone_who_waits_for_one(autojump_clock: trio.testing.MockClock) -> None:
+    backlog = Backlog(spreads=False)
+    with trio.fail_after(1):
+        async with trio.open_nursery() as nursery:
+            for _ in range(2):
+                nursery.start_soon(backlog.changed)
+            await trio.testing.wait_all_tasks_blocked()
+            assert len(nursery.child_tasks) == 2
+            backlog.close()

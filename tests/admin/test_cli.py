@@ -1,5 +1,6 @@
 """The `trio-settlement` command, with the application from its manual page."""
 
+import io
 import json
 import os
 import pty
@@ -46,9 +47,9 @@ def shop(tmp_path, monkeypatch):
     sql("INSERT INTO dead_orders (body, headers) VALUES (?, NULL), (?, ?)", b"lamp", HOSTILE, '{"\\u001b": "\\u0007"}')
 
 
-def call(line, code=0):
+def call(line, code=0, stdin=None):
     try:
-        result = CliRunner().invoke(command, shlex.split(line, comments=True), catch_exceptions=False)
+        result = CliRunner().invoke(command, shlex.split(line, comments=True), stdin, catch_exceptions=False)
     finally:
         sys.modules.pop("shop", None)
     assert result.exit_code == code, result.output
@@ -423,3 +424,13 @@ def test_a_signal_cancels_a_replay():
         process.terminate()
         assert process.wait() == 143
     assert (len(sql("SELECT 1 FROM orders")), len(sql("SELECT 1 FROM dead_orders"))) == (1, 2)
+
+
+@pytest.mark.parametrize(("answer", "code", "left"), [("y\n", 0, 0), ("n\n", 1, 2), ("", 130, 2)])
+def test_a_terminal_is_asked_before_dead_letters_are_deleted(answer, code, left):
+    class Keyboard(io.BytesIO):
+        def isatty(self):
+            return True
+
+    call("dead delete shop:app", code, Keyboard(answer.encode()))
+    assert sql("SELECT count(*) FROM dead_orders") == [(left,)]

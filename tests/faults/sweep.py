@@ -260,7 +260,6 @@ class Sweep:
         report_measurement(f"cancelled at {sum(points.values())} points of {len(points)} scenarios: {points}")
         assert SCENARIO or sum(points.values()) >= enough
 
-    def inject(self, action: str, every: int, report_measurement: Callable[[str], None], parts: int = 1) -> None:
-        """Sweep the scenarios with a drain or a fault. With `parts`, the action chooses one share of them."""
-        names = self.names if SCENARIO else self.names[sum(action.encode()) % parts :: parts]
-        report_measurement(f"{action} at {sum(self.interrupt(name, action, every) for name in names)} points")
+    def inject(self, action: str, every: int, report_measurement: Callable[[str], None]) -> None:
+        """Sweep every scenario with a drain or a fault."""
+        report_measurement(f"{action} at {sum(self.interrupt(name, action, every) for name in self.names)} points")

@@ -66,4 +66,4 @@ def test_cancellation_at_any_step_loses_no_message(quarter: int, report_measurem
 @pytest.mark.skipif(ACTION == "cancel", reason="SETTLEMENT_ACTION selects another action")
 @pytest.mark.parametrize("action", [ACTION] if ACTION else ["drain", *BREAKS, *BROKER_DISPOSITIONS])
 def test_drain_or_fault_at_any_step_loses_no_message(action: str, report_measurement: Callable[[str], None]) -> None:
-    SWEEP.inject(action, sized(fast=797, full=797, long=3), report_measurement, sized(fast=3, full=3, long=1))
+    SWEEP.inject(action, sized(fast=797, full=797, long=3), report_measurement)

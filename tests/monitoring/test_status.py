@@ -121,3 +121,14 @@ async def test_the_work_of_a_request_is_linear_in_the_subscriptions(path):
         return next(counter)
 
     assert await calls(400) < 11 * await calls(40)
+
+
+@pytest.mark.parametrize(
+    ("kind", "replies"),
+    [("lifespan", ["lifespan.startup.complete", "lifespan.shutdown.complete"]), ("websocket", ["websocket.close"])],
+)
+async def test_a_servers_other_protocols_are_answered(kind, replies):
+    send, sent = trio.open_memory_channel(2)
+    with send:
+        await StatusApp()({"type": kind}, trio.lowlevel.checkpoint, send.send)
+    assert [message["type"] async for message in sent] == replies

@@ -448,6 +448,18 @@ async def test_a_dry_run_predicts_the_ids_that_are_in_use(variant, request):
     assert await letters.replay() == attrs.evolve(predicted, done=2)
 
 
+@backends("sqlite lease")
+async def test_a_dry_run_finds_no_id_in_use_where_dead_letters_stay_in_place(variant, request):
+    backend, jobs = Backend.of(variant, 1, request), table("jobs", dead_at="died")
+    subscription = subscribe(backend.queue(jobs), "died", refuse)
+    await subscription.source.broker.create(jobs)
+    backend.run("INSERT INTO jobs (payload) VALUES ('x')")
+    await dead_letter_all(subscription, 1)
+    letters = DeadLetters(subscription)
+    predicted = await letters.replay(dry_run=True)
+    assert (predicted.matched, predicted.done, predicted.failed, await letters.count()) == (1, 0, 0, 1)
+
+
 @backends()
 async def test_check_and_a_runtime_do_not_take_each_other_for_a_second_consumer(variant, request):
     backend, handled = Backend.of(variant, 1, request).create(), []

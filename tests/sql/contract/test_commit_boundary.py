@@ -72,6 +72,7 @@ async def settle_with_cut(backend: Backend, kind: str, lose: str, when: Callable
     return verdict, cut
 
 
+@pytest.mark.every_case
 async def test_a_cut_before_commit_applies_all_or_nothing(backend: Backend, kind: str) -> None:
     """Each request is lost in turn, up to the one that commits. Only a lease without writes survives its connection."""
     for number in range(100):

@@ -14,7 +14,7 @@ from actors import BatchSubscription, Subscription, open_runtime
 from actors.events import HandlerRaised
 from actors.testing import make_delivery
 from links.errors import OperationFailed, TransactionEnded, TransactionUsageError
-from links.sql import Outbox, OutboxTable, SqlBroker, Table, forward, insert, transaction
+from links.sql import Inbox, InboxTable, Outbox, OutboxTable, SqlBroker, Table, forward, insert, transaction
 from settlement import Ack, DeadLetter, Delivery, Drop, Outcome, OutgoingMessage, Retry, RetryAfter
 from tests.support.inbox_fixtures import ONE_ATTEMPT, PATIENCE, CancelAfterSteps, Shop, every_database, every_server
 from tests.support.sql_databases import sessions
@@ -82,6 +82,7 @@ async def test_anything_but_an_ack_rolls_back(shop: Shop) -> None:
 
 @every_database
 @pytest.mark.parametrize("first", [Ack(), Drop()], ids=str)
+@pytest.mark.every_case
 async def test_concurrent_copies_wait_for_the_first(shop: Shop, first: Outcome) -> None:
     """Each copy has a broker of its own, as in another process."""
     release, outcomes = trio.Event(), list[Any]()
@@ -158,6 +159,10 @@ async def test_ids_are_stored_as_their_text(shop: Shop) -> None:
 
 @backends("sqlite lease")
 async def test_wrong_uses_are_refused(shop: Shop) -> None:
+    with pytest.raises(TypeError, match="table must be an InboxTable, not str"):
+        Inbox("seen", shop.backend.broker())
+    with pytest.raises(TypeError, match="broker must be a SqlBroker, not MemoryBroker"):
+        Inbox(InboxTable.standard("seen"), shop.memory)
     with pytest.raises(TypeError, match="does not support a BatchSubscription"):
         BatchSubscription(shop.memory.queue("orders"), shop.tracked(), size=2)
     with pytest.raises(TypeError, match="does not support a BatchSubscription"):

@@ -44,7 +44,10 @@ async def reject_bad(delivery):
 
 
 @backends()
-@pytest.mark.parametrize(("id_type", "row_id"), [("integer", -7), ("text", "order 17"), ("uuid", uuid.UUID(int=17))])
+@pytest.mark.parametrize(
+    ("id_type", "row_id"),
+    [pytest.param("integer", -7, marks=pytest.mark.every_case), ("text", "order 17"), ("uuid", uuid.UUID(int=17))],
+)
 async def test_an_id_can_die_repeatedly_and_is_restored_by_a_replay(variant, id_type, row_id, request):
     backend = Backend.of(variant, 1, request)
     jobs = Table.standard("jobs", id_type=id_type)

@@ -80,7 +80,6 @@ async def next_after_marker(site, link):
 
 @everywhere
 @pytest.mark.parametrize("mode", ["single", "batch", "transaction", "kept"])
-@pytest.mark.costly
 async def test_three_consumers_keep_each_keys_order_through_every_outcome(site, mode, caplog):
     chance = random.Random(1)  # noqa: S311 -- not cryptography
     started, ended, busy, overlaps = defaultdict(list), defaultdict(list), set(), []

@@ -69,7 +69,9 @@ async def settle(database: Database, step: int) -> tuple[list[Verdict], bool]:
 
 
 @pytest.mark.parametrize("fault", [*CODES, "memory"])
-@pytest.mark.parametrize("kind", [Database, Unleased], ids=["lease", "advisory"])
+@pytest.mark.parametrize(
+    "kind", [pytest.param(Database, marks=pytest.mark.every_case), Unleased], ids=["lease", "advisory"]
+)
 @pytest.mark.costly
 async def test_verdicts_match_the_rows_after_a_fault_at_any_statement(
     virtual_clock: VirtualClock, kind: type[Database], fault: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
