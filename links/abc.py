@@ -189,6 +189,8 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
             only one, and a stopped link releases whatever `receive` has not returned.
         settle_alone: The deliveries whose settlements can take long, so that others must not wait for them. The runtime
             settles each in a call of its own. The link may change this set, but not replace it.
+        overlap_from: The size from which a batch's settlements get a call of their own, so that the broker can work on
+            one batch while the next is handled. At most two such calls run at once. None means never. It may change.
         prefetch: The most deliveries that the broker sends at present, if that varies below the limit, or else None.
         degraded: A synchronous callback that the runtime sets. Call `degraded(what, why)` to report a problem that
             fails neither the link nor a call, such as a row that cannot be claimed. Call `degraded(what, None)` when it
@@ -202,6 +204,7 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
     detaches_on_pause: bool = True
     counts_crashes: bool = False
     settle_alone: AbstractSet[Received[Any]] = frozenset()
+    overlap_from: int | None = None
     prefetch: int | None = None
     degraded: Callable[[str, str | None], None] = staticmethod(_ignore_degraded)
 

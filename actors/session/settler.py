@@ -31,13 +31,16 @@ _STATUS_OF_VERDICT: dict[type[SettlementError], FinalStatus] = {
     LeaseLost: FinalStatus.SUPERSEDED,
     AlreadySettled: FinalStatus.REFUSED,
 }
+_MAX_OVERLAPPING = 2
+"""More would only wait inside the link, where the lease keeper does not renew them."""
 
 
 class Settler:
     """The settling task of one link session.
 
     With `SettlementMode.ALONE`, what each sender submits is settled in a task of its own, and so is what the link
-    lists in `settle_alone`. With `serial`, a slot is freed only when its settlement has been written to the connection.
+    lists in `settle_alone` or asks for with `overlap_from`. With `serial`, a slot is freed only when its settlement has
+    been written to the connection.
     """
 
     def __init__(
@@ -62,16 +65,25 @@ class Settler:
         self._mailbox, self._incoming = trio.open_memory_channel[SettlementBatch](math.inf)
         self._batch: SettlementBatch = []
         """The batch that is in the mailbox; empty if there is none."""
+        self._overlapping: set[Settlement] = set()
+        """The first settlement of each large batch that is being settled in its own task."""
         self._retrier = SettlementRetrier(self._settle, in_flight, recorder, drain)
 
     def submit(self, *settlements: Settlement) -> None:
         """Put settlements into the mailbox. They join the batch that is already there, which saves a channel send."""
         if self._alone or (self._slow and any(each.received in self._slow for each in settlements)):
             self._mailbox.send_nowait([*settlements])
-            return
-        if not self._batch:
-            self._mailbox.send_nowait(self._batch)
-        self._batch += settlements
+        elif len(settlements) > 1 and self._may_overlap(len(settlements)):
+            self._overlapping.add(settlements[0])
+            self._mailbox.send_nowait([*settlements])
+        else:
+            if not self._batch:
+                self._mailbox.send_nowait(self._batch)
+            self._batch += settlements
+
+    def _may_overlap(self, count: int) -> bool:
+        smallest: object = self._link.overlap_from  # an older link may use the name for something else
+        return type(smallest) is int and count >= smallest and len(self._overlapping) < _MAX_OVERLAPPING
 
     def close(self) -> None:
         """Close the mailbox."""
@@ -87,10 +99,15 @@ class Settler:
                         self._batch = []
                         await self._settle(batch)
                     else:
-                        claims.start_soon(self._settle, batch)
+                        claims.start_soon(self._settle_alone, batch)
                     del batch  # or its bodies would stay in memory until the next one arrives
             self._retrier.close()
         self._confirmer.close()
+
+    async def _settle_alone(self, batch: SettlementBatch) -> None:
+        await self._settle(batch)
+        if self._overlapping:
+            self._overlapping.discard(batch[0])
 
     async def _settle(self, settlements: Sequence[Settlement]) -> None:
         """Send settlements, record the verdicts and free the slots. Raises the link's errors."""

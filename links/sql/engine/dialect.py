@@ -49,6 +49,8 @@ class Notifier:
     """Tells other processes about new rows, and learns of theirs. This base class does neither."""
 
     required_connections = 0
+    server_has_room = False
+    """Whether the server is known to have connections to spare."""
 
     def listen(self, table: str, subscription: str, *, automatic: bool) -> None:
         """Learn of a table's rows from now on. `automatic` means that the user has chosen no poll interval.

@@ -4,7 +4,7 @@ A batch is started by whoever submits a job, and completed by a callback. Waking
 the statements do.
 
 On a server, a batch is one job, or several that merge into one round trip. One batch runs at a time until it stalls.
-The jobs of other tables then continue on another connection.
+The jobs of other tables then continue on another connection. Two jobs that `Operation.overlaps` may also run at once.
 """
 
 from __future__ import annotations
@@ -329,10 +329,18 @@ class Executor:
         if not self._running or self._mutex is not None:
             return not self._running
         operation, crowded = job.operation, trio.current_time() < self._crowded_until
+        # Only the first in line may overlap, or the others might never find both connections free.
+        if operation.overlaps and job is self._pending[0] and [each.first.overlaps for each in self._running] == [True]:
+            return True
         return all(
             self._can_overtake(batch) or (crowded and batch.first.background != operation.background)
             for batch in self._running
-        ) and bool(sum(batch.first.table == operation.table for batch in self._running) < operation.share)
+        ) and bool(self._occupied(operation.table) < operation.share)
+
+    def _occupied(self, table: str | None) -> int:
+        """Count a table's connections. Two that overlap count as one, so that its leases can still be renewed."""
+        overlapping = [batch.first.overlaps for batch in self._running if batch.first.table == table]
+        return overlapping.count(False) + any(overlapping)
 
     def _can_overtake(self, batch: _Batch) -> bool:
         """Return whether the jobs of other tables may start beside a running batch."""
@@ -357,7 +365,9 @@ class Executor:
             if self._mutex is not None:
                 self._pauses += 1
                 self._mutex.acquire(partial(self._start_all, self._mutex))
-            elif not self._can_overtake(self._start(self._take(job))) and self._crowded_until < job.created_at:
+                continue
+            batch = self._start(self._take(job))
+            if not (self._can_overtake(batch) or batch.first.overlaps) and self._crowded_until < job.created_at:
                 return  # no other job can start, so do not search for one
 
     def _stop(self, error: ConnectionBroken) -> None:

@@ -58,6 +58,8 @@ P = TypeVar("P", bound=Operation)
 
 _MIN_CLOSE_TIMEOUT: Final = 0.01
 """With less, a running settlement could never report its result."""
+_OVERLAP_FROM: Final = 200
+"""With fewer rows in a settlement, a second connection gains little."""
 
 
 def _lease_end(deliveries: Iterable[Received[Any]]) -> float:
@@ -361,6 +363,8 @@ class LeaseLink(Link[R]):
         found = {row.id: read(row, expires, ClaimHandle(owner, row.id)) for row in rows}
         self._rows.held.update(found)
         self._backlog = succeeded and len(rows) >= claim.limit
+        roomy = self._context.connections.notifier.server_has_room
+        self.overlap_from = _OVERLAP_FROM if self._backlog and roomy and not self._turns else None
         unreadable = self._skipped.update(claim.skip, found.values(), succeeded=succeeded)
         for received in unreadable:
             del found[received.token.id]
@@ -436,6 +440,7 @@ class LeaseLink(Link[R]):
         ahead = self._backlog and not (self._stopped or slotless or self._turns or any_large(actions))
         claim = self._new_claim(len(actions)) if ahead else None
         job = self._job(Settle(self._store, actions, claim), self._on_settled, deadline.duration)
+        job.operation.overlaps = ahead and len(actions) >= (self.overlap_from or math.inf)
         self._executor.submit(job)
         if not (in_time := await deadline.wait(job.done)):
             job.deadline = trio.current_time()  # the running attempt is the last

@@ -487,6 +487,8 @@ class Operation(ABC):
     """Whether it needs no lock on a single-writer database."""
     parallel = False
     """Whether it takes so many round trips that a backlog of them is worth extra connections."""
+    overlaps = False
+    """Whether two such operations are worth an extra connection, so that the server works while a result is read."""
     monitored = True
     """False if it sends so much that the connection and the server can both look idle while it makes progress."""
     merge_key: Hashable = None

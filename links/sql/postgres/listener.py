@@ -201,10 +201,11 @@ class Listener(Notifier):
             with trio.CancelScope() as self._attempt:
                 with trio.fail_after(RESPONSE_TIMEOUT + PROBE_TIMEOUT):
                     session, self._session = self._session or await self._connect(), None
+                self.server_has_room = not self._required and self._direct is None  # a pooler's limits are unknown
                 with contextlib.closing(session):
                     await self._receive(session)
         finally:
-            self._attempt = None
+            self._attempt, self.server_has_room = None, False
         raise _Unavailable(_NO_ROOM)
 
     async def _check_room(self, session: PostgresSession, wanted: int = 0) -> None:
