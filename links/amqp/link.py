@@ -20,7 +20,7 @@ import trio
 from links.abc import Link, Lost, Received, Settlement, Verdict, adapt_lost_callback
 from links.amqp.connection import AmqpConnection
 from links.amqp.deliveries import disposition, received
-from links.amqp.engine.events import ACCEPTED, FAILED, RELEASED
+from links.amqp.engine.events import ACCEPTED, FAILED, RELEASED, Disposition
 from links.amqp.engine.handles import Arrival
 from links.amqp.engine.receiver import Receiver
 from links.amqp.locks import LOCK_MARGIN, locked_until
@@ -220,26 +220,30 @@ class AmqpLink(Link[bytes]):
             self._receiver.grant(1)
 
     async def give_back(self, unsettled: Sequence[Received[bytes]]) -> None:
-        """Release deliveries that should not count as an attempt. The broker requeues the rest when the link detaches.
+        """Release deliveries that should not count as an attempt, and return the rest as failed.
+
+        A link that has stopped is about to detach, so it leaves the rest for the broker to requeue.
 
         Cancellation:
             This method has no checkpoint, so the dispositions precede any later operation.
         """
         self._check()
-        released = [each for each in unsettled if self._is_released(each)]
-        for each in released:
-            self._release(each.token)
+        for each in unsettled:
+            if self._is_released(each):
+                self._release(each.token)
+            elif not self._stopped:
+                self._release(each.token, FAILED)
         if not self._stopped:
-            self._receiver.grant(len(released))
+            self._receiver.grant(len(unsettled))
         self._receiver.driver.write_now()
 
     def _is_released(self, held: Received[bytes]) -> bool:
         """Nothing is sent for a cancelled handler, unless one more attempt would make its message look like a crash."""
         return not held.started or (held.interrupted and held.delivery.attempt > self.max_attempts)
 
-    def _release(self, arrival: Arrival) -> None:
+    def _release(self, arrival: Arrival, outcome: Disposition = RELEASED) -> None:
         self._in_flight.pop(arrival, None)
-        self._receiver.settle(arrival, RELEASED)
+        self._receiver.settle(arrival, outcome)
 
     async def flush(self) -> None:
         """Write all pending dispositions now. See `Link.flush`."""

@@ -13,6 +13,7 @@ import trio.testing
 
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
+from actors import BatchSubscription, open_runtime
 from links.abc import Link, Received, Settlement
 from links.amqp import AmqpBroker
 from links.amqp.embedded.broker import EmbeddedBroker
@@ -213,6 +214,25 @@ async def test_all_in_flight_deliveries_can_be_superseded_at_once(autojump_clock
         harness.send_disposition(int(State.MODIFIED), *bodies)
         await until(lambda: len(harness.lost) == 8)
         assert sorted(harness.lost) == [(body, FinalStatus.SUPERSEDED) for body in bodies]
+
+
+async def test_the_rest_of_a_cancelled_batch_is_redelivered(autojump_clock: trio.testing.MockClock) -> None:
+    embedded, calls = EmbeddedBroker(), []
+    broker = AmqpBroker("amqp://localhost", connect=embedded.connect)
+
+    async def handle(batch):
+        calls.append({each.body: each.attempt for each in batch})
+        if len(calls) == 1:
+            Harness(None, broker, embedded).send_disposition(RELEASED, b"a")
+            await trio.sleep_forever()
+
+    for body in (b"a", b"b", b"c"):
+        embedded.publish("orders", b"\x00\x53\x75\xa0\x01" + body)
+    subscription = BatchSubscription(broker.queue("orders"), handle, size=3, wait=1, name="orders")
+    async with embedded.running(), open_runtime(subscription) as runtime:
+        await runtime.wait_for("orders", acked=3, within=60)
+        assert runtime.statistics()["orders"].restarts == 0
+    assert calls == [{b"a": 1, b"b": 1, b"c": 1}, {b"a": 1, b"b": 2, b"c": 2}]
 
 
 # --- RabbitMQ's consumer timeout

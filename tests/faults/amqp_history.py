@@ -30,7 +30,7 @@ from links.amqp.embedded.exchange import Consumer as BrokerLink
 from links.amqp.embedded.server_connection import ServerConnection
 from links.amqp.embedded.store import Message, Store, StoredQueue
 from links.amqp.engine.binding import lib
-from links.amqp.engine.events import Condition, Disposition, State
+from links.amqp.engine.events import FAILED, Condition, Disposition, State
 from links.amqp.publisher import AmqpPublisher
 from links.amqp.wire.sections import DELIVERY_ANNOTATIONS, HEADER, walk
 from links.amqp.wire.values import MAP, compound, items, scalar, symbol, unsigned
@@ -39,7 +39,7 @@ from settlement import Delivery, OutgoingMessage
 from settlement.amqp import Accepted, Modified, Rejected
 from settlement.ledger import FinalStatus
 from tests.faults.history import DeliveryRecord, History
-from tests.faults.oracle import Action, Expectation, Rules
+from tests.faults.oracle import INTERRUPTED, Action, Expectation, Rules
 from tests.faults.world import DEAD, QUEUE
 
 __all__ = [
@@ -134,6 +134,9 @@ class AmqpHistory(History):
         record = self.present[message]
         if disposition is not None and disposition.state is State.RELEASED:
             self.on_returned(message, "taken back" if record.taken_back else "released", spent=False)
+            return
+        if disposition == FAILED and record.status is FinalStatus.UNSETTLED and record.ending is INTERRUPTED:
+            self.on_returned(message, "given back")  # the broker has taken back another delivery of its batch
             return
         self.on_settled(message, None if disposition is None else _ACTIONS[disposition.state])
         if disposition is not None and record.action is Action.REQUEUED and not record.taken_back:
