@@ -49,6 +49,8 @@ RESULT_UNKNOWN: Final = "the result is unknown and the message may be redelivere
 _IN_TRANSACTION: Final = (MoveToTable, Custom, RecordFailure)
 """The actions that take more than one statement."""
 _MAX_MOVED: Final = 1000
+_MIN_SETTLED, _MAX_SETTLED = 100, 5000
+"""A statement may be slow however few rows it has, and a table that has been quick may become slow."""
 
 
 class RowLocked(NoRowsAffected):
@@ -87,6 +89,10 @@ class LeaseStore(ABC, Generic[N, Q]):
 
     rows_per_statement = sys.maxsize
     """A driver that buffers whole results lowers this while payloads are large."""
+    rows_per_settlement = 250
+    """How many rows share a statement that settles them. No lease is renewed while it runs, so it must be short."""
+    settles_slowly = False
+    """Whether the latest such statement took so long that rows claimed with it would have to be released."""
     rows_per_move = 64
     """How many dead letters share a transaction. It follows how long they take, which triggers and payloads decide."""
     moves_resume_at = -math.inf
@@ -126,6 +132,12 @@ class LeaseStore(ABC, Generic[N, Q]):
     def moves_in_one_statement(self, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> bool:
         """Return whether `settle_and_claim` can also take these actions, which otherwise need a transaction."""
         return False
+
+    def resize_settlements(self, rows: int, duration: float) -> None:
+        """Adapt `rows_per_settlement` to the seconds that settling so many took, aiming at an eighth of the lease."""
+        self.settles_slowly = duration > self.duration / 4
+        fitting = int(min(rows * self.duration / 8 / max(duration, 1e-6), _MAX_SETTLED))
+        self.rows_per_settlement = max(fitting, _MIN_SETTLED if self.settles_slowly else self.rows_per_settlement)
 
     def resize_moves(self, rows: int, duration: float) -> None:
         """Adapt `rows_per_move` to the seconds that a transaction for so many dead letters took."""
@@ -221,14 +233,17 @@ async def _apply(
     session: Session, store: LeaseStore[Any, Any], actions: Sequence[SettlementAction], tokens: Sequence[Token]
 ) -> Collection[int]:
     """Apply actions that have the same `batch_key`, and return the rows that were changed."""
+    started = time.monotonic()
     if not isinstance(action := actions[0], _IN_TRANSACTION):
-        return await store.settle(session, actions, tokens)
+        changed = await store.settle(session, actions, tokens)
+        store.resize_settlements(len(tokens), time.monotonic() - started)
+        return changed
     if isinstance(action, Custom):
         async with session.atomic_after(store.lock_statement(tokens)) as (result,):
             if locked := store.locked(result, tokens):
                 await settle_custom(session, store.queue, tokens[0], action)
         return locked
-    started, by_token = time.monotonic(), dict(zip(tokens, actions, strict=True))
+    by_token = dict(zip(tokens, actions, strict=True))
     try:
         if (table := destination_of(action)) is None or session.in_transaction:
             done = {*await _LeasedDeadLettering(store, by_token).run(session)}
@@ -501,7 +516,7 @@ class Settle(_RowOperation):
                 self.postponed += batch
                 self.results.update(dict.fromkeys(batch, Postponed()))
                 return
-            size = self._store.rows_per_move if moves else len(batch)
+            size = self._store.rows_per_move if moves else self._store.rows_per_settlement
             await super()._complete(session, batch[:size])
             batch = batch[size:]
 
@@ -510,7 +525,8 @@ class Settle(_RowOperation):
         claim, fresh = self.claim, not (self.claimed or self.results or self._uncertain)
         slow = {each: action for each, action in self.actions.items() if isinstance(action, _IN_TRANSACTION)}
         quick = [each for each in self.deliveries if each not in slow] if slow else self.deliveries
-        if claim is not None and fresh and "claim" not in self._store.queue.spec.custom:
+        together = fresh and len(quick) <= self._store.rows_per_settlement
+        if claim is not None and together and "claim" not in self._store.queue.spec.custom:
             with contextlib.suppress(StatementFailed, LinkError):  # the steps below report it
                 await self._store.queue.refresh(session)
                 if not slow or self._moves_in_one_statement(slow):
@@ -544,10 +560,11 @@ class Settle(_RowOperation):
     async def _settle_together(self, session: Session, batch: Deliveries, claim: Claim | None) -> None:
         """Try to apply different actions, and to claim, in the round trips of one action."""
         actions, tokens = [self.actions[each] for each in batch], [each.token for each in batch]
-        self._writing, skip = batch, None if claim is None else claim.skip
+        self._writing, skip, started = batch, None if claim is None else claim.skip, time.monotonic()
         with self._not_repeated(_refunds(batch, actions)):
             result = await self._store.settle_and_claim(session, actions, tokens, skip, len(batch))
         if result:
+            self._store.resize_settlements(len(batch), time.monotonic() - started)
             changed, found = result
             if claim is not None and found is not None:
                 claim.add(found)
@@ -615,6 +632,9 @@ class Release(_RowOperation):
 
     That of a `refused` dead letter is restored too, or restarts would make it look like a message that crashes.
     """
+
+    share = 2
+    """Behind a slow settlement, the leases could expire first, which would cost each row an attempt."""
 
     def __init__(self, store: LeaseStore[Any, Any], deliveries: Deliveries, refused: Collection[Received[Any]]) -> None:
         super().__init__(store, deliveries)

@@ -10,20 +10,22 @@ import sys
 import time
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, nullcontext
+from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import pytest
 import trio
 
-from actors import LinkGaveUp, Subscription, connected, open_runtime
+from actors import BatchSubscription, LinkGaveUp, Subscription, connected, open_runtime
 from links.sql import Lease, SqlBroker, transaction
+from links.sql.engine.lease import LeaseStore, Settle
 from links.sql.engine.session import Failure, StatementFailed
 from links.sql.engine.tables import PreparedQueue
 from links.sql.engine.timing import TIMING
 from settlement import Backoff, DeadLetter, OutgoingMessage, Policy
 from tests.support.faulty_network import FaultyNetwork, faulty_network
 from tests.support.sql_databases import sessions, uncommitted, url_of
-from tests.support.sql_variants import Backend, backends, serving
+from tests.support.sql_variants import Backend, backends, record_calls, serving
 from tests.support.sqlite_fixtures import until
 
 pytestmark = pytest.mark.slow
@@ -82,6 +84,39 @@ async def test_the_close_timeout_limits_no_settlement(backend: Backend, monkeypa
     async with open_runtime(subscribe(backend, url_of(backend), handler), close_timeout=0.3) as runtime:
         await until(lambda: runtime.ledger("jobs").acked)
     assert (runtime.ledger("jobs").received, backend.payloads("dead")) == (1, [b"once"] * writes)
+
+
+@backends("lease")
+async def test_slow_settlements_become_smaller_and_claim_nothing(backend: Backend, monkeypatch) -> None:
+    """Otherwise leases would expire during a statement, and other workers would use up the rows' attempts."""
+    resize, sizes = LeaseStore.resize_settlements, []
+
+    def takes_half_the_lease(store, rows, _duration):
+        sizes.append(rows)
+        resize(store, rows, store.duration / 2)
+
+    async def accept(_batch):
+        pass
+
+    monkeypatch.setattr(LeaseStore, "resize_settlements", takes_half_the_lease)
+    set_timing(monkeypatch, settlement_turn=600)
+    settlements = record_calls(monkeypatch, Settle, "__init__")
+    queue = backend.queue()
+    async with queue.broker.connect():
+        await queue.broker.publisher(queue.table).publish_many([b"a"] * 1200)
+    async with open_runtime(BatchSubscription(queue, accept, size=400, wait=600)) as runtime:
+        await runtime.wait_for("jobs", acked=1200, within=60)
+    assert (sizes[0], max(sizes[1:]), sum(sizes)) == (250, 100, 1200)
+    assert [claim is not None for *_, claim in settlements] == [True, False, False]
+
+
+@pytest.mark.parametrize(
+    ("rows", "seconds", "then"), [(250, 0.01, 5000), (250, 1, 937), (1, 1, 250), (250, 7, 250), (250, 8, 117)]
+)
+def test_the_size_of_a_settlement_follows_its_duration(rows, seconds, then) -> None:
+    store = SimpleNamespace(duration=30, rows_per_settlement=LeaseStore.rows_per_settlement)
+    LeaseStore.resize_settlements(store, rows, seconds)
+    assert store.rows_per_settlement == then
 
 
 @backends("postgres lease")
@@ -462,8 +497,9 @@ async def test_a_forked_child_does_not_keep_the_lock_of_a_killed_consumer(backen
         await until(lambda: backend.run("SELECT id FROM jobs FOR UPDATE SKIP LOCKED"))
     finally:
         os.killpg(consumer.pid, signal.SIGKILL)
-        await consumer.wait()
-        await consumer.stdout.aclose()
+        with trio.fail_after(20, shield=True):
+            await consumer.wait()
+            await consumer.stdout.aclose()
 
 
 @backends("lease", "advisory")

@@ -151,3 +151,19 @@ async def test_a_settlement_does_not_overtake_another_group(database):
         assert len(it.settling()) == 1
         it.open()
         await it.runtime.wait_for("small", acked=1, within=30)
+
+
+async def test_a_release_does_not_wait_behind_a_slow_settlement(database):
+    """The leases could expire meanwhile, and each row would lose an attempt without reaching a handler."""
+    broker, run = SqlBroker(database), PostgresTables(database).run
+    await broker.create(JOBS)
+    run(GATE)
+    with psycopg.connect(database, autocommit=True) as gate:
+        gate.execute("SELECT pg_advisory_lock(1)")
+        async with broker.connect():
+            await broker.publisher(JOBS, group="a").publish_many([b"a"] * 3)
+        async with open_runtime(Subscription(broker.queue(JOBS, group="a", limit=3), accept), grace=600) as runtime:
+            await until(lambda: run(SESSIONS + "wait_event = 'advisory'"))
+            runtime.drain()
+            await until(lambda: run("SELECT count(*) FROM jobs WHERE attempt = 1") == [(2,)])
+            gate.close()
