@@ -47,6 +47,8 @@ __all__ = ["RunningSubscription"]
 
 RECONNECT_WAIT: Final = 60.0
 """Seconds after which a link tries the same connection again, if only the link found it broken."""
+SLOW_ATTACH: Final = 5.0
+"""Seconds after which a subscription that is changing links, or has been resumed, is degraded."""
 _SUSPENDED: Final = (Cause.PAUSED, Cause.TRIPPED)
 
 
@@ -176,9 +178,20 @@ class RunningSubscription:
         async with self._services.isolation.turn() if isolated else nullcontext():
             self._session = LinkActor(self._services, self._failing, isolated=isolated)
             try:
-                return await self._session.run(partial(self._attached, startup), self._progressed, startup.gate)
+                async with in_background(self._report_slow_attach) if startup.gate.is_set() else nullcontext():
+                    return await self._session.run(partial(self._attached, startup), self._progressed, startup.gate)
             finally:
                 self._session = None
+
+    async def _report_slow_attach(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        task_status.started()
+        await trio.sleep(SLOW_ATTACH)
+        if self._state.cause in (Cause.RESUMED, Cause.DETACHED) and LINK not in self.recorder.degraded:
+            problem = (
+                f"attaching has taken more than {SLOW_ATTACH:g} s, so no message is received; check that the server "
+                "responds, and that no transaction has locked a queue's table"
+            )
+            self.recorder.degrade(LINK, problem, self, retrying=False)
 
     def _attached(self, startup: StartUp) -> None:
         if not self._supervisor.history.stalled:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Any
 
 import trio
@@ -151,12 +151,19 @@ class Backlog:
 class RateLimitedBacklog(Backlog):
     """A backlog that spaces deliveries evenly. A batch is not split: it delays the next one by its size.
 
-    Calls `starved` when a worker is idle and the rate allows a delivery, but there is none.
+    Calls `starved` when a worker is idle and the rate allows a delivery, but there is none. Only the deliveries that
+    are `still_open` count, since a worker discards those that the broker has taken back.
     """
 
-    def __init__(self, throttle: Throttle, starved: Callable[[], None], keys: SerialKeys | None = None) -> None:
+    def __init__(
+        self,
+        throttle: Throttle,
+        starved: Callable[[], None],
+        still_open: Container[Received[Any]],
+        keys: SerialKeys | None = None,
+    ) -> None:
         super().__init__(spreads=False, throttle=throttle, keys=keys)
-        self._starved = starved
+        self._starved, self._still_open = starved, still_open
         self._taken = trio.Event()
 
     def put(self, batch: Iterable[Received[Any]]) -> None:
@@ -174,7 +181,7 @@ class RateLimitedBacklog(Backlog):
         return self._take_now()
 
     def _take_now(self) -> Received[Any] | None:
-        if (received := super()._take_now()) is not None:
+        if (received := super()._take_now()) is not None and received in self._still_open:
             self.count_start()
         return received
 

@@ -159,6 +159,9 @@ class LinkActor:
         self._intake = trio.CancelScope()
         """The scope of whatever fills the backlog."""
         self._suspects: Sequence[Received[Any]] = ()
+        self._backlog: Backlog | None = None
+        self._unstarted: Sequence[Received[Any]] = ()
+        """Deliveries that were taken out of the workers' reach, and are about to be released."""
         self._workers: list[Worker] = []
         self._pre_settlement: PreSettlement | None = None
 
@@ -183,6 +186,8 @@ class LinkActor:
         if self._for_probe and self._ending is None and phase is not Phase.PROBING:
             self._link.stop()  # now, or the probe's settlement would make room for another delivery
             self._ending = Ending.TRIPPED if phase is Phase.OPEN else Ending.PROBED
+            if self._ending is Ending.PROBED and self._backlog and self._subscription.concurrency > 1:
+                self._unstarted = self._backlog.take_all()  # a long job would keep the other workers idle
             self._intake.cancel()
         self._services.state.enter(self._cause())
 
@@ -285,7 +290,7 @@ class LinkActor:
                     self._link.degraded = lambda _operation, _reason: None  # nobody would withdraw a later report
         finally:
             recorder.link_closed(link)  # only now, or health would be clean while a link that has failed is closing
-            self._workers, self._pre_settlement = [], None  # they refer to this actor
+            self._workers, self._pre_settlement, self._backlog = [], None, None  # they refer to this actor
         return self._ending or Ending.ISOLATED
 
     async def _reporting_failure(self, uses_link: Callable[[], Awaitable[object]]) -> None:
@@ -317,7 +322,7 @@ class LinkActor:
             decoder, keys = Decoder(subscription, lambda: link.counts_crashes is True), None
             if not isinstance(subscription, BatchSubscription) and subscription.serial_by is not None:
                 keys = SerialKeys(subscription.serial_by, decoder)
-            backlog = self._new_backlog(background, batch_size, keys)
+            self._backlog = backlog = self._new_backlog(background, batch_size, keys)
             if keys is not None:
                 self.in_flight.free_keys = backlog.free_keys
             background.start_soon(self._watch_pause, backlog)
@@ -334,7 +339,8 @@ class LinkActor:
         if source.lease is None and source.settles is SettlementMode.TOGETHER:
             # Nothing renews these deliveries, and the broker may time them out. Start with one second's worth.
             self.in_flight.limit = min(maximum, self._size * math.ceil(rate / self._size))
-        backlog = RateLimitedBacklog(self._throttle, partial(self.in_flight.grow, self._size, maximum), keys)
+        starved = partial(self.in_flight.grow, self._size, maximum)
+        backlog = RateLimitedBacklog(self._throttle, starved, self.in_flight.open, keys)
         background.start_soon(backlog.run)
         return backlog
 
@@ -463,7 +469,7 @@ class LinkActor:
                     for received in backlog.take_all():  # another subscription had the probe, and may have each one
                         postponer.postpone(received, self._services.breaker.circuit.search)
                 self._ending = self._ending or Ending.ISOLATED  # no suspect arrived in time
-                await self._release(backlog.take_all())
+                await self._release([*self._unstarted, *backlog.take_all()])
         finally:
             backlog.close()
 

@@ -10,6 +10,7 @@ are recorded as unknown.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from collections.abc import Set as AbstractSet
 from typing import Any
@@ -33,6 +34,8 @@ _STATUS_OF_VERDICT: dict[type[SettlementError], FinalStatus] = {
 }
 _MAX_OVERLAPPING = 2
 """More would only wait inside the link, where the lease keeper does not renew them."""
+_LOGGED_FAILURES = 10
+_Failure = tuple[Settlement, SettlementError, str]
 
 
 class Settler:
@@ -132,11 +135,13 @@ class Settler:
             if self._serial:
                 await self._link.flush()
             if any(verdicts):
+                failures: list[_Failure] = []
                 for settlement, verdict in zip(outgoing, verdicts, strict=True):
                     if verdict is None:
                         self._done(settlement, sent)
                     else:
-                        self._failed(settlement, verdict, ended)
+                        failures.append((settlement, verdict, self._failed(settlement, verdict, ended)))
+                self._warn(failures)
             else:
                 self._all_done(outgoing, sent)
         for status, batch in ended.items():
@@ -161,13 +166,13 @@ class Settler:
         if settlement.plan.after:
             self._in_flight.republish(settlement)
 
-    def _failed(self, settlement: Settlement, verdict: SettlementError, by_status: AwaitingConfirmation) -> None:
+    def _failed(self, settlement: Settlement, verdict: SettlementError, by_status: AwaitingConfirmation) -> str:
+        """Act on a verdict, and return what happens to the message, for the log."""
         if isinstance(verdict, NotApplied):
             wait = self._retrier.add(settlement, verdict)
             if verdict.frees_slot:
                 self._in_flight.set_aside(settlement.received)
-            self._warn(settlement, verdict, f"it was not applied and will be sent again in {wait:g} s")
-            return
+            return f"it was not applied and will be sent again in {wait:g} s"
         if isinstance(verdict, SettlementUnknown):
             status = FinalStatus.UNKNOWN
             if settlement.plan.after:
@@ -176,12 +181,24 @@ class Settler:
             status = _STATUS_OF_VERDICT.get(type(verdict), self._in_flight.default_status)
             self._in_flight.release(settlement.received)
         by_status.setdefault(status, []).append(settlement.received)
-        self._warn(settlement, verdict, CONSEQUENCES[status])
+        return CONSEQUENCES[status]
 
-    def _warn(self, settlement: Settlement, verdict: SettlementError, consequence: str) -> None:
-        name, delivery = self._recorder.subscription, settlement.received.delivery
-        log.warning(
-            "%s: the settlement (%s) of delivery %s from %s failed; %s. Cause: %s",
-            *(name, settlement.plan.verb, delivery.id, delivery.source, consequence, verdict),
-            extra=log_fields(name, delivery),
-        )
+    def _warn(self, failures: Sequence[_Failure]) -> None:
+        """Log the first few failures with each consequence, and count the others."""
+        name, counts = self._recorder.subscription, Counter[str]()
+        for settlement, verdict, consequence in failures:
+            counts[consequence] += 1
+            if counts[consequence] <= _LOGGED_FAILURES:
+                delivery = settlement.received.delivery
+                log.warning(
+                    "%s: the settlement (%s) of delivery %s from %s failed; %s. Cause: %s",
+                    *(name, settlement.plan.verb, delivery.id, delivery.source, consequence, verdict),
+                    extra=log_fields(name, delivery),
+                )
+        for consequence, count in counts.items():
+            if count > _LOGGED_FAILURES:
+                log.warning(
+                    "%s: %d more settlement(s) failed at the same time; for each, %s",
+                    *(name, count - _LOGGED_FAILURES, consequence),
+                    extra=log_fields(name),
+                )

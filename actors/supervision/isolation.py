@@ -39,7 +39,16 @@ REPORT_AFTER: Final = 10.0
 """Seconds for which a suspect waits before the subscription is degraded."""
 OPERATION: Final = "crash isolation"
 
-_LOCK = trio.lowlevel.RunVar[trio.Lock]("isolation")
+
+@attrs.define(eq=False)
+class _Turns:
+    """What the subscriptions of a process share. `current` is a new object for each turn that gets the lock."""
+
+    lock: trio.Lock = attrs.Factory(trio.Lock)
+    current: object = attrs.Factory(object)
+
+
+_TURNS = trio.lowlevel.RunVar[_Turns]("isolation")
 
 
 @attrs.frozen
@@ -76,16 +85,22 @@ class Isolation:
         """Seconds for which a session with room for one delivery waits for a suspect."""
         self._name, self._recorder, self._policy = recorder.subscription, recorder, policy
         self._saw_suspect = False
+        self._outwaited: object = None
+        """The turn of another subscription for which this one has stopped waiting."""
 
     @asynccontextmanager
     async def turn(self) -> AsyncGenerator[None, None]:
         """Run the block after the isolation of the other subscriptions in this process. Cancellation: no effect."""
-        lock = _LOCK.get(trio.Lock())
-        _LOCK.set(lock)
-        self._saw_suspect = False
+        _TURNS.set(turns := _TURNS.get(_Turns()))
+        lock, self._saw_suspect = turns.lock, False
         try:
-            with trio.move_on_after(LOCK_TIMEOUT):
-                await self.wait_for(lock.acquire, "another subscription of this process has handled its own")
+            if not (lock.locked() and turns.current is self._outwaited):  # or one long job would stop every queue
+                with trio.move_on_after(LOCK_TIMEOUT):
+                    await self.wait_for(lock.acquire, "another subscription of this process has handled its own")
+                if lock.statistics().owner is trio.lowlevel.current_task():
+                    turns.current = object()
+                else:
+                    self._outwaited = turns.current
             yield
         finally:
             if lock.statistics().owner is trio.lowlevel.current_task():

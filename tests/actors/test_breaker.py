@@ -324,6 +324,31 @@ async def test_subscriptions_share_a_breaker(link, autojump_clock):
     assert (len(service.done), dead(broker)) == (200, [])
 
 
+@pytest.mark.parametrize("steps", range(5))
+async def test_a_long_job_does_not_start_on_a_link_that_was_attached_for_a_probe(steps, autojump_clock):
+    """Long jobs arrive a few scheduler steps before another subscription's probe succeeds."""
+    breaker = Breaker(on=ConnectionError, after=1)
+
+    async def fail_once(_delivery):
+        if runtime.statistics()["q"].breaker == "closed":
+            raise ConnectionError
+        await trio.sleep(1)
+        broker.fill("r", numbered(4))
+        for _ in range(steps):
+            await trio.lowlevel.checkpoint()
+
+    async def long_job(_delivery):
+        await trio.sleep(HOUR)
+
+    for _ in range(5):  # trio shuffles the tasks of each step
+        broker = filled(b"a")
+        quick = Subscription(broker.queue("q"), fail_once, policy=POLICY, breaker=breaker)
+        slow = Subscription(broker.queue("r"), long_job, policy=POLICY, concurrency=4, breaker=breaker)
+        async with open_runtime(quick, slow, grace=0) as runtime:
+            await trio.sleep(60)
+            assert (runtime.statistics()["r"].in_flight, runtime.statistics()["r"].state) == (4, "consuming")
+
+
 async def test_a_breaker_with_nothing_to_try_stops_reporting_and_opens_again_at_once(autojump_clock):
     service, broker, events = Service([(0, HOUR)]), filled(b"a"), []
     subscription = Subscription(broker.queue("q"), service.handle, policy=POLICY, breaker=Breaker(OSError, after=2))

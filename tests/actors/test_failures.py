@@ -214,6 +214,23 @@ async def test_a_retry_count_from_another_queue_is_not_a_crash(broker: MemoryBro
     assert broker.ready("dead") == []
 
 
+async def test_a_subscription_waits_only_once_for_the_same_suspect(broker: MemoryBroker, autojump_clock: Clock) -> None:
+    async def stuck(_delivery):
+        await trio.sleep_forever()
+
+    await use_attempts(broker, "a", 2)
+    await use_attempts(broker, "b", 2)
+    async with open_runtime(Subscription(broker.queue("a"), stuck, policy=POLICY), grace=0):
+        await trio.sleep(1)
+        async with open_runtime(Subscription(broker.queue("b"), always(None), policy=POLICY)) as runtime:
+            await runtime.wait_for("b", acked=1, within=LOCK_TIMEOUT + 10)
+            runtime.pause("b")
+            await trio.sleep(10)
+            await use_attempts(broker, "b", 2)
+            runtime.resume("b")
+            await runtime.wait_for("b", acked=2, within=10)
+
+
 @pytest.mark.parametrize(("wait", "calls"), [(LOCK_TIMEOUT - 1, 1), (LOCK_TIMEOUT + 1, 2)])
 @pytest.mark.parametrize("cancel", [False, True])
 async def test_subscriptions_isolate_in_turn_and_can_be_stopped_meanwhile(

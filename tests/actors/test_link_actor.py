@@ -10,7 +10,7 @@ import pytest
 import trio
 import trio.testing
 
-from actors import LinkGaveUp, Subscription, open_runtime
+from actors import BatchSubscription, LinkGaveUp, Subscription, open_runtime
 from actors.events import Disconnected, Event, Recovered
 from links.abc import Link, Received
 from links.errors import ConnectionBroken, LinkBroken, OperationFailed
@@ -310,3 +310,16 @@ async def test_degradation_reported_by_a_link_is_cleared_when_its_session_ends(a
         broker.sever("q")
         await trio.sleep(5.0)
         assert runtime.statistics()["q"].degraded == ()
+
+
+async def test_many_settlements_that_fail_together_are_counted_in_the_log(autojump_clock: Clock, caplog) -> None:
+    async def handle(_batch):
+        broker.refuse_settlements("q", 50)
+
+    broker = MemoryBroker()
+    broker.fill("q", numbered(50))
+    async with open_runtime(BatchSubscription(broker.queue("q"), handle, size=50)) as runtime:
+        await runtime.wait_for("q", acked=50, within=60)
+    *single, rest = (each for each in caplog.messages if "will be sent again" in each)
+    assert len(single) == 10
+    assert rest.startswith("q: 40 more settlement(s) failed at the same time")

@@ -211,7 +211,7 @@ async def test_the_default_of_dropping_is_warned_of(caplog, autojump_clock):
 async def test_a_key_function_that_returns_a_coroutine_stops_the_runtime_and_loses_nothing(autojump_clock):
     accounts = Accounts("a1 a2")
     with pytest.RaisesGroup(pytest.RaisesExc(HandlerFailed, match="make serial_by synchronous")):
-        await accounts.run(serial_by=lambda _: trio.sleep(0), policy=Policy())
+        await accounts.run(serial_by=lambda _: trio.sleep(1), policy=Policy())  # noqa: ASYNC105 -- the mistake
     assert [body for body, _ in accounts.left()] == ["a1", "a2"]
 
 

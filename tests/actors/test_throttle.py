@@ -135,3 +135,18 @@ async def test_a_drain_does_not_wait_for_the_rate(autojump_clock):
 def test_an_invalid_rate_is_refused(rate):
     with pytest.raises(ValueError, match="deliveries per second"):
         Subscription(queue(0), Calls(), rate=rate)
+
+
+async def test_deliveries_that_the_broker_took_back_do_not_use_up_the_rate(autojump_clock):
+    broker, starts = MemoryBroker(), []
+
+    async def handle(_delivery):
+        starts.append(trio.current_time())
+
+    broker.fill("q", [b"%d" % number for number in range(9)])
+    async with open_runtime(Subscription(broker.queue("q", lease=3, limit=9), handle, rate=0.1)) as runtime:
+        await trio.sleep(1)
+        broker.expire("q")
+        await runtime.wait_for("q", acked=9, within=1000)
+    assert runtime.ledger("q").superseded == 8
+    assert starts == pytest.approx([*range(0, 90, 10)], abs=0.1)

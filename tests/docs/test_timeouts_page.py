@@ -32,6 +32,7 @@ SOURCES = {
     "All: Unconfirmed dead letter or copy": constant("actors.supervision.publishing:SLOW"),
     "All: Reconnection pause": constant("actors.supervision.restart_policy:MAX_BACKOFF"),
     "All: Outage": default("actors:Runtime", "outage_timeout"),
+    "All: Slow attach": constant("actors.running_subscription:SLOW_ATTACH"),
     "All: Turn to isolate": constant("actors.supervision.isolation:LOCK_TIMEOUT"),
     "All: Grace period": default("actors:Runtime", "grace"),
     "All: Closing": default("actors:Runtime", "close_timeout"),

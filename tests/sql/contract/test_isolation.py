@@ -117,6 +117,19 @@ async def test_a_locked_table_is_degraded_and_delays_no_other(backend: Backend) 
         await until(lambda: runtime.ledger("dead").acked == 1 and not runtime.statistics()["dead"].degraded)
 
 
+@backends("postgres lease")
+async def test_resuming_on_a_locked_table_is_degraded(backend: Backend, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("actors.running_subscription.SLOW_ATTACH", 0.1)
+    async with open_runtime(Subscription(backend.queue(), accept)) as runtime:
+        runtime.pause()
+        await until(lambda: runtime.statistics()["jobs"].state == "paused")
+        backend.add(b"a")
+        with await trio.to_thread.run_sync(holding, backend, "jobs"):
+            runtime.resume()
+            await until(lambda: "attaching has taken more than" in str(runtime.statistics()["jobs"].degraded))
+        await until(lambda: runtime.ledger("jobs").acked == 1 and not runtime.health().degraded)
+
+
 @each_server
 async def test_a_waiting_publish_delays_no_other_to_its_table(backend: Backend) -> None:
     async with proxied(backend) as (broker, _), trio.open_nursery() as nursery:
