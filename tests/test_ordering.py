@@ -31,7 +31,9 @@ async def test_a_key_that_is_held_up_delays_only_its_own_messages(transport):
         assert key not in running
         running.add(key)
         started[key].append(delivery.body)
-        await (others_done.wait() if key == b"a" else trio.lowlevel.checkpoint())
+        await trio.lowlevel.checkpoint()
+        if key == b"a":
+            await others_done.wait()
         running.remove(key)
         if delivery.body == b"b1" and started[key].count(b"b1") == 1:
             return RetryAfter(0.05)

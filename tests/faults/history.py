@@ -29,7 +29,7 @@ import math
 import sys
 from abc import ABC, abstractmethod
 from collections import Counter, defaultdict
-from collections.abc import Generator, Hashable, Sequence
+from collections.abc import Callable, Generator, Hashable, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -40,6 +40,8 @@ import trio
 import actors.session.link_actor
 from actors.events import Event, Recorded
 from actors.session.in_flight import InFlight
+from actors.session.link_actor import LinkActor
+from actors.state import Cause
 from links.abc import Received
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import Ended, FinalStatus, Ledger, Took
@@ -348,6 +350,9 @@ class History(ABC):
 class CheckedInFlight(InFlight):
     """An `InFlight` that checks its slot count."""
 
+    isolates: Callable[[], bool]
+    """Whether the session has met a suspect. It then waits only a limited time for its other deliveries."""
+
     def take(self, batch: Sequence[Received[Any]]) -> None:
         super().take(batch)
         assert self.taken <= self.limit, f"{self.taken} slots in use, the limit is {self.limit}"
@@ -357,9 +362,16 @@ class CheckedInFlight(InFlight):
         assert self.taken >= 0, "a slot was freed twice"
 
     def close(self) -> None:
+        cut_off = len(self.open) if self.isolates() else 0
         super().close()
         if sys.exc_info()[0] is None:
-            assert self.taken == 0, f"{self.taken} slots are still in use after a drain"
+            assert self.taken <= cut_off, f"{self.taken} slots are still in use after the session has ended"
+
+
+class CheckedLinkActor(LinkActor):
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.in_flight.isolates = lambda: self._activity is not Cause.RECEIVING
 
 
 @contextmanager
@@ -367,4 +379,5 @@ def checked_in_flight() -> Generator[None, None, None]:
     """Make every link session use `CheckedInFlight`."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(actors.session.link_actor, "InFlight", CheckedInFlight)
+        patch.setattr("actors.running_subscription.LinkActor", CheckedLinkActor)
         yield

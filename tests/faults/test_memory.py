@@ -11,8 +11,8 @@ from tests.faults.schedule import chosen, sized
 
 pytestmark = pytest.mark.memory
 
-SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=5, full=25, long=5000)))
-"""The seeds of a full run draw every kind of fault at least once."""
+SEEDS = chosen("SETTLEMENT_SEED", sorted({*range(sized(fast=5, full=25, long=5000)), 84}))
+"""The seeds of a full run draw every kind of fault at least once. In 84, crash isolation cuts a session short."""
 FIRST_SEED = {
     "unknown_recorded_as_unsettled": 29,
     "taken_back_and_acked": 30,

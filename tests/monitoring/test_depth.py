@@ -221,8 +221,9 @@ async def test_a_count_that_waits_for_a_lock_delays_nothing(backend):
 
 @pytest.mark.amqp
 @pytest.mark.servers
-@shapes(kind="quorum")
+@shapes(version="4.3", kind="quorum")
 async def test_rabbitmq_without_permission_on_the_dead_letter_queue(rabbit, caplog):
+    """Older versions count a queue for any user of its virtual host."""
     amqp, monitors, dead = pytest.importorskip("links.amqp"), Monitors(depth_interval=0.01), await rabbit.queue()
     name = await rabbit.queue({"x-dead-letter-exchange": "", "x-dead-letter-routing-key": dead})
     await rabbit.put_user(rabbit.user, rabbit.user, f"^({name}|amq.default)$")

@@ -252,7 +252,7 @@ async def test_unresponsive_service_does_not_block_shutdown(
         started = 0.0
         with trio.CancelScope() as scope:
             async with open_runtime(
-                Subscription(broker.subscription(name), handle, name="mute", concurrency=100),
+                Subscription(broker.subscription(name, max_outstanding=count), handle, name="mute", concurrency=100),
                 grace=1.0,
                 close_timeout=0.3,
             ) as runtime:

@@ -225,7 +225,8 @@ def progress_or_a_reason(world: World) -> None:
         return could_start(world, each) and not problems(each) and not starting
 
     def has_room(each: Consumer) -> bool:
-        return not (is_full(each) or any(world.is_suspect(visit) for call in each.calls for visit in call))
+        has_suspect = any(world.is_suspect(visit) for call in each.calls for visit in call)
+        return not (is_full(each) or has_suspect or has_lost_a_lease(each))
 
     quiet = {each for each in world.live if silent(each)}
     text = "{} has had a free handler and a ready message since {:g} s, and health gives no reason"
@@ -245,15 +246,8 @@ def one_message_stops_at_most_one_worker(world: World) -> None:
         excused = is_full(each) or holds_suspect(world, each) or troubled(world, each) or has_lost_a_lease(each)
         return could_start(world, each) and not (excused or blocked or is_tripped(each) or awaits_its_database(each))
 
-    def awaits_a_second_turn(each: Consumer, since: float) -> bool:
-        """Whether it has released a suspect anew, and says that it waits. A turn ends unused at a healthy message."""
-        since = max(since, each.last_start)
-        anew = any(world.is_suspect(visit) and visit.received > since + SOON for visit in each.visits.values())
-        reported = "crash isolation" in [problem.operation for problem in problems(each)]
-        return anew and reported and shares_turns(world, each, since)
-
     for consumer, since in lasting(world, "unexplained", unexplained):
-        assert not overdue(world, consumer, since, TURN if awaits_a_second_turn(consumer, since) else 0), (
+        assert not overdue(world, consumer, since), (
             f"{consumer} has started nothing since {since:g} s, although it has room, no suspect and no fault"
         )
 
@@ -377,6 +371,8 @@ def an_operators_call_fails_only_for_a_fault(world: World, call: Call) -> None:
 def equal_keys_take_turns(world: World, consumer: Consumer, batch: list[Visit]) -> None:
     for other in ahead_of(consumer, batch[0]):
         assert not is_running(consumer, other), f"{batch[0]} started beside {other}"
+        if other.superseded and troubled(world, consumer):  # a message whose lease is lost has also lost its place
+            continue
         given_up = other.in_doubt and was_hit(world, other)  # no later reply could free its key
         assert given_up or other.result not in ("ack", "drop"), f"{batch[0]} started before {other} was settled"
         assert other.started is not None or other.attempt > world.max_attempts, f"{batch[0]} overtook {other}"
@@ -411,6 +407,13 @@ def idle_handlers_do_not_shrink_batches(world: World, consumer: Consumer, batch:
 # --- Attempts are for failures
 
 
+def lost_its_batch(world: World, visit: Visit) -> bool:
+    """Whether a fault cost another delivery of the same handler call its lease, which cancels the call."""
+    visits = (each for message in world.messages.values() for each in message.visits)
+    mates = (each for each in visits if each.consumer is visit.consumer and each.started == visit.started)
+    return visit.started is not None and any(each.superseded and was_hit(world, each) for each in mates)
+
+
 @check("end")
 def only_failures_use_up_attempts(world: World) -> None:
     """Apart from failures and faults, only a drain that cancels a handler before its last attempt counts one."""
@@ -419,7 +422,9 @@ def only_failures_use_up_attempts(world: World) -> None:
             drained = visit.consumer is not None and visit.ended >= visit.consumer.worker.drained
             cancelled = drained and visit.started is not None and visit.attempt < world.max_attempts
             failed = visit.result not in (None, "ack", "drop", "skipped", "postponed")
-            assert cancelled or failed, f"{visit} was counted at {visit.ended:g} s: {visit.end.why}"
+            assert cancelled or failed or lost_its_batch(world, visit), (
+                f"{visit} was counted at {visit.ended:g} s: {visit.end.why}"
+            )
 
 
 @check("end")

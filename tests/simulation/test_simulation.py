@@ -19,7 +19,7 @@ from settlement.memory import Accept, PutBack
 from settlement.plans import Plan
 from tests.faults.schedule import chosen, sized
 from tests.simulation.actions import ACTIONS
-from tests.simulation.checks import CHECKS, is_acknowledged, problems
+from tests.simulation.checks import CHECKS, is_acknowledged
 from tests.simulation.history import History, Step, draw, explain, play, shrink
 from tests.simulation.known_faults import RELEASE, RELEASED, UNRELEASED
 from tests.simulation.world import World
@@ -68,11 +68,15 @@ def test_the_promises_hold_with_unique_keys_and_schedules(seed: int) -> None:
         pytest.fail(explain(history, failure), pytrace=False)
 
 
+async def do_nothing(_scheduler: object) -> None:
+    await trio.sleep_forever()
+
+
 PLANTED_IN_JOBS = {
     "the_latest_call_decides_a_key": ("links.memory.store.MemoryStore.withdraw", lambda *_: None),
     "no_tick_is_published_twice": ("links.memory.store.MemoryStore.add_unique", lambda self, new, _: self.add(new)),
     "no_tick_is_early": ("links.memory.MemoryPublisher._delay", lambda *_: 1),
-    "the_next_tick_is_waiting": ("actors.supervision.scheduler.Scheduler.run", lambda _: trio.sleep_forever()),
+    "the_next_tick_is_waiting": ("actors.supervision.scheduler.Scheduler.run", do_nothing),
 }
 
 
@@ -92,9 +96,17 @@ def test_a_key_that_is_ignored_is_found(monkeypatch: pytest.MonkeyPatch) -> None
     assert play(history).check == "equal_keys_take_turns"
 
 
-@pytest.mark.parametrize("seed", [545, 600, 718])
-def test_a_history_that_a_check_once_misjudged_passes(seed: int) -> None:
-    assert play(draw(seed, keys=seed % 3 == 2, jobs=True)) is None
+@pytest.mark.parametrize(
+    "history",
+    [
+        *(draw(seed, keys=seed % 3 == 2, jobs=True) for seed in (545, 600, 718)),
+        *(draw(seed, inbox=seed % 5 == 4, keys=True) for seed in (174, 1626)),
+        *map(draw, (3596, 4622)),
+    ],
+    ids=lambda history: str(history.seed),
+)
+def test_a_history_that_a_check_once_misjudged_passes(history: History) -> None:
+    assert play(history) is None
 
 
 def test_only_an_unknown_result_frees_a_key_before_its_settlement(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,17 +133,6 @@ def test_a_fault_of_a_schedules_queue_excuses_only_the_schedule(monkeypatch: pyt
     assert play(History(0, 1, [close, start])) is None
     assert failed_check("schedule 'tick': closed", start) == "a_runtime_stops_only_for_a_reason"
     assert failed_check("worker0.b: closed", close, start) == "a_runtime_stops_only_for_a_reason"
-
-
-@pytest.mark.parametrize("limit", ["LOCK_TIMEOUT", "REPORT_AFTER"])
-def test_a_second_wait_to_isolate_must_end_and_be_reported(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    def plant(world: World) -> None:
-        if any(problem.operation == "crash isolation" for each in world.live for problem in problems(each)):
-            monkeypatch.setattr(f"actors.supervision.isolation.{limit}", 1000)  # the first wait keeps its limits
-
-    monkeypatch.setitem(CHECKS, "idle", [*CHECKS["idle"], plant])
-    check = "one_message_stops_at_most_one_worker"
-    assert play(draw(718, jobs=True), [check, "plant"]).check == check
 
 
 @pytest.mark.parametrize("name", RELEASED | UNRELEASED)

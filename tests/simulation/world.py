@@ -93,6 +93,8 @@ class Visit:
     """Whether the server stored a dead letter of its message while it was held."""
     in_doubt: bool = False
     """Whether its worker has ended it with the status `unknown`. The server may still have it as delivered."""
+    superseded: bool = False
+    """Whether its worker takes its lease to be lost. That can be before the server does."""
     ended: float = math.inf
     end: Settled | Returned | None = None
 
@@ -126,6 +128,12 @@ class Consumer:
     """The state in the latest `StateChanged` event."""
     watched: Any = None
     """What a task in `Runtime.wait_until` saw last, if there is such a task."""
+
+    def visit_of(self, delivery: Delivery[bytes]) -> Visit:
+        """Return a delivery's record. It is not the latest if the worker has yet to learn that it lost the lease."""
+        latest = self.visits[delivery.id]
+        mine = (each for each in reversed(latest.message.visits) if each.consumer is self)
+        return next((each for each in mine if each.attempt == delivery.attempt), latest)
 
     def key_of(self, body: bytes) -> int | None:
         """Return a message's `serial_by` key. Every seventh has none."""
@@ -366,12 +374,14 @@ class World:
         self.eventful |= not isinstance(event, Disconnected)
         if type(event).__name__ == "StateChanged":
             self.consumers[event.subscription].announced = event.state
-        elif (
-            type(event).__name__ == "Recorded" and getattr(event.entry, "line", None) is settlement.FinalStatus.UNKNOWN
-        ):
+        elif type(event).__name__ == "Recorded":
+            consumer, status = self.consumers[event.subscription], getattr(event.entry, "line", None)
             for delivery in event.deliveries:
-                visit = self.consumers[event.subscription].visits.get(delivery.id)
-                if visit is not None and visit.result is not None:  # otherwise it has been delivered again
+                if (visit := consumer.visits.get(delivery.id)) is None:
+                    continue
+                if status is settlement.FinalStatus.SUPERSEDED:
+                    consumer.visit_of(delivery).superseded = True
+                elif status is settlement.FinalStatus.UNKNOWN and visit.result is not None:  # not delivered again
                     visit.in_doubt = True
 
     def policy(self, queue: str) -> Policy:
@@ -464,7 +474,7 @@ class World:
         """Record a handler call."""
         if consumer.worker.process.broker.crashed:
             await trio.sleep_forever()
-        batch = [consumer.visits[delivery.id] for delivery in deliveries]
+        batch = [consumer.visit_of(delivery) for delivery in deliveries]
         self.notify("start", consumer, batch)
         for visit in batch:
             visit.started = consumer.last_start = now()

@@ -5,6 +5,7 @@ import pytest
 import trio
 
 from actors import BatchSubscription, Subscription, open_runtime
+from actors.events import Degraded, Recovered
 from links.sql import transaction
 from settlement import Breaker, Policy, Retry
 from tests.support.inbox_fixtures import PATIENCE, every_database
@@ -74,7 +75,10 @@ async def test_a_skipped_duplicate_does_not_close_a_breaker(shop):
 
     breaker = Breaker(on=ConnectionError, after=2, wait=0.02, max_wait=0.02)
     subscription = shop.subscription(shop.tracked(handle), b"done", b"a", b"done", b"b", b"done", breaker=breaker)
-    async with open_runtime(subscription) as runtime:
+    events = []
+    async with open_runtime(subscription, observers=[events.append]) as runtime:
         await runtime.wait_for("orders", acked=3, delayed=20, within=PATIENCE)
-        assert runtime.statistics()["orders"].breaker in ("open", "probing")
+    assert any(isinstance(each, Degraded) for each in events)
+    # A breaker that finds nothing to try within `max_wait` closes too, but does not report that the service is back.
+    assert all(each.abandoned for each in events if isinstance(each, Recovered))
     assert (shop.notes(), shop.dead()) == (["done"], [])

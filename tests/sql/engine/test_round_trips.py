@@ -33,7 +33,11 @@ async def test_cost_of_a_settlement_and_the_next_claim(
     """On SQLite, commits stand for round trips. Schema checks and MySQL's shared advisory poll are left out."""
     monkeypatch = request.getfixturevalue("monkeypatch")
     monkeypatch.setattr(TIMING, "schema_cache", 3600.0)
-    monkeypatch.setattr(Listener, "run", lambda _: trio.sleep_forever())  # it connects in the background
+
+    async def do_not_listen(_listener):
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(Listener, "run", do_not_listen)  # it connects in the background
     monkeypatch.setattr("links.sql.mysql.claims._CANDIDATE_LIFETIME", 3600.0)
     backend = Backend.of(variant, size, request).create()
     backend.add(*[b"a"] * size * (CYCLES + 3))
