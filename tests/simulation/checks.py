@@ -200,8 +200,8 @@ def has_lost_a_lease(consumer: Consumer) -> bool:
 
 
 def shares_turns(world: World, consumer: Consumer, since: float) -> bool:
-    """Whether another subscription has had a suspect lately. All processes here share one turn to isolate."""
-    return any(
+    """Whether another subscription isolates, or has had a suspect lately. All processes here share one turn."""
+    return any(other.announced == "isolating" for other in world.live if other is not consumer) or any(
         visit.attempt > world.max_attempts and (visit.ended >= since - SOON or is_running(other, visit))
         for other in world.consumers.values()
         if other is not consumer

@@ -82,6 +82,7 @@ class Visit:
     queue: str
     consumer: Consumer | None
     attempt: int
+    id: str
     received: float = attrs.Factory(now)
     started: float | None = None
     result: str | None = None
@@ -132,7 +133,7 @@ class Consumer:
     def visit_of(self, delivery: Delivery[bytes]) -> Visit:
         """Return a delivery's record. It is not the latest if the worker has yet to learn that it lost the lease."""
         latest = self.visits[delivery.id]
-        mine = (each for each in reversed(latest.message.visits) if each.consumer is self)
+        mine = (each for each in reversed(latest.message.visits) if each.consumer is self and each.id == latest.id)
         return next((each for each in mine if each.attempt == delivery.attempt), latest)
 
     def key_of(self, body: bytes) -> int | None:
@@ -525,7 +526,9 @@ class World:
             links = self.server.store(entry.queue).links
             link = next(link for link in links if any(each.id == entry.id for each in link.unsettled.values()))
             consumer = self.consumers.get(self.server.links[link])
-            visit = self._visits[entry.id] = Visit(self.stored[entry.id][1], entry.queue, consumer, entry.attempt)
+            visit = self._visits[entry.id] = Visit(
+                self.stored[entry.id][1], entry.queue, consumer, entry.attempt, entry.id
+            )
             visit.message.visits.append(visit)
             if consumer is not None:
                 consumer.visits[entry.id] = visit
