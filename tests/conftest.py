@@ -56,6 +56,7 @@ def pytest_collection():
 PARTS_BY_ID = {
     "simulation": ["simulation/*::test_the_promises_hold[[]*"],
     "simulation-features": ["simulation/*"],
+    "sweeps-amqp": ["faults/test_cancel_sweep_amqp.py*"],
     "sweeps": ["faults/test_cancel_sweep*"],
     "faults": ["faults/*", "chaos/*"],
     "scale": ["admin/test_replay_at_scale.py*", "sql/contract/test_load.py*", "*test_growth.py*"],
