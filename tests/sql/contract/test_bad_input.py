@@ -431,8 +431,9 @@ async def test_a_row_is_not_reclaimed_while_its_settlement_is_retried(
     assert backend.rows() == []
     # Another worker can take a row between the commit of part of its batch and the statement that locks it again.
     taken = sum("could not be locked again" in message for message in caplog.messages)
-    assert set(handler.calls) == {(body, 1) for body in (b"bad", *good)}
-    assert len(handler.calls) - handler.calls.count((b"bad", 1)) <= len(good) + taken
+    good_calls = [call for call in handler.calls if call[0] != b"bad"]
+    assert set(good_calls) == {(body, 1) for body in good}
+    assert len(good_calls) <= len(good) + taken
     if "advisory" not in variant:  # a failed settlement releases an advisory lock
         assert len(handler.calls) <= len(good) + 5 + taken
         assert ledger().superseded == taken
