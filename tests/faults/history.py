@@ -351,7 +351,7 @@ class CheckedInFlight(InFlight):
     """An `InFlight` that checks its slot count."""
 
     isolates: Callable[[], bool]
-    """Whether the session has met a suspect. It then waits only a limited time for its other deliveries."""
+    """Whether the session has met a suspect. It may then cut off its other deliveries, even revoked ones."""
 
     def take(self, batch: Sequence[Received[Any]]) -> None:
         super().take(batch)
@@ -362,10 +362,9 @@ class CheckedInFlight(InFlight):
         assert self.taken >= 0, "a slot was freed twice"
 
     def close(self) -> None:
-        cut_off = len(self.open) if self.isolates() else 0
         super().close()
-        if sys.exc_info()[0] is None:
-            assert self.taken <= cut_off, f"{self.taken} slots are still in use after the session has ended"
+        if sys.exc_info()[0] is None and not self.isolates():
+            assert self.taken == 0, f"{self.taken} slots are still in use after the session has ended"
 
 
 class CheckedLinkActor(LinkActor):
