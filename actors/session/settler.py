@@ -184,18 +184,18 @@ class Settler:
         return CONSEQUENCES[status]
 
     def _warn(self, failures: Sequence[_Failure]) -> None:
-        """Log the first few failures with each consequence, and count the others."""
-        name, counts = self._recorder.subscription, Counter[str]()
+        """Log the first few failures with each consequence and type of cause, and count the others."""
+        name, counts = self._recorder.subscription, Counter[tuple[str, type]]()
         for settlement, verdict, consequence in failures:
-            counts[consequence] += 1
-            if counts[consequence] <= _LOGGED_FAILURES:
+            counts[kind := (consequence, type(verdict.__cause__ or verdict))] += 1
+            if counts[kind] <= _LOGGED_FAILURES:
                 delivery = settlement.received.delivery
                 log.warning(
                     "%s: the settlement (%s) of delivery %s from %s failed; %s. Cause: %s",
                     *(name, settlement.plan.verb, delivery.id, delivery.source, consequence, verdict),
                     extra=log_fields(name, delivery),
                 )
-        for consequence, count in counts.items():
+        for (consequence, _), count in counts.items():
             if count > _LOGGED_FAILURES:
                 log.warning(
                     "%s: %d more settlement(s) failed at the same time; for each, %s",

@@ -312,14 +312,24 @@ async def test_degradation_reported_by_a_link_is_cleared_when_its_session_ends(a
         assert runtime.statistics()["q"].degraded == ()
 
 
-async def test_many_settlements_that_fail_together_are_counted_in_the_log(autojump_clock: Clock, caplog) -> None:
+async def test_many_settlements_that_fail_alike_are_counted_in_the_log(autojump_clock: Clock, caplog) -> None:
     async def handle(_batch):
         broker.refuse_settlements("q", 50)
+        link = broker.store("q").links[0]
+        settle = link.settle
+
+        async def with_one_other_cause(settlements):
+            link.settle = settle
+            verdicts = await settle(settlements)
+            verdicts[-1].__cause__ = PermissionError()
+            return verdicts
+
+        link.settle = with_one_other_cause
 
     broker = MemoryBroker()
     broker.fill("q", numbered(50))
     async with open_runtime(BatchSubscription(broker.queue("q"), handle, size=50)) as runtime:
         await runtime.wait_for("q", acked=50, within=60)
     *single, rest = (each for each in caplog.messages if "will be sent again" in each)
-    assert len(single) == 10
-    assert rest.startswith("q: 40 more settlement(s) failed at the same time")
+    assert len(single) == 11
+    assert rest.startswith("q: 39 more settlement(s) failed at the same time")

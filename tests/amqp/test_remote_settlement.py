@@ -272,6 +272,30 @@ async def test_rabbitmq_consumer_timeout_supersedes_deliveries(rabbit: Rabbit) -
     await rabbit.until_depth(name, 0)
 
 
+@pytest.mark.long
+@pytest.mark.servers
+@shapes(version="4.3", kind="quorum")
+async def test_a_batch_that_outlasts_rabbitmqs_consumer_timeout_is_redelivered_whole(rabbit: Rabbit) -> None:
+    name = await rabbit.queue({"x-consumer-timeout": 4000})
+    broker, hung, handled = AmqpBroker(rabbit.url), [], []
+
+    async def handle(batch):
+        if not hung:
+            hung.extend(each.body for each in batch)
+            await trio.sleep_forever()
+        handled.extend((each.body, each.attempt) for each in batch)
+
+    subscription = BatchSubscription(broker.queue(name), handle, size=2, wait=2.5, name="orders")
+    async with broker.connect(), open_runtime(subscription) as runtime:
+        await broker.publisher(name).publish(b"a")
+        await trio.sleep(1.5)  # so that the second delivery has time left when the first is taken back
+        await broker.publisher(name).publish(b"b")
+        await runtime.wait_for("orders", acked=2, within=60)
+        assert runtime.statistics()["orders"].restarts == 0
+    assert sorted(handled) == [(b"a", 1), (b"b", 2)]
+    await rabbit.until_depth(name, 0)
+
+
 @backends("4.3-quorum")
 async def test_rabbitmq_release_is_answered_with_a_settled_release(backend: Backend, clock: trio.abc.Clock) -> None:
     rabbit: Rabbit = backend.rabbit  # type: ignore[attr-defined]

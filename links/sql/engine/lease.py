@@ -35,6 +35,7 @@ from links.sql.engine.session import (
     StatementFailed,
     union,
 )
+from links.sql.engine.settlement_sizes import SettlementSizes
 from links.sql.engine.statements import Statements
 from links.sql.engine.tables import SUPPRESSED, ClaimFilter, EveryRowFails, PreparedQueue, halves, retrying
 from links.sql.engine.timing import TIMING
@@ -49,8 +50,6 @@ RESULT_UNKNOWN: Final = "the result is unknown and the message may be redelivere
 _IN_TRANSACTION: Final = (MoveToTable, Custom, RecordFailure)
 """The actions that take more than one statement."""
 _MAX_MOVED: Final = 1000
-_MIN_SETTLED, _MAX_SETTLED = 100, 5000
-"""A statement may be slow however few rows it has, and a table that has been quick may become slow."""
 
 
 class RowLocked(NoRowsAffected):
@@ -89,10 +88,6 @@ class LeaseStore(ABC, Generic[N, Q]):
 
     rows_per_statement = sys.maxsize
     """A driver that buffers whole results lowers this while payloads are large."""
-    rows_per_settlement = 250
-    """How many rows share a statement that settles them. No lease is renewed while it runs, so it must be short."""
-    settles_slowly = False
-    """Whether the latest such statement took so long that rows claimed with it would have to be released."""
     rows_per_move = 64
     """How many dead letters share a transaction. It follows how long they take, which triggers and payloads decide."""
     moves_resume_at = -math.inf
@@ -100,6 +95,7 @@ class LeaseStore(ABC, Generic[N, Q]):
 
     def __init__(self, queue: PreparedQueue[Q]) -> None:
         self.queue, self.duration = queue, lease_of(queue.spec.strategy)
+        self.settlements = SettlementSizes(self.duration)
 
     @abstractmethod
     async def claim(self, session: N, limit: int, skip: ClaimFilter, only: Any = None) -> list[ClaimedRow] | None:
@@ -132,12 +128,6 @@ class LeaseStore(ABC, Generic[N, Q]):
     def moves_in_one_statement(self, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> bool:
         """Return whether `settle_and_claim` can also take these actions, which otherwise need a transaction."""
         return False
-
-    def resize_settlements(self, rows: int, duration: float) -> None:
-        """Adapt `rows_per_settlement` to the seconds that settling so many took, aiming at an eighth of the lease."""
-        self.settles_slowly = duration > self.duration / 4
-        fitting = int(min(rows * self.duration / 8 / max(duration, 1e-6), _MAX_SETTLED))
-        self.rows_per_settlement = max(fitting, _MIN_SETTLED if self.settles_slowly else self.rows_per_settlement)
 
     def resize_moves(self, rows: int, duration: float) -> None:
         """Adapt `rows_per_move` to the seconds that a transaction for so many dead letters took."""
@@ -236,7 +226,7 @@ async def _apply(
     started = time.monotonic()
     if not isinstance(action := actions[0], _IN_TRANSACTION):
         changed = await store.settle(session, actions, tokens)
-        store.resize_settlements(len(tokens), time.monotonic() - started)
+        store.settlements.record(actions, time.monotonic() - started)
         return changed
     if isinstance(action, Custom):
         async with session.atomic_after(store.lock_statement(tokens)) as (result,):
@@ -251,7 +241,8 @@ async def _apply(
             done = {*await _move_unless_locked(session, store, by_token, table)}
     finally:
         if started >= store.moves_resume_at:  # otherwise the time says nothing about the rows
-            store.resize_moves(len(tokens), time.monotonic() - started)
+            store.resize_moves(len(tokens), seconds := time.monotonic() - started)
+            store.settlements.record(actions, seconds)
     return [index for index, token in enumerate(tokens) if token in done]
 
 
@@ -510,13 +501,13 @@ class Settle(_RowOperation):
             return await _apply(session, self._store, actions, [each.token for each in batch])
 
     async def _complete(self, session: Session, batch: Deliveries) -> None:
-        moves = isinstance(self.actions[batch[0]], _IN_TRANSACTION)
+        store, kind = self._store, type(self.actions[batch[0]])
         while batch:
             if self.results and time.monotonic() > self._turn_end and self._uncertain.isdisjoint(batch):
                 self.postponed += batch
                 self.results.update(dict.fromkeys(batch, Postponed()))
                 return
-            size = self._store.rows_per_move if moves else self._store.rows_per_settlement
+            size = store.rows_per_move if issubclass(kind, _IN_TRANSACTION) else store.settlements.size(kind)
             await super()._complete(session, batch[:size])
             batch = batch[size:]
 
@@ -525,7 +516,7 @@ class Settle(_RowOperation):
         claim, fresh = self.claim, not (self.claimed or self.results or self._uncertain)
         slow = {each: action for each, action in self.actions.items() if isinstance(action, _IN_TRANSACTION)}
         quick = [each for each in self.deliveries if each not in slow] if slow else self.deliveries
-        together = fresh and len(quick) <= self._store.rows_per_settlement
+        together = fresh and self._store.settlements.fit(map(self.actions.__getitem__, quick))
         if claim is not None and together and "claim" not in self._store.queue.spec.custom:
             with contextlib.suppress(StatementFailed, LinkError):  # the steps below report it
                 await self._store.queue.refresh(session)
@@ -564,7 +555,7 @@ class Settle(_RowOperation):
         with self._not_repeated(_refunds(batch, actions)):
             result = await self._store.settle_and_claim(session, actions, tokens, skip, len(batch))
         if result:
-            self._store.resize_settlements(len(batch), time.monotonic() - started)
+            self._store.settlements.record(actions, time.monotonic() - started)
             changed, found = result
             if claim is not None and found is not None:
                 claim.add(found)

@@ -437,9 +437,8 @@ class LeaseLink(Link[R]):
     ) -> tuple[bool, dict[Received[Any], Verdict], list[Received[Any]]]:
         """Run one `Settle`. Returns whether it met the deadline, all verdicts, and the deliveries that it postponed."""
         slotless = bool(self._refused) and not self._refused.isdisjoint(actions)
-        ahead = self._backlog and not (
-            self._stopped or slotless or self._turns or self._store.settles_slowly or any_large(actions)
-        )
+        slow = self._store.settlements.are_slow(actions.values())
+        ahead = self._backlog and not (self._stopped or slotless or self._turns or slow or any_large(actions))
         claim = self._new_claim(len(actions)) if ahead else None
         job = self._job(Settle(self._store, actions, claim), self._on_settled, deadline.duration)
         job.operation.overlaps = ahead and len(actions) >= (self.overlap_from or math.inf)

@@ -10,7 +10,6 @@ import sys
 import time
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, nullcontext
-from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import pytest
@@ -18,11 +17,13 @@ import trio
 
 from actors import BatchSubscription, LinkGaveUp, Subscription, connected, open_runtime
 from links.sql import Lease, SqlBroker, transaction
-from links.sql.engine.lease import LeaseStore, Settle
+from links.sql.engine.lease import Settle
 from links.sql.engine.session import Failure, StatementFailed
+from links.sql.engine.settlement_sizes import SettlementSizes
 from links.sql.engine.tables import PreparedQueue
 from links.sql.engine.timing import TIMING
-from settlement import Backoff, DeadLetter, OutgoingMessage, Policy
+from settlement import Ack, Backoff, DeadLetter, OutgoingMessage, Policy, RetryAfter
+from settlement.sql import Finish, PutBack
 from tests.support.faulty_network import FaultyNetwork, faulty_network
 from tests.support.sql_databases import sessions, uncommitted, url_of
 from tests.support.sql_variants import Backend, backends, record_calls, serving
@@ -89,24 +90,25 @@ async def test_the_close_timeout_limits_no_settlement(backend: Backend, monkeypa
 @backends("lease")
 async def test_slow_settlements_become_smaller_and_claim_nothing(backend: Backend, monkeypatch) -> None:
     """Otherwise leases would expire during a statement, and other workers would use up the rows' attempts."""
-    resize, sizes = LeaseStore.resize_settlements, []
+    record, sizes = SettlementSizes.record, []
 
-    def takes_half_the_lease(store, rows, _duration):
-        sizes.append(rows)
-        resize(store, rows, store.duration / 2)
+    def deleting_takes_half_the_lease(self, actions, _seconds):
+        if deleted := sum(isinstance(each, Finish) for each in actions):
+            sizes.append(deleted)
+        record(self, actions, 15 if deleted else 0.001)
 
-    async def accept(_batch):
-        pass
+    async def retry_one(batch):
+        return [RetryAfter(600), *[Ack()] * (len(batch) - 1)]
 
-    monkeypatch.setattr(LeaseStore, "resize_settlements", takes_half_the_lease)
+    monkeypatch.setattr(SettlementSizes, "record", deleting_takes_half_the_lease)
     set_timing(monkeypatch, settlement_turn=600)
     settlements = record_calls(monkeypatch, Settle, "__init__")
-    queue = backend.queue()
+    queue = backend.broker().queue(backend.table(), claim=Lease(30))
     async with queue.broker.connect():
         await queue.broker.publisher(queue.table).publish_many([b"a"] * 1200)
-    async with open_runtime(BatchSubscription(queue, accept, size=400, wait=600)) as runtime:
-        await runtime.wait_for("jobs", acked=1200, within=60)
-    assert (sizes[0], max(sizes[1:]), sum(sizes)) == (250, 100, 1200)
+    async with open_runtime(BatchSubscription(queue, retry_one, size=400, wait=600)) as runtime:
+        await runtime.wait_for("jobs", acked=1197, within=60)
+    assert (sizes[0], max(sizes[1:]), sum(sizes)) == (250, 100, 1197)
     assert [claim is not None for *_, claim in settlements] == [True, False, False]
 
 
@@ -114,9 +116,18 @@ async def test_slow_settlements_become_smaller_and_claim_nothing(backend: Backen
     ("rows", "seconds", "then"), [(250, 0.01, 5000), (250, 1, 937), (1, 1, 250), (250, 7, 250), (250, 8, 117)]
 )
 def test_the_size_of_a_settlement_follows_its_duration(rows, seconds, then) -> None:
-    store = SimpleNamespace(duration=30, rows_per_settlement=LeaseStore.rows_per_settlement)
-    LeaseStore.resize_settlements(store, rows, seconds)
-    assert store.rows_per_settlement == then
+    sizes = SettlementSizes(lease=30)
+    sizes.record([Finish()] * rows, seconds)
+    assert (sizes.size(Finish), sizes.are_slow([Finish()])) == (then, seconds == 8)
+    assert (sizes.size(PutBack), sizes.are_slow([PutBack(count=False)])) == (250, False)
+    assert sizes.fit([Finish()] * then)
+    assert not sizes.fit([Finish()] * then + [PutBack(count=False)])
+
+
+def test_a_few_rows_in_a_quick_statement_do_not_vouch_for_many() -> None:
+    sizes = SettlementSizes(lease=30)
+    sizes.record([Finish()] * 10 + [PutBack(count=False)] * 240, 0.1)
+    assert (sizes.size(Finish), sizes.size(PutBack)) == (375, 5000)
 
 
 @backends("postgres lease")
