@@ -154,8 +154,9 @@ Verdict: TypeAlias = SettlementError | None
 Lost: TypeAlias = Callable[[Received[Any], FinalStatus], None]
 """A synchronous callback, `lost(received, status)`, by which a link reports that it no longer holds a delivery.
 
-The status is `UNSETTLED` if the delivery's dedicated connection was lost, and `SUPERSEDED` if the broker took the
-delivery back. The runtime's callback defaults to `UNSETTLED`, and ignores deliveries that have a final status.
+The status is `UNSETTLED` if the delivery's dedicated connection was lost or the link has released it, and `SUPERSEDED`
+if the broker took it back. The runtime's callback defaults to `UNSETTLED`, and ignores deliveries that have a final
+status.
 """
 
 

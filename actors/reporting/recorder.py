@@ -6,6 +6,7 @@ Every method is synchronous, so cancellation cannot come between an event and it
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Sequence
 from typing import Any
 
@@ -21,6 +22,8 @@ from settlement.outcomes import DeadLetter, Drop
 from settlement.plans import AttemptCounted, DelayBeyondLease, Notice, Plan, Unsayable
 from settlement.policy import Answer, Ending
 
+LOGGED_AT_ONCE = 10
+"""Of the deliveries that fail together, so many are logged. The others are counted."""
 _LOGGED_CAUSES = 5
 _CAUSE_PERIOD = 300.0
 """A degraded operation logs at most `_LOGGED_CAUSES` distinct causes in this many seconds."""
@@ -37,6 +40,11 @@ CONSEQUENCES = {
     FinalStatus.UNKNOWN: "the result is unknown, so the message may be redelivered",
 }
 """What each status means for the message, for log lines."""
+
+
+def without_numbers(cause: object) -> str:
+    """Return an error's text without the words that have digits, such as ids, so that like errors compare equal."""
+    return " ".join(word for word in str(cause).split() if not re.search(r"\d", word))
 
 
 class LedgerRecorder:
@@ -132,7 +140,7 @@ class LedgerRecorder:
         self.degraded[operation] = str(reason)
         self._reporters.setdefault(operation, set()).add(reporter)
         if is_new:
-            self._logged_causes[operation] = {str(reason): trio.current_time()}
+            self._logged_causes[operation] = {without_numbers(reason): trio.current_time()}
             log.warning(
                 "%s is degraded: %s: %s%s",
                 *(self.subscription, operation, reason, " (retrying automatically)" if retrying else ""),
@@ -146,9 +154,13 @@ class LedgerRecorder:
     def _log_changed_cause(self, operation: str, cause: str) -> None:
         logged, now = self._logged_causes[operation], trio.current_time()
         recent = {each: when for each, when in logged.items() if now - when < _CAUSE_PERIOD}
-        if cause == next(reversed(logged)) or cause in recent or len(recent) >= _LOGGED_CAUSES:
+        if (
+            (kind := without_numbers(cause)) == next(reversed(logged))
+            or kind in recent
+            or len(recent) >= _LOGGED_CAUSES
+        ):
             return
-        self._logged_causes[operation] = {**recent, cause: now}
+        self._logged_causes[operation] = {**recent, kind: now}
         log.warning(
             "%s is still degraded, with a different cause: %s: %s",
             *(self.subscription, operation, cause),

@@ -24,6 +24,7 @@ import trio
 
 from actors.messages import Leased
 from actors.reporting.blocking import BlockingWatch
+from actors.reporting.recorder import LOGGED_AT_ONCE
 from actors.session.in_flight import InFlight
 from links.abc import Link, Received, log, log_fields
 from links.errors import OperationFailed
@@ -87,14 +88,18 @@ class LeaseKeeper:
         """Wait for the next renewal, expiring leases meanwhile. Return True early if the event loop was blocked."""
         if self._now() >= due:
             return False
+        known_since = -math.inf  # a lease that had expired on arrival is no sign of blocking
         while True:
             self._covered_from = due + self._margin
             wake = min(due, self._earliest() - self._margin)
             with trio.move_on_at(wake):
-                due = self._rescheduled(due, await self._incoming.receive())
+                due = self._rescheduled(due, leased := await self._incoming.receive())
+                if leased.expires - self._margin < leased.received_at:
+                    known_since = leased.received_at
                 continue
-            if (late := self._now() - wake) > self._margin / 2:
-                self._blocking.renewal_is_late(self._subscription, late)
+            if self._now() - wake > self._margin / 2:
+                if (late := self._now() - max(wake, known_since)) > self._margin / 2:
+                    self._blocking.renewal_is_late(self._subscription, late)
                 return True
             self._sweep()
             if self._now() >= due:
@@ -123,9 +128,7 @@ class LeaseKeeper:
                     extra=log_fields(self._subscription),
                 )
             else:
-                for received in lost:
-                    if self._in_flight.lose(FinalStatus.SUPERSEDED, received):
-                        self._log(received)
+                self._log([received for received in lost if self._in_flight.lose(FinalStatus.SUPERSEDED, received)])
 
     def _held(self) -> list[Received[Any]]:
         """Return the deliveries to renew: those with a lease whose settlement has not been sent."""
@@ -137,18 +140,20 @@ class LeaseKeeper:
 
     def _sweep(self) -> None:
         """Supersede the deliveries whose lease has expired."""
-        for received in filter(self.expired, self._held()):
-            if self._in_flight.expire(received):
-                self._log(received)
+        self._log([received for received in filter(self.expired, self._held()) if self._in_flight.expire(received)])
 
-    def _log(self, received: Received[Any]) -> None:
-        log.warning(
-            "%s: the lease of delivery %s was lost, so its processing is cancelled and the message may be handled "
-            "again. If this recurs while the broker is reachable, use a longer lease and check that no handler blocks "
-            "the event loop",
-            *(self._subscription, received.delivery.id),
-            extra=log_fields(self._subscription, received.delivery),
-        )
+    def _log(self, lost: Sequence[Received[Any]]) -> None:
+        name = self._subscription
+        for received in lost[:LOGGED_AT_ONCE]:
+            log.warning(
+                "%s: the lease of delivery %s was lost, so its processing is cancelled and the message may be handled "
+                "again. If this recurs while the broker is reachable, use a longer lease and check that no handler "
+                "blocks the event loop",
+                *(name, received.delivery.id),
+                extra=log_fields(name, received.delivery),
+            )
+        if more := len(lost[LOGGED_AT_ONCE:]):
+            log.warning("%s: %d more lease(s) were lost at the same time", name, more, extra=log_fields(name))
 
 
 def _expiry(received: Received[Any]) -> float:

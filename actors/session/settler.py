@@ -18,7 +18,7 @@ from typing import Any
 import trio
 
 from actors.messages import AwaitingConfirmation, SettlementBatch
-from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder
+from actors.reporting.recorder import CONSEQUENCES, LOGGED_AT_ONCE, LedgerRecorder, without_numbers
 from actors.session.in_flight import InFlight
 from actors.session.settlement_retrier import SettlementRetrier
 from actors.supervision.drain import Drain
@@ -34,7 +34,6 @@ _STATUS_OF_VERDICT: dict[type[SettlementError], FinalStatus] = {
 }
 _MAX_OVERLAPPING = 2
 """More would only wait inside the link, where the lease keeper does not renew them."""
-_LOGGED_FAILURES = 10
 _Failure = tuple[Settlement, SettlementError, str]
 
 
@@ -184,21 +183,25 @@ class Settler:
         return CONSEQUENCES[status]
 
     def _warn(self, failures: Sequence[_Failure]) -> None:
-        """Log the first few failures with each consequence and type of cause, and count the others."""
-        name, counts = self._recorder.subscription, Counter[tuple[str, type]]()
-        for settlement, verdict, consequence in failures:
-            counts[kind := (consequence, type(verdict.__cause__ or verdict))] += 1
-            if counts[kind] <= _LOGGED_FAILURES:
-                delivery = settlement.received.delivery
-                log.warning(
-                    "%s: the settlement (%s) of delivery %s from %s failed; %s. Cause: %s",
-                    *(name, settlement.plan.verb, delivery.id, delivery.source, consequence, verdict),
-                    extra=log_fields(name, delivery),
-                )
-        for (consequence, _), count in counts.items():
-            if count > _LOGGED_FAILURES:
-                log.warning(
-                    "%s: %d more settlement(s) failed at the same time; for each, %s",
-                    *(name, count - _LOGGED_FAILURES, consequence),
-                    extra=log_fields(name),
-                )
+        """Log a few failures, beginning with one for each cause, and count the others."""
+        name, seen = self._recorder.subscription, set[tuple[str, str]]()
+        firsts: list[_Failure] = []
+        repeats: list[_Failure] = []
+        for failure in failures:
+            _, verdict, consequence = failure
+            (repeats if (kind := (consequence, without_numbers(verdict))) in seen else firsts).append(failure)
+            seen.add(kind)
+        ordered = firsts + repeats
+        for settlement, verdict, consequence in ordered[:LOGGED_AT_ONCE]:
+            delivery = settlement.received.delivery
+            log.warning(
+                "%s: the settlement (%s) of delivery %s from %s failed; %s. Cause: %s",
+                *(name, settlement.plan.verb, delivery.id, delivery.source, consequence, verdict),
+                extra=log_fields(name, delivery),
+            )
+        for consequence, count in Counter(consequence for *_, consequence in ordered[LOGGED_AT_ONCE:]).items():
+            log.warning(
+                "%s: %d more settlement(s) failed at the same time; for each, %s",
+                *(name, count, consequence),
+                extra=log_fields(name),
+            )

@@ -17,7 +17,7 @@ from typing import Final, NoReturn
 
 import trio
 
-from links.abc import Link, Lost, Received, Settlement, Verdict, adapt_lost_callback
+from links.abc import Link, Lost, Received, Settlement, Verdict, adapt_lost_callback, log
 from links.amqp.connection import AmqpConnection
 from links.amqp.deliveries import disposition, received
 from links.amqp.engine.events import ACCEPTED, FAILED, RELEASED, Disposition
@@ -125,12 +125,31 @@ class AmqpLink(Link[bytes]):
             waiting = scope.cancelled_caught and trio.current_effective_deadline() > trio.current_time()
 
     def _superseded(self, pointers: frozenset[object]) -> None:
-        """Report deliveries that the broker settled or reclaimed, as RabbitMQ's consumer timeout does."""
-        superseded = [(arrival, held) for arrival, held in self._in_flight.items() if arrival.pointer in pointers]
-        for arrival, held in superseded:
-            del self._in_flight[arrival]
-            self._receiver.settle_as_remote(arrival)
+        """Report deliveries that the broker settled or reclaimed, as RabbitMQ's consumer timeout does.
+
+        Prefetched ones are exchanged for new ones. Otherwise each might start with too little time left, forever.
+        """
+        superseded = [held for arrival, held in self._in_flight.items() if arrival.pointer in pointers]
+        if not superseded:
+            return
+        log.warning(
+            "%s: the broker took back %d delivery(s), first %s, so they are cancelled and will be redelivered. A "
+            "consumer timeout includes the time spent waiting for a handler or a batch; if this recurs, lengthen it, "
+            "or lower credit, wait or within",
+            *(self._source, len(superseded), superseded[0].delivery.id),
+        )
+        for held in superseded:
+            del self._in_flight[held.token]
+            self._receiver.settle_as_remote(held.token)
+        waiting = [] if self._stopped else [held for held in self._in_flight.values() if not held.started]
+        for held in waiting:
+            self._release(held.token)
+        if buffered := self._receiver.release_buffered():
+            self._receiver.grant(buffered)
+        for held in superseded:
             self._lost(held, FinalStatus.SUPERSEDED)
+        for held in waiting:
+            self._lost(held, FinalStatus.UNSETTLED)
 
     def stop(self) -> None:
         """Revoke credit, and release any deliveries that still arrive."""

@@ -239,6 +239,25 @@ async def test_a_held_delivery_that_loses_its_lease_frees_its_slot(autojump_cloc
         assert ledger_counts(runtime.ledger("q")) == {"received": 2, "superseded": 1, "in_flight": 1}
 
 
+async def test_leases_that_arrive_expired_are_counted_in_the_log_and_blame_no_handler(autojump_clock, caplog) -> None:
+    class LateLink(ScriptedLink):
+        async def receive(self, limit):
+            batch = await super().receive(limit)
+            for received in batch[1:]:
+                received.expires = trio.current_time() - 5
+            return batch
+
+    async def handler(_):
+        await trio.sleep_forever()
+
+    queue = ScriptedQueue(ScriptedBroker(), numbered(50), lease=10.0, limit=50, extending=HANGS, link=LateLink)
+    async with open_runtime(Subscription(queue, handler), grace=0.0) as runtime:
+        await runtime.wait_for("q", superseded=49, within=60)
+    assert "event loop was blocked" not in caplog.text
+    assert caplog.text.count("was lost") == 10
+    assert "more lease(s) were lost at the same time" in caplog.text
+
+
 class StepLimit(trio.abc.Instrument):
     """Cancels `scope` after `max_steps` task steps, so that a busy loop fails the test instead of hanging it."""
 

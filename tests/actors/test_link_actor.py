@@ -13,7 +13,7 @@ import trio.testing
 from actors import BatchSubscription, LinkGaveUp, Subscription, open_runtime
 from actors.events import Disconnected, Event, Recovered
 from links.abc import Link, Received
-from links.errors import ConnectionBroken, LinkBroken, OperationFailed
+from links.errors import ConnectionBroken, LinkBroken, NotApplied, OperationFailed
 from links.memory import MemoryBroker, MemoryLink, MemoryQueue
 from settlement import Delivery
 from tests.actors.doubles import (
@@ -320,9 +320,8 @@ async def test_many_settlements_that_fail_alike_are_counted_in_the_log(autojump_
 
         async def with_one_other_cause(settlements):
             link.settle = settle
-            verdicts = await settle(settlements)
-            verdicts[-1].__cause__ = PermissionError()
-            return verdicts
+            await settle(settlements)
+            return [NotApplied(f"row {n} is {'frozen' if n == 40 else 'audited'}") for n in range(50)]
 
         link.settle = with_one_other_cause
 
@@ -331,5 +330,7 @@ async def test_many_settlements_that_fail_alike_are_counted_in_the_log(autojump_
     async with open_runtime(BatchSubscription(broker.queue("q"), handle, size=50)) as runtime:
         await runtime.wait_for("q", acked=50, within=60)
     *single, rest = (each for each in caplog.messages if "will be sent again" in each)
-    assert len(single) == 11
-    assert rest.startswith("q: 39 more settlement(s) failed at the same time")
+    assert [each.rpartition("row ")[2] for each in single[:3]] == ["0 is audited", "40 is frozen", "1 is audited"]
+    assert len(single) == 10
+    assert sum("a different cause" in each for each in caplog.messages) == 1
+    assert rest.startswith("q: 40 more settlement(s) failed at the same time")

@@ -13,7 +13,7 @@ import trio.testing
 
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
-from actors import BatchSubscription, open_runtime
+from actors import BatchSubscription, Subscription, open_runtime
 from links.abc import Link, Received, Settlement
 from links.amqp import AmqpBroker
 from links.amqp.embedded.broker import EmbeddedBroker
@@ -168,6 +168,7 @@ async def test_in_flight_delivery_is_superseded_and_its_slot_is_freed(autojump_c
     """The loss is reported once, receiving continues, and a late settlement returns `LeaseLost`."""
     async with attached(b"a", b"b", b"c") as harness:
         (a, b) = await harness.link.receive(2)
+        a.started = b.started = True
         harness.send_disposition(RELEASED, b"a")
         await until(lambda: bool(harness.lost))
         assert harness.lost == [(b"a", FinalStatus.SUPERSEDED)]
@@ -235,7 +236,47 @@ async def test_the_rest_of_a_cancelled_batch_is_redelivered(autojump_clock: trio
     assert calls == [{b"a": 1, b"b": 1, b"c": 1}, {b"a": 1, b"b": 2, b"c": 2}]
 
 
+async def test_prefetched_deliveries_are_exchanged_when_one_is_taken_back(autojump_clock, caplog) -> None:
+    embedded, calls = EmbeddedBroker(), []
+    broker = AmqpBroker("amqp://localhost", connect=embedded.connect)
+
+    async def handle(delivery):
+        calls.append((delivery.body, delivery.attempt))
+        await trio.sleep(1)
+        if len(calls) == 1:
+            Harness(None, broker, embedded).send_disposition(RELEASED, b"a")
+            await trio.sleep_forever()
+
+    for body in (b"a", b"b", b"c", b"d"):
+        embedded.publish("orders", b"\x00\x53\x75\xa0\x01" + body)
+    async with embedded.running(), open_runtime(Subscription(broker.queue("orders", credit=3), handle)) as runtime:
+        await runtime.wait_for("orders", acked=4, within=60)
+    ledger = runtime.ledger("orders")
+    assert (ledger.received, ledger.superseded, ledger.unsettled) == (7, 1, 2)
+    assert sorted(calls) == [(b"a", 1), (b"a", 1), (b"b", 1), (b"c", 1), (b"d", 1)]
+    assert sum("the broker took back 1 delivery(s)" in each for each in caplog.messages) == 1
+
+
 # --- RabbitMQ's consumer timeout
+
+
+@pytest.mark.long
+@pytest.mark.servers
+@shapes(version="4.3", kind="quorum")
+async def test_handlers_that_need_most_of_the_consumer_timeout_empty_the_queue(rabbit: Rabbit) -> None:
+    name, broker, handled = await rabbit.queue({"x-consumer-timeout": 4000}), AmqpBroker(rabbit.url), []
+
+    async def handle(delivery):
+        await trio.sleep(2.4)
+        handled.append(delivery.body)
+
+    async with broker.connect():
+        for body in (b"a", b"b", b"c", b"d"):
+            await broker.publisher(name).publish(body)
+    async with open_runtime(Subscription(broker.queue(name), handle, name="orders")) as runtime:
+        await runtime.wait_for("orders", acked=4, within=90)
+    assert sorted(handled) == [b"a", b"b", b"c", b"d"]
+    await rabbit.until_depth(name, 0)
 
 
 @pytest.mark.servers

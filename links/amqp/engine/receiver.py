@@ -97,7 +97,7 @@ class Receiver(LinkEnd):
     def revoke_credit(self) -> None:
         """Permanently revoke credit without waiting for a reply. Buffered and later deliveries are released."""
         self._credit_revoked = True
-        self._release()
+        self.release_buffered()
         if self._handle is not None and self.driver.engine.drain(self._handle):
             self.driver.write_now()
 
@@ -152,12 +152,15 @@ class Receiver(LinkEnd):
         """Buffer incoming deliveries, or release them if credit has been revoked."""
         self.arrived.extend(arrivals)
         if self._credit_revoked:
-            self._release()
+            self.release_buffered()
         self._changed.unpark_all()
 
-    def _release(self) -> None:
+    def release_buffered(self) -> int:
+        """Release the deliveries that `receive` has not returned, and return how many there were."""
+        count = len(self.arrived)
         while self.arrived:
             self.settle(self.arrived.popleft(), RELEASED)
+        return count
 
     def on_remotely_settled(self, pointers: frozenset[object]) -> None:
         """Remove deliveries that the peer settled from the buffer, and call `superseded`."""

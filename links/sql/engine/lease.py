@@ -473,14 +473,20 @@ class Settle(_RowOperation):
     """Apply settlement actions, then optionally claim one row for each delivery that has ended.
 
     Actions that need a transaction come last, because they may be slow. After `TIMING.settlement_turn`, the deliveries
-    that have not been reached are `Postponed`.
+    that have not been reached are `Postponed`. So are those that are `extending` when they are reached.
     """
 
     def __init__(
-        self, store: LeaseStore[Any, Any], actions: Mapping[Received[Any], SettlementAction], claim: Claim | None
+        self,
+        store: LeaseStore[Any, Any],
+        actions: Mapping[Received[Any], SettlementAction],
+        extending: set[Received[Any]],
+        claim: Claim | None,
     ) -> None:
         super().__init__(store, [*actions])
-        self.actions, self.claim = actions, claim
+        self.actions, self._extending, self.claim = actions, extending, claim
+        self.reached: set[Received[Any]] = set()
+        """The deliveries whose tokens may be in use, so that their leases must not be renewed."""
         self.claimed = False
         """Whether the claim has completed. It may have leased more rows than its final `limit`."""
         self.postponed: Deliveries = []
@@ -503,13 +509,19 @@ class Settle(_RowOperation):
     async def _complete(self, session: Session, batch: Deliveries) -> None:
         store, kind = self._store, type(self.actions[batch[0]])
         while batch:
-            if self.results and time.monotonic() > self._turn_end and self._uncertain.isdisjoint(batch):
+            size = store.rows_per_move if issubclass(kind, _IN_TRANSACTION) else store.settlements.size(kind)
+            late = self.results and time.monotonic() > self._turn_end and self._uncertain.isdisjoint(batch)
+            if late or not self._reach(batch[:size]):
                 self.postponed += batch
                 self.results.update(dict.fromkeys(batch, Postponed()))
                 return
-            size = store.rows_per_move if issubclass(kind, _IN_TRANSACTION) else store.settlements.size(kind)
             await super()._complete(session, batch[:size])
             batch = batch[size:]
+
+    def _reach(self, batch: Deliveries) -> bool:
+        """Return whether these may be written. This may run in a thread, so it announces them before it checks."""
+        self.reached.update(batch)
+        return self._extending.isdisjoint(batch)
 
     async def run(self, session: Session) -> None:
         self._turn_end = time.monotonic() + min(TIMING.settlement_turn, self._store.duration / 6)
@@ -550,6 +562,8 @@ class Settle(_RowOperation):
 
     async def _settle_together(self, session: Session, batch: Deliveries, claim: Claim | None) -> None:
         """Try to apply different actions, and to claim, in the round trips of one action."""
+        if not self._reach(batch):
+            return
         actions, tokens = [self.actions[each] for each in batch], [each.token for each in batch]
         self._writing, skip, started = batch, None if claim is None else claim.skip, time.monotonic()
         with self._not_repeated(_refunds(batch, actions)):

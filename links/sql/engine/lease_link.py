@@ -60,6 +60,8 @@ _MIN_CLOSE_TIMEOUT: Final = 0.01
 """With less, a running settlement could never report its result."""
 _OVERLAP_FROM: Final = 200
 """With fewer rows in a settlement, a second connection gains little."""
+_LONG_SETTLEMENT: Final = "settling a large batch"
+_CLAIMING: Final = "claiming in time"
 
 
 def _lease_end(deliveries: Iterable[Received[Any]]) -> float:
@@ -257,6 +259,8 @@ class LeaseLink(Link[R]):
         self._extension_degraded = True
         """True at first, because the previous link may have reported a problem."""
         self._backlog = self._read_only = self._stopped = False
+        self._slow_claims = 0
+        """How many are recent enough to be reported."""
 
     def _job(self, operation: P, on_done: Callable[[Job[P]], None], timeout: float | None = None) -> Job[P]:
         def done(job: Job[P]) -> None:
@@ -297,11 +301,31 @@ class LeaseLink(Link[R]):
             if self._ahead or self._stopped or not (claimed := await self._claim(limit + freed)):
                 continue
             # A claim that has waited for a lock may have used up its lease. If the next is as slow, the lease is short.
-            if not was_slow and (was_slow := _lease_end(claimed[:1]) < trio.current_time() + self._store.duration / 2):
+            took = trio.current_time() + self._store.duration - _lease_end(claimed[:1])
+            if (slow := took > self._store.duration / 2) and not was_slow:
+                was_slow = True
                 self._release(claimed)
                 continue
+            if slow:
+                self._report_slow_claim(len(claimed), took)
             self._ahead.extendleft(reversed(claimed[limit:]))
             return claimed[:limit]
+
+    def _report_slow_claim(self, rows: int, seconds: float) -> None:
+        """Be degraded until the next such claim would have ended. A quick one proves nothing: it may find few rows."""
+
+        def withdraw() -> None:
+            self._slow_claims -= 1
+            if not self._slow_claims:
+                self.degraded(_CLAIMING, None)
+
+        self._slow_claims += 1
+        self._executor.call_later(self._store.duration + 4 * seconds, withdraw)
+        self.degraded(
+            _CLAIMING,
+            f"claiming {rows} row(s) took {seconds:.1f} s of a lease of {self._store.duration:g} s, so leases may "
+            "expire and use attempts; lengthen the lease, or lower size, concurrency or limit",
+        )
 
     def _take_ahead(self, limit: int) -> list[Received[R]]:
         """Release rows with less than three quarters of their lease, which the keeper might not renew in time."""
@@ -401,10 +425,9 @@ class LeaseLink(Link[R]):
         deadline = SettleDeadline(self._close_timeout, _lease_end(actions))
         rows.settling.update(actions)
         try:
-            while not rows.extending.isdisjoint(actions):
-                if not await deadline.wait(rows.extended):
-                    why = "a lease extension was still running"
-                    return [NotApplied(f"settlement for {self._name!r}: {why}") for _ in settlements]
+            if not await self._until_extended(actions, deadline):
+                why = "a lease extension was still running"
+                return [NotApplied(f"settlement for {self._name!r}: {why}") for _ in settlements]
             ended: dict[Received[Any], Verdict] = {}
             if self._transactions.active:
                 ended = await self._transactions.end(settlements, deadline)
@@ -419,29 +442,51 @@ class LeaseLink(Link[R]):
         finally:
             rows.settling.difference_update(actions)
 
+    async def _until_extended(self, deliveries: Collection[Received[Any]], deadline: SettleDeadline) -> bool:
+        """Wait until none of these has a token that is about to change. Returns False at the deadline."""
+        while not self._rows.extending.isdisjoint(deliveries):
+            if not await deadline.wait(self._rows.extended):
+                return False
+        return True
+
     async def _apply(
         self, actions: Mapping[Received[Any], SettlementAction], deadline: SettleDeadline
     ) -> dict[Received[Any], Verdict]:
-        """Settle in as many turns as it takes. Each turn ends at least one delivery, and restarts the deadline."""
+        """Settle in as many turns as it takes, and meanwhile renew the rows that wait or have failed."""
         verdicts: dict[Received[Any], Verdict] = {}
-        while True:
-            in_time, results, postponed = await self._take_turn(actions, deadline)
-            verdicts |= results
-            if not (postponed and in_time and await self._renew(postponed, deadline)):
-                return verdicts
-            actions = {each: actions[each] for each in postponed}
-            deadline.restart(_lease_end(actions))
+        remaining, problem = actions, None
+        try:
+            while True:
+                in_time, results, postponed = await self._take_turn(remaining, actions, deadline)
+                verdicts |= results
+                if not (postponed and in_time):
+                    return verdicts
+                remaining = {each: actions[each] for each in postponed}
+                failures = (verdict for each, verdict in results.items() if each not in remaining)
+                if problem is None and (problem := next((x for x in failures if isinstance(x, NotApplied)), None)):
+                    self.degraded(_LONG_SETTLEMENT, str(problem))  # the runtime learns of it only after the last turn
+                deadline.restart(_lease_end(remaining))
+                if not await self._until_extended(remaining, deadline):
+                    return verdicts
+                deadline.restart(_lease_end(remaining))
+        finally:
+            if problem is not None:
+                self.degraded(_LONG_SETTLEMENT, None)
 
     async def _take_turn(
-        self, actions: Mapping[Received[Any], SettlementAction], deadline: SettleDeadline
+        self,
+        actions: Mapping[Received[Any], SettlementAction],
+        to_renew: Collection[Received[Any]],
+        deadline: SettleDeadline,
     ) -> tuple[bool, dict[Received[Any], Verdict], list[Received[Any]]]:
         """Run one `Settle`. Returns whether it met the deadline, all verdicts, and the deliveries that it postponed."""
         slotless = bool(self._refused) and not self._refused.isdisjoint(actions)
         slow = self._store.settlements.are_slow(actions.values())
         ahead = self._backlog and not (self._stopped or slotless or self._turns or slow or any_large(actions))
         claim = self._new_claim(len(actions)) if ahead else None
-        job = self._job(Settle(self._store, actions, claim), self._on_settled, deadline.duration)
+        job = self._job(Settle(self._store, actions, self._rows.extending, claim), self._on_settled, deadline.duration)
         job.operation.overlaps = ahead and len(actions) >= (self.overlap_from or math.inf)
+        deadline.call_every(self._store.duration / 6, partial(self._renew, to_renew, job))
         self._executor.submit(job)
         if not (in_time := await deadline.wait(job.done)):
             job.deadline = trio.current_time()  # the running attempt is the last
@@ -461,15 +506,16 @@ class LeaseLink(Link[R]):
         }
         return in_time, verdicts, job.operation.postponed
 
-    async def _renew(self, waiting: list[Received[Any]], deadline: SettleDeadline) -> bool:
-        """Extend the leases of rows that wait for their turn, as the keeper would. Returns False if that hangs."""
-        threshold = trio.current_time() + self._store.duration * 2 / 3
-        if not (due := [each for each in waiting if (each.expires or 0.0) < threshold]):
-            return True
-        self._rows.extending.update(due)
-        self._executor.submit(job := self._job(Extend(self._store, due, []), self._on_extended))
-        deadline.restart(_lease_end(due))
-        return await deadline.wait(job.done)
+    def _renew(self, deliveries: Iterable[Received[Any]], turn: Job[Settle]) -> None:
+        """Extend, as the keeper would, the leases of a settlement's rows that are not being written."""
+        rows, threshold = self._rows, trio.current_time() + self._store.duration * 2 / 3
+        reached = set[Received[Any]]() if turn.done.is_set() else turn.operation.reached
+        due = {each for each in deliveries if (each.expires or 0.0) < threshold and each in rows}
+        due = due - rows.extending - reached
+        rows.extending |= due
+        rows.extending -= (late := due & reached)  # the turn may run in a thread, and checks in the opposite order
+        if due := due - late:
+            self._executor.submit(self._job(Extend(self._store, [*due], []), self._on_extended))
 
     def _verdict(self, received: Received[Any], action: SettlementAction, failure: Exception) -> Verdict:
         delivery, table = received.delivery, self._context.spec.table
@@ -503,7 +549,8 @@ class LeaseLink(Link[R]):
                 self._schedule.interrupt()
         if job in self._unwanted or isinstance(job.error, Disconnected):  # reported as unknown, so nobody tries again
             done = () if job in self._unwanted else settle.results
-            self._release([each for each in settle.actions if each in self._rows and each not in done])
+            self._rows.abandon(rest := [each for each in settle.actions if each in self._rows and each not in done])
+            self._release([each for each in rest if each not in self._rows.extending])  # `_on_extended` does those
 
     # --- extending
 

@@ -307,6 +307,12 @@ class SettleDeadline:
         self.grace = min(0.5, close_timeout / 4)
         """The time reserved at the end for a running attempt to report its result."""
         self._round_end = self._started + close_timeout
+        self._call_at = math.inf
+
+    def call_every(self, seconds: float, callback: Callable[[], None]) -> None:
+        """Make the waits call a function at this interval. It replaces an earlier one, but not the time of its call."""
+        self._interval, self._callback = seconds, callback
+        self._call_at = min(self._call_at, trio.current_time() + seconds)
 
     def restart(self, lease_end: float = math.inf) -> None:
         """Count the total from now, because the settlement has made progress. The current round is not extended."""
@@ -322,10 +328,15 @@ class SettleDeadline:
         """Wait for an event, or return False when only `grace` remains. Cancellation: gives up after this round."""
         end = self._started + (TIMING.longest_statement + TIMING.statement if patient else self.duration)
         while not event.is_set():
-            with trio.move_on_at(min(self._round_end, end) - self.grace, shield=True):
+            until = min(self._round_end, end) - self.grace
+            with trio.move_on_at(min(until, self._call_at), shield=True):
                 await event.wait()
                 return True
             now = trio.current_time()
+            if self._call_at < until:
+                self._call_at = now + self._interval
+                self._callback()
+                continue
             if trio.current_effective_deadline() == -math.inf or now >= end - self.grace:
                 break
             self._round_end = now + self._close_timeout

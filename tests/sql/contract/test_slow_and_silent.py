@@ -9,7 +9,8 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import ExitStack, asynccontextmanager, nullcontext
+from functools import partial
 from urllib.parse import urlsplit
 
 import pytest
@@ -17,7 +18,9 @@ import trio
 
 from actors import BatchSubscription, LinkGaveUp, Subscription, connected, open_runtime
 from links.sql import Lease, SqlBroker, transaction
-from links.sql.engine.lease import Settle
+from links.sql.engine.lease import Extend, Settle
+from links.sql.engine.lease_link import LeaseLink
+from links.sql.engine.polling import SettleDeadline
 from links.sql.engine.session import Failure, StatementFailed
 from links.sql.engine.settlement_sizes import SettlementSizes
 from links.sql.engine.tables import PreparedQueue
@@ -110,6 +113,74 @@ async def test_slow_settlements_become_smaller_and_claim_nothing(backend: Backen
         await runtime.wait_for("jobs", acked=1197, within=60)
     assert (sizes[0], max(sizes[1:]), sum(sizes)) == (250, 100, 1197)
     assert [claim is not None for *_, claim in settlements] == [True, False, False]
+
+
+@backends("postgres lease", "mariadb lease", "mysql lease")
+async def test_rows_that_wait_for_a_slow_settlement_are_renewed(backend: Backend) -> None:
+    gate = backend.choose(postgres="PERFORM pg_advisory_xact_lock(4711)", mysql="DO GET_LOCK(DATABASE(), 60)")
+    backend.create_trigger("BEFORE DELETE", gate)
+    backend.add(b"bad", *[b"a"] * 299)
+    expiries = []
+
+    def last_expiry():
+        return backend.run("SELECT locked_until FROM jobs WHERE id = 300")
+
+    async def accept(_batch):
+        expiries.append(last_expiry())
+
+    subscription = BatchSubscription(backend.broker().queue(backend.table(), claim=Lease(6)), accept, size=300)
+    with ExitStack() as closed:
+        closed.enter_context(uncommitted(backend, "SELECT " + gate.partition(" ")[2]))
+        async with open_runtime(subscription) as runtime:
+            await until(lambda: expiries and last_expiry() != expiries[0])
+            assert runtime.ledger("jobs").acked == 0
+            closed.close()
+            await runtime.wait_for("jobs", acked=300, within=60)
+    assert runtime.ledger("jobs").received == 300
+
+
+@backends("lease")
+async def test_a_long_settlement_reports_and_renews_the_rows_that_failed(backend: Backend, monkeypatch) -> None:
+    set_timing(monkeypatch, settlement_turn=0.0)
+    backend.create_trigger("BEFORE DELETE", "raise")
+    backend.add(*[b"bad"] * 4)
+    take_turn, events, renewed = LeaseLink._take_turn, [], record_calls(monkeypatch, Extend, "__init__")
+
+    async def renewing_first(link, actions, to_renew, deadline):
+        if len(actions) == 1 and not renewed:  # the other three have failed, but the runtime does not know yet
+            assert "not this one" in str(runtime.statistics()["jobs"].degraded)
+            for each in to_renew:
+                each.expires -= 1500
+            await deadline.run(partial(until, lambda: renewed), patient=True)
+            await backend.drop_trigger()
+        return await take_turn(link, actions, to_renew, deadline)
+
+    async def accept(batch):
+        events.append(len(batch))
+
+    call_every = SettleDeadline.call_every
+    monkeypatch.setattr(SettleDeadline, "call_every", lambda self, _, callback: call_every(self, 0.01, callback))
+    monkeypatch.setattr(LeaseLink, "_take_turn", renewing_first)
+    subscription = BatchSubscription(backend.broker().queue(backend.table(), claim=Lease(3000)), accept, size=4)
+    async with open_runtime(subscription) as runtime:
+        await runtime.wait_for("jobs", acked=4, within=60)
+        await until(lambda: not runtime.health().degraded)
+    assert (events, [len(call[2]) for call in renewed]) == ([4], [4])
+
+
+@backends("postgres lease")
+async def test_claims_that_use_up_the_lease_are_reported(backend: Backend, caplog) -> None:
+    backend.create_trigger("AFTER UPDATE", pause(backend, 0.4))
+    backend.add(b"bad")
+
+    async def handler(_):
+        await trio.sleep_forever()
+
+    async with open_runtime(subscribe(backend, url_of(backend), handler, lease=0.6), grace=0) as runtime:
+        await until(lambda: "claiming 1 row(s) took" in str(runtime.statistics()["jobs"].degraded))
+        await backend.drop_trigger()
+        await until(lambda: "claiming in time" not in str(runtime.statistics()["jobs"].degraded))
+    assert "lengthen the lease" in caplog.text
 
 
 @pytest.mark.parametrize(
