@@ -509,7 +509,11 @@ class LeaseLink(Link[R]):
     def _renew(self, deliveries: Iterable[Received[Any]], turn: Job[Settle]) -> None:
         """Extend, as the keeper would, the leases of a settlement's rows that are not being written."""
         rows, threshold = self._rows, trio.current_time() + self._store.duration * 2 / 3
-        reached = set[Received[Any]]() if turn.done.is_set() else turn.operation.reached
+        reached = turn.operation.reached
+        if turn.done.is_set():
+            reached = set[Received[Any]]()
+        elif not reached and self._transactions.dialect.single_writer:
+            return  # the renewal could not overtake the turn, and would only postpone it
         due = {each for each in deliveries if (each.expires or 0.0) < threshold and each in rows}
         due = due - rows.extending - reached
         rows.extending |= due

@@ -1,4 +1,4 @@
-"""How many leased rows share a statement that settles them. No lease is renewed while it runs, so it must be short."""
+"""How many leased rows share a statement that settles them. They are not renewed meanwhile, so it must be short."""
 
 from __future__ import annotations
 
