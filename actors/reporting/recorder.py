@@ -154,11 +154,8 @@ class LedgerRecorder:
     def _log_changed_cause(self, operation: str, cause: str) -> None:
         logged, now = self._logged_causes[operation], trio.current_time()
         recent = {each: when for each, when in logged.items() if now - when < _CAUSE_PERIOD}
-        if (
-            (kind := without_numbers(cause)) == next(reversed(logged))
-            or kind in recent
-            or len(recent) >= _LOGGED_CAUSES
-        ):
+        kind = without_numbers(cause)
+        if kind == next(reversed(logged)) or kind in recent or len(recent) >= _LOGGED_CAUSES:
             return
         self._logged_causes[operation] = {**recent, kind: now}
         log.warning(
