@@ -5,12 +5,13 @@
 # pip gets --no-deps because the lock is complete, and it would otherwise look for newer versions of packages with extras.
 
 make_venv() {
-    local name=$1 root venv lock stamp
+    local name=$1 root venv lock stamp python=python3
     root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)
     venv=$root/.venv/$name
     lock=$root/locks/$name.txt
     command -v python3 >/dev/null || venv_fail "trio-settlement needs python3, 3.11 or newer"
-    stamp=$(python3 -I - "$root" "$lock" <<'PYTHON'
+    [ "$name" != tests ] || python=${TEST_PYTHON:-$(venv_quickest_python)}
+    stamp=$("$python" -I - "$root" "$lock" <<'PYTHON'
 import hashlib, os, sys
 if sys.version_info < (3, 11):
     sys.exit("trio-settlement needs Python 3.11 or newer; this python3 is %d.%d" % sys.version_info[:2])
@@ -68,6 +69,20 @@ venv_beside() {
     echo "$stamp" >"$venv/stamp.$other"
 }
 
+# venv_quickest_python prints the distribution's interpreter if it can replace python3, and otherwise python3.
+# Distributions build with profile-guided optimization, which pyenv and a plain `make` do not.
+
+venv_quickest_python() {
+    local wanted describe='import ensurepip, os, sys, sysconfig, venv
+os.stat(sysconfig.get_path("include") + "/Python.h")
+print(sys.version_info[:2], sys.abiflags)'
+    if wanted=$(python3 -I -c "$describe" 2>/dev/null) && [ "$(/usr/bin/python3 -I -c "$describe" 2>/dev/null)" = "$wanted" ]; then
+        echo /usr/bin/python3
+    else
+        echo python3
+    fi
+}
+
 venv_compiler() {
     venv_can_compile && return
     if [ "$(id -u)" = 0 ] && [ -f /etc/debian_version ] && command -v apt-get >/dev/null; then
@@ -78,7 +93,7 @@ venv_compiler() {
 
 venv_can_compile() {
     command -v cc >/dev/null &&
-        python3 -I -c 'import os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")' 2>/dev/null
+        "$venv/bin/python" -I -c 'import os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")' 2>/dev/null
 }
 
 # venv_is_current and venv_build read make_venv's local variables.
@@ -88,10 +103,10 @@ venv_is_current() {
 }
 
 venv_build() {
-    python3 -I -c 'import ensurepip, venv' 2>/dev/null || venv_install_module
+    "$python" -I -c 'import ensurepip, venv' 2>/dev/null || venv_install_module
     echo "setting up .venv/$name (once) ..." >&2
     rm -rf "$venv"
-    python3 -m venv "$venv" || venv_fail "python3 -m venv failed"
+    "$python" -m venv "$venv" || venv_fail "$python -m venv failed"
     venv_three_times "$venv/bin/python" -m pip install -qq --disable-pip-version-check --no-input \
         --require-hashes --no-deps --requirement "$lock" || venv_fail "could not install locks/$name.txt"
     echo "$root" >"$("$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/trio_settlement.pth"
