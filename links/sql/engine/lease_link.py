@@ -504,6 +504,8 @@ class LeaseLink(Link[R]):
             each: None if (failure := results.get(each, job.error)) is None else self._verdict(each, action, failure)
             for each, action in actions.items()
         }
+        if in_time and job.operation.postponed:
+            self._renew(to_renew, job)
         return in_time, verdicts, job.operation.postponed
 
     def _renew(self, deliveries: Iterable[Received[Any]], turn: Job[Settle]) -> None:
