@@ -214,6 +214,7 @@ def test_asyncio_cancels_a_call_and_a_start_up(broker):
         async with AsyncioPortal(brokers=[broker]) as portal:
             with pytest.raises(asyncio.CancelledError):
                 await portal.call(hang, asyncio.current_task())
+            asyncio.current_task().uncancel()
             assert await asyncio.to_thread(ended.wait, 60)
         broker.break_connects(1000)
         with pytest.raises(TimeoutError):
