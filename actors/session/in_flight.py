@@ -57,6 +57,8 @@ class InFlight:
     ) -> None:
         self.limit = limit
         self.taken = 0
+        self.claim_size = 1
+        """How many slots must be free, so that the link need not divide the deliveries of a `Received.claim`."""
         self._states: dict[Received[Any], Holder | Settlement | None] = {}
         """The state of each delivery: None in the backlog, then its holder, then the settlement that was sent."""
         self.open: KeysView[Received[Any]] = self._states.keys()
@@ -99,12 +101,13 @@ class InFlight:
 
     @property
     def free_slots(self) -> int:
-        """How many more deliveries the link may receive."""
-        return self.limit + len(self.aside) - self.taken
+        """How many more deliveries the link may receive. It may receive none unless a whole claim fits."""
+        free = self.limit + len(self.aside) - self.taken
+        return free if free >= self.claim_size else 0
 
     async def wait_for_slots(self) -> int:
         """Wait for a free slot, and return the number of free slots. Cancellation: no effect."""
-        while (free := self.free_slots) <= 0:
+        while not (free := self.free_slots):
             await self.changed()
         return free
 
@@ -120,8 +123,8 @@ class InFlight:
             self._changed = None
 
     def grow(self, slots: int, maximum: int) -> None:
-        """If every slot is taken, add `slots` more, up to a limit of `maximum`."""
-        if self.limit <= self.taken - len(self.aside) < maximum:
+        """If no slot is free, add `slots` more, up to a limit of `maximum`."""
+        if self.limit < maximum and not self.free_slots:
             self.limit = min(self.limit + slots, maximum)
             self._wake()
 

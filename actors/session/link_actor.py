@@ -495,6 +495,8 @@ class LinkActor:
                 continue
             failures = 0
             in_flight.take(batch)  # no await between `receive` and here, or cancellation could lose the batch
+            if batch and batch[0].claim is not None:
+                in_flight.claim_size = min(self._size, in_flight.limit)
             if self._keeper is not None:
                 self._keeper.watch(batch)
             backlog.put(batch)

@@ -385,13 +385,22 @@ class LockLink(Link[R]):
                 slot.monitor(handle)
 
     async def receive(self, limit: int) -> Sequence[Received[R]]:
-        """Return rows that slots have claimed. Cancellation: they stay available."""
+        """Return rows that slots have claimed. Cancellation: they stay available.
+
+        A claim is divided only if it exceeds `limit`. Its parts would go to different handlers, and settling one part
+        unlocks the other for a moment.
+        """
         await trio.lowlevel.checkpoint_if_cancelled()
         while not self._ready:
             if self._error is not None:
                 raise type(self._error)(str(self._error)) from self._error.__cause__
             await self._receivers.park()
-        return [self._ready.popleft() for _ in range(min(limit, len(self._ready)))]
+        ready = self._ready
+        count = min(limit, len(ready))
+        if count < len(ready) and (divided := ready[count].claim) is not ready[0].claim:
+            while ready[count - 1].claim is divided:
+                count -= 1
+        return [ready.popleft() for _ in range(count)]
 
     def stop(self) -> None:
         self._stopped = True
