@@ -80,6 +80,8 @@ class Faults:
         self.happened: list[str] = []
         self.broken: set[int] = set()
         """Connections that broke or were rolled back. The client may never have seen their last claim."""
+        self.stopped: set[int] = set()
+        """Connections that the library has killed in order to cancel a statement. It closes them a moment later."""
         self.unsettled_at_claim = 0
         """How many rows a settlement skipped, although the claim in its round trips counted on their slots."""
 
@@ -127,6 +129,7 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
     settle_and_claim: Any = MysqlLeases.settle_and_claim
     send: Any = MysqlSession._send
     execute: Any = MysqlSession.execute_for_handler
+    stop_on_server: Any = MysqlSession.stop_on_server
 
     def faults_of(session: MysqlSession) -> Faults | None:
         return watched.get(session.database) if session.connection_id and not session.closed else None
@@ -175,6 +178,11 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
             arguments = "SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213, MESSAGE_TEXT = 'deadlock (by the test)'", ()
         return await execute(session, *arguments)
 
+    async def patched_stop_on_server(session: MysqlSession) -> None:
+        if (faults := faults_of(session)) is not None:
+            faults.stopped.add(session.connection_id)
+        await stop_on_server(session)
+
     async def patched_settle_and_claim(store: Any, session: MysqlSession, actions: Any, *arguments: Any) -> Any:
         changed, claimed = await settle_and_claim(store, session, actions, *arguments)
         if claimed:
@@ -185,4 +193,5 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
         patch.setattr(MysqlLeases, "settle_and_claim", patched_settle_and_claim)
         patch.setattr(MysqlSession, "_send", patched_send)
         patch.setattr(MysqlSession, "execute_for_handler", patched_execute)
+        patch.setattr(MysqlSession, "stop_on_server", patched_stop_on_server)
         yield

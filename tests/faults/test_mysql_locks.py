@@ -70,7 +70,9 @@ class World(MysqlWorld, ServerLockWorld):
 
     def is_excused(self, item: WorkItem) -> bool:
         """A failed statement keeps the claim, but a cancelled one ends it before the handler returns."""
-        cancelled = item in self.writing and self.holder_of(item.delivery) != item.holder
+        cancelled = item in self.writing and (
+            item.holder in self.faults.stopped or self.holder_of(item.delivery) != item.holder
+        )
         return cancelled or item.holder is None or item.holder in self.faults.broken
 
     async def write(self, item: WorkItem) -> None:
