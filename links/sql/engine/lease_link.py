@@ -259,6 +259,8 @@ class LeaseLink(Link[R]):
         self._extension_degraded = True
         """True at first, because the previous link may have reported a problem."""
         self._backlog = self._read_only = self._stopped = False
+        self._failing: list[NotApplied] = []
+        """The first failure of each settlement that is still running."""
         self._slow_claims = 0
         """How many are recent enough to be reported."""
 
@@ -454,39 +456,48 @@ class LeaseLink(Link[R]):
     ) -> dict[Received[Any], Verdict]:
         """Settle in as many turns as it takes, and meanwhile renew the rows that wait or have failed."""
         verdicts: dict[Received[Any], Verdict] = {}
-        remaining, problem = actions, None
+        remaining, problem, overdue = actions, None, False
         try:
             while True:
-                in_time, results, postponed = await self._take_turn(remaining, actions, deadline)
+                in_time, results, postponed = await self._take_turn(remaining, actions, deadline, overdue=overdue)
                 verdicts |= results
                 if not (postponed and in_time):
                     return verdicts
+                overdue = len(postponed) == len(remaining)
                 remaining = {each: actions[each] for each in postponed}
                 failures = (verdict for each, verdict in results.items() if each not in remaining)
                 if problem is None and (problem := next((x for x in failures if isinstance(x, NotApplied)), None)):
-                    self.degraded(_LONG_SETTLEMENT, str(problem))  # the runtime learns of it only after the last turn
+                    self._failing.append(problem)  # the runtime learns of it only after the last turn
+                    self.degraded(_LONG_SETTLEMENT, str(problem))
                 deadline.restart(_lease_end(remaining))
                 if not await self._until_extended(remaining, deadline):
                     return verdicts
                 deadline.restart(_lease_end(remaining))
         finally:
             if problem is not None:
-                self.degraded(_LONG_SETTLEMENT, None)
+                self._failing.remove(problem)
+                self.degraded(_LONG_SETTLEMENT, next(map(str, self._failing), None))
 
     async def _take_turn(
         self,
         actions: Mapping[Received[Any], SettlementAction],
         to_renew: Collection[Received[Any]],
         deadline: SettleDeadline,
+        *,
+        overdue: bool,
     ) -> tuple[bool, dict[Received[Any], Verdict], list[Received[Any]]]:
-        """Run one `Settle`. Returns whether it met the deadline, all verdicts, and the deliveries that it postponed."""
+        """Run one `Settle`. Returns whether it met the deadline, all verdicts, and the deliveries that it postponed.
+
+        It is `overdue` if a renewal has postponed all of the previous one. Then none may start before it does.
+        """
         slotless = bool(self._refused) and not self._refused.isdisjoint(actions)
         slow = self._store.settlements.are_slow(actions.values())
         ahead = self._backlog and not (self._stopped or slotless or self._turns or slow or any_large(actions))
         claim = self._new_claim(len(actions)) if ahead else None
         job = self._job(Settle(self._store, actions, self._rows.extending, claim), self._on_settled, deadline.duration)
         job.operation.overlaps = ahead and len(actions) >= (self.overlap_from or math.inf)
-        deadline.call_every(self._store.duration / 6, partial(self._renew, to_renew, job))
+        first = overdue or self._transactions.dialect.single_writer  # there, a renewal could not overtake it anyway
+        deadline.call_every(self._store.duration / 6, partial(self._renew, to_renew, job, turn_first=first))
         self._executor.submit(job)
         if not (in_time := await deadline.wait(job.done)):
             job.deadline = trio.current_time()  # the running attempt is the last
@@ -508,14 +519,14 @@ class LeaseLink(Link[R]):
             self._renew(to_renew, job)
         return in_time, verdicts, job.operation.postponed
 
-    def _renew(self, deliveries: Iterable[Received[Any]], turn: Job[Settle]) -> None:
+    def _renew(self, deliveries: Iterable[Received[Any]], turn: Job[Settle], *, turn_first: bool = False) -> None:
         """Extend, as the keeper would, the leases of a settlement's rows that are not being written."""
         rows, threshold = self._rows, trio.current_time() + self._store.duration * 2 / 3
         reached = turn.operation.reached
         if turn.done.is_set():
             reached = set[Received[Any]]()
-        elif not reached and self._transactions.dialect.single_writer:
-            return  # the renewal could not overtake the turn, and would only postpone it
+        elif turn_first and not reached:
+            return
         due = {each for each in deliveries if (each.expires or 0.0) < threshold and each in rows}
         due = due - rows.extending - reached
         rows.extending |= due

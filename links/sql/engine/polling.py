@@ -307,7 +307,8 @@ class SettleDeadline:
         self.grace = min(0.5, close_timeout / 4)
         """The time reserved at the end for a running attempt to report its result."""
         self._round_end = self._started + close_timeout
-        self._call_at = math.inf
+        self._call_at = self._interval = math.inf
+        self._callback: Callable[[], None] = lambda: None
 
     def call_every(self, seconds: float, callback: Callable[[], None]) -> None:
         """Make the waits call a function at this interval. It replaces an earlier one, but not the time of its call."""

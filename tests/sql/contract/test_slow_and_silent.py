@@ -146,14 +146,14 @@ async def test_a_long_settlement_reports_and_renews_the_rows_that_failed(backend
     backend.add(*[b"bad"] * 4)
     take_turn, events, renewed = LeaseLink._take_turn, [], record_calls(monkeypatch, Extend, "__init__")
 
-    async def renewing_first(link, actions, to_renew, deadline):
+    async def renewing_first(link, actions, to_renew, deadline, **options):
         if len(actions) == 1 and not renewed:  # the other three have failed, but the runtime does not know yet
             assert "not this one" in str(runtime.statistics()["jobs"].degraded)
             for each in to_renew:
                 each.expires -= 1500
             await deadline.run(partial(until, lambda: renewed), patient=True)
             await backend.drop_trigger()
-        return await take_turn(link, actions, to_renew, deadline)
+        return await take_turn(link, actions, to_renew, deadline, **options)
 
     async def accept(batch):
         events.append(len(batch))
@@ -671,3 +671,33 @@ async def test_a_silent_statement_does_not_hold_up_a_shutdown(backend: Backend, 
                 (runtime.drain if ending == "drain" else scope.cancel)()
                 await runtime.finished()
     assert runtime.ledger("jobs").unsettled == 1
+
+
+@backends("postgres lease")
+async def test_renewals_that_keep_failing_do_not_postpone_a_settlement_forever(backend: Backend, monkeypatch) -> None:
+    """Each turn of the settlement starts late, just when a renewal is running."""
+    backend.add(b"a")
+    run, call_every, turns = Settle.run, SettleDeadline.call_every, []
+    renewals = record_calls(monkeypatch, LeaseLink, "_renew")
+
+    async def late(settle, session):
+        for each in settle.deliveries:
+            each.expires = trio.current_time() + 1000
+        before = len(renewals)
+        await until(lambda: len(renewals) > before)
+        await run(settle, session)
+        turns.append(settle)
+
+    async def refused(extend, session):
+        await renewals[-1][2].done.wait()  # the turn
+        raise StatementFailed("not today", Failure(0))
+
+    async def acknowledge(_):
+        return Ack()
+
+    monkeypatch.setattr(SettleDeadline, "call_every", lambda self, _, callback: call_every(self, 0.01, callback))
+    monkeypatch.setattr(Settle, "run", late)
+    monkeypatch.setattr(Extend, "run", refused)
+    async with serving(backend, acknowledge, queue=backend.broker().queue(backend.table(), claim=Lease(3000))):
+        await until(lambda: not backend.rows() or len(turns) > 5)
+    assert [len(each.postponed) for each in turns] == [1, 0]
