@@ -17,7 +17,7 @@ from typing import Final, NoReturn
 
 import trio
 
-from links.abc import Link, Lost, Received, Settlement, Verdict, adapt_lost_callback, log
+from links.abc import Link, Lost, Received, Settlement, Verdict, adapt_lost_callback, log, log_fields
 from links.amqp.connection import AmqpConnection
 from links.amqp.deliveries import disposition, received
 from links.amqp.engine.events import ACCEPTED, FAILED, RELEASED, Disposition
@@ -58,6 +58,7 @@ class AmqpLink(Link[bytes]):
         probe: QueueTypeProbe | None = None,
         may_lock: bool = False,
         connection: AmqpConnection | None = None,
+        subscription: str | None = None,
     ) -> None:
         self.on_delayed_copy: Callable[[], None] | None = None
         """Called when a delivery is settled although its retry copy has not been published yet."""
@@ -69,7 +70,7 @@ class AmqpLink(Link[bytes]):
         self._confirm_by = math.inf
         """The earliest lock expiry, as Unix time, among the deliveries settled since the last confirmation began."""
         self._receiver = receiver
-        self._source = source
+        self._source, self._subscription = source, subscription
         self._retry_header = retry_header
         self.counts = counts
         """Whether the broker counts deliveries. False until the queue type is known, so it can change."""
@@ -134,9 +135,10 @@ class AmqpLink(Link[bytes]):
             return
         log.warning(
             "%s: the broker took back %d delivery(s), first %s, so they are cancelled and will be redelivered. A "
-            "consumer timeout includes the time spent waiting for a handler or a batch; if this recurs, lengthen it, "
-            "or lower credit, wait or within",
+            "consumer timeout includes the time spent waiting for a handler or a batch. If this recurs, lengthen that "
+            "timeout, or lower the source's credit= or the subscription's wait= or within=",
             *(self._source, len(superseded), superseded[0].delivery.id),
+            extra=log_fields(self._subscription, superseded[0].delivery),
         )
         for held in superseded:
             del self._in_flight[held.token]

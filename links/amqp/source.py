@@ -296,7 +296,7 @@ class AmqpSource(Source[bytes]):
                 if info is None and queue is not None
                 else None
             )
-            link = await self._attach_link(connection, info, lost, probe)
+            link = await self._attach_link(connection, info, lost, probe, subscription)
         except LinkRefused as error:
             raise add_context(error) from error
         is_queue = isinstance(self._address, Queue) and probe is None
@@ -426,7 +426,12 @@ class AmqpSource(Source[bytes]):
             log.warning("%s", warning, extra=log_fields(subscription))
 
     async def _attach_link(
-        self, connection: AmqpConnection, info: QueueInfo | None, lost: Lost, probe: QueueTypeProbe | None
+        self,
+        connection: AmqpConnection,
+        info: QueueInfo | None,
+        lost: Lost,
+        probe: QueueTypeProbe | None,
+        subscription: str,
     ) -> AmqpLink:
         session = await connection.client.begin()
         receiver: Receiver | None = None
@@ -446,6 +451,7 @@ class AmqpSource(Source[bytes]):
                     probe=probe,
                     may_lock=connection.peer.may_lock,
                     connection=connection,
+                    subscription=subscription,
                 )
         except BaseException:
             session.end()

@@ -254,7 +254,28 @@ async def test_prefetched_deliveries_are_exchanged_when_one_is_taken_back(autoju
     ledger = runtime.ledger("orders")
     assert (ledger.received, ledger.superseded, ledger.unsettled) == (7, 1, 2)
     assert sorted(calls) == [(b"a", 1), (b"a", 1), (b"b", 1), (b"c", 1), (b"d", 1)]
-    assert sum("the broker took back 1 delivery(s)" in each for each in caplog.messages) == 1
+    assert [each.subscription for each in caplog.records if "took back 1 delivery(s)" in each.message] == ["orders"]
+
+
+async def test_a_take_back_while_a_failure_is_isolated_costs_the_waiting_deliveries_no_attempt(autojump_clock) -> None:
+    embedded, calls = EmbeddedBroker(), []
+    broker = AmqpBroker("amqp://localhost", connect=embedded.connect)
+
+    async def handle(batch):
+        calls.append({each.body: each.attempt for each in batch})
+        if len(calls) == 1:
+            raise ValueError("one of these is bad")
+        if len(calls) == 2:
+            Harness(None, broker, embedded).send_disposition(RELEASED, b"a")
+            await trio.sleep_forever()
+
+    for body in (b"a", b"b", b"c"):
+        embedded.publish("orders", b"\x00\x53\x75\xa0\x01" + body)
+    subscription = BatchSubscription(broker.queue("orders"), handle, size=3, wait=1, isolate_failures=True)
+    async with embedded.running(), open_runtime(subscription) as runtime:
+        await runtime.wait_for("orders", acked=3, within=60)
+    assert calls[1] == {b"a": 1}
+    assert sorted(each for call in calls[2:] for each in call.items()) == [(b"a", 1), (b"b", 1), (b"c", 1)]
 
 
 # --- RabbitMQ's consumer timeout
