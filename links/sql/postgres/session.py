@@ -66,23 +66,19 @@ _UTF8: Final = "SET client_encoding = 'UTF8'"
 """Behind a pooler, which keeps track of this setting, a RESET would give the server's default instead."""
 _KEEPALIVE: Final = ("tcp_keepalives_idle", "tcp_keepalives_interval", "tcp_keepalives_count", "tcp_user_timeout")
 """With these, the server frees the locks of a machine that has vanished. By default that takes over two hours."""
-_UNSET_KEEPALIVE: Final = f"SELECT name FROM pg_catalog.pg_settings WHERE name IN {_KEEPALIVE} AND source = 'default'"  # noqa: S608 -- constants
-_TIME_LIMITS: Final = (
-    "SELECT name, setting::float8 / 1000, source = 'client' FROM pg_catalog.pg_settings WHERE setting <> '0' AND "
-    "name IN ('idle_session_timeout', 'idle_in_transaction_session_timeout', 'transaction_timeout')"
-)
+_TIME_LIMITS: Final = ("idle_session_timeout", "idle_in_transaction_session_timeout", "transaction_timeout")
 _SHORTEST_IDLE_LIMIT: Final = 1.5
 """Seconds. Heartbeats may not be punctual enough for less."""
-_NOT_DURABLE: Final = (
-    "SELECT name FROM pg_catalog.pg_settings WHERE name IN ('fsync', 'synchronous_commit') AND setting = 'off' "
-    "AND source <> 'client'"
-)
-"""A value in the URL is the program's own choice."""
 _MAKE_DURABLE: Final = {
     "fsync": "turn it on in the server's configuration",
     "synchronous_commit": "add options=-c%20synchronous_commit%3Don to the URL, or %3Doff to accept that, or behind a "
     "pooler run ALTER ROLE … SET synchronous_commit = on",
 }
+_SOURCES: Final = (
+    "SELECT name, setting, source FROM pg_catalog.pg_settings "  # noqa: S608 -- constants
+    f"WHERE name IN {(*_KEEPALIVE, *_TIME_LIMITS, *_MAKE_DURABLE)}"
+)
+"""One query for all, because each makes the server list every setting. The source "client" is the URL."""
 _RESET_USER: Final = ("RESET SESSION AUTHORIZATION", "RESET ROLE")
 _BEFORE_SETTLING: Final = (
     *_RESET_USER,
@@ -203,29 +199,15 @@ class PostgresSession(Session):
         if self.connection.info.server_version < _OLDEST:
             raise LinkRefused(f"{name}: PostgreSQL 12 or later is required; upgrade the server")
         settings = ", ".join(f"current_setting('{each}')" for each in ("transaction_read_only", *_WANTED))
-        current, unset, unsafe, limits = await self.batch(
-            f"SELECT pg_backend_pid(), {settings}", _UNSET_KEEPALIVE, _NOT_DURABLE, _TIME_LIMITS
-        )
+        current, sources = await self.batch(f"SELECT pg_backend_pid(), {settings}", _SOURCES)
         ((backend, read_only, *values),) = current.rows
         if read_only != "off":
             raise LinkRefused(
                 f"{name}: the server is read-only (a standby, or default_transaction_read_only is on); connect to the "
                 "primary, for example with target_session_attrs=read-write in the URL"
             )
-        for (setting,) in unsafe.rows:
-            _warn_once(
-                f"{name}: {setting} is off, so a crash of the server can lose confirmed messages and repeat settled "
-                f"ones; {_MAKE_DURABLE[setting]}"
-            )
-        for setting, seconds, chosen in limits.rows:
-            if idle := setting.startswith("idle"):
-                self._idle_limit = min(self._idle_limit, seconds)
-            if not chosen and (not idle or seconds < _SHORTEST_IDLE_LIMIT):
-                _warn_once(
-                    f"{name}: {setting} is {seconds:g} s, so a handler that holds a lock or a transaction for longer "
-                    f"loses it, and its message is redelivered; add options=-c%20{setting}%3D0 to the URL, or a limit "
-                    f"that you accept, or behind a pooler run ALTER ROLE … SET {setting} = 0"
-                )
+        for setting, value, source in sources.rows:
+            self._check_setting(name, setting, value, chosen=source == "client")
         self.pooled = backend != self.connection.info.backend_pid  # a pooler invents its own process ids
         unsuitable = {
             setting: value
@@ -235,11 +217,12 @@ class PostgresSession(Session):
         }
         if not self.pooled:
             keepalive = dict(zip(_KEEPALIVE, (*TIMING.keepalive, 1000 * TIMING.vanished), strict=True))
-            if len(unset.rows) < len(keepalive):  # the last would override the keepalives that are configured
-                unset = unset._replace(rows=[row for row in unset.rows if row != (_KEEPALIVE[-1],)])
+            unset = [each for each, _, source in sources.rows if each in keepalive and source == "default"]
+            if len(unset) < len(keepalive):  # the last would override the keepalives that are configured
+                unset = [each for each in unset if each != _KEEPALIVE[-1]]
             # A handler's session repeats them after each transaction, and reads nothing that a default could spoil.
             ours = {each: _WANTED[each] for each in unsuitable} if self.for_user else _WANTED
-            ours = ours | {each: str(keepalive[each]) for (each,) in unset.rows}
+            ours = ours | {each: str(keepalive[each]) for each in unset}
             self._settings = [f"SET {setting} = '{value}'" for setting, value in ours.items()]
             await self.batch(*self._settings)
             return
@@ -258,6 +241,23 @@ class PostgresSession(Session):
                 f"{name}: advisory locks need a dedicated session, but the URL points to a connection pooler; pass the "
                 "server's URL as SqlBroker(…, direct_url=…), or for a queue use Lease(seconds) or RowLock()"
             )
+
+    def _check_setting(self, name: str, setting: str, value: str, *, chosen: bool) -> None:
+        """Note an idle limit, and warn of a value that endangers messages unless the program has `chosen` it."""
+        if setting in _MAKE_DURABLE and value == "off" and not chosen:
+            _warn_once(
+                f"{name}: {setting} is off, so a crash of the server can lose confirmed messages and repeat settled "
+                f"ones; {_MAKE_DURABLE[setting]}"
+            )
+        elif setting in _TIME_LIMITS and (seconds := int(value) / 1000):
+            if idle := setting.startswith("idle"):
+                self._idle_limit = min(self._idle_limit, seconds)
+            if not chosen and (not idle or seconds < _SHORTEST_IDLE_LIMIT):
+                _warn_once(
+                    f"{name}: {setting} is {seconds:g} s, so a handler that holds a lock or a transaction for longer "
+                    f"loses it, and its message is redelivered; add options=-c%20{setting}%3D0 to the URL, or a limit "
+                    f"that you accept, or behind a pooler run ALTER ROLE … SET {setting} = 0"
+                )
 
     def close(self) -> None:
         if self.logged_in:
