@@ -9,7 +9,7 @@ from tests.chaos.faults import FAULTS, Fault
 from tests.chaos.lab import open_lab
 from tests.chaos.messages import PLAIN
 
-pytestmark = [pytest.mark.postgres, pytest.mark.servers, pytest.mark.slow]
+pytestmark = [pytest.mark.postgres, pytest.mark.servers, pytest.mark.slow, pytest.mark.long]
 
 TIMELY = ("time to recover", "no early retry")
 """The checks that a busy machine can fail."""

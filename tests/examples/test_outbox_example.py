@@ -65,6 +65,7 @@ async def test_every_sale_is_shipped_once_despite_the_crash() -> None:
     ids=["no republish", "no deduplication"],
 )
 @pytest.mark.slow
+@pytest.mark.long
 async def test_lost_and_duplicate_shipments_are_detected(bug: str, counts: tuple[int, ...], tmp_path: Path) -> None:
     program = tmp_path / "with_bug.py"
     program.write_text(WITH_BUG.format(root=str(ROOT), bug=bug, messages=counts[1]))

@@ -91,7 +91,7 @@ def check(size: tuple[int, int], *arguments: object, inbox: bool) -> str:
 
 
 @pytest.mark.sqlite
-@pytest.mark.parametrize("inbox", [True, False])
+@pytest.mark.parametrize("inbox", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_the_default_servers(inbox: bool) -> None:
     check((200, 3), inbox=inbox)
 

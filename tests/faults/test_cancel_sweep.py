@@ -77,10 +77,10 @@ FAULTS = ("sever", "sever_connection", "expire", "break_calls", "refuse_settleme
 
 @pytest.mark.skipif(ACTION not in (None, "cancel"), reason="SETTLEMENT_ACTION selects another action")
 def test_cancellation_at_any_step_loses_no_message(report_measurement: Callable[[str], None]) -> None:
-    SWEEP.cancelled(sized(fast=60, full=11, long=1), 0, 1, sized(fast=30, full=150, long=300), report_measurement)
+    SWEEP.cancelled(sized(fast=60, full=23, long=1), 0, 1, sized(fast=30, full=75, long=300), report_measurement)
 
 
 @pytest.mark.skipif(ACTION == "cancel", reason="SETTLEMENT_ACTION selects another action")
 @pytest.mark.parametrize("action", [ACTION] if ACTION else ["drain", *FAULTS])
 def test_drain_or_fault_at_any_step_loses_no_message(action: str, report_measurement: Callable[[str], None]) -> None:
-    SWEEP.inject(action, sized(fast=60, full=41, long=1), report_measurement)
+    SWEEP.inject(action, sized(fast=83, full=83, long=1), report_measurement)

@@ -60,10 +60,12 @@ BROKER_DISPOSITIONS = ("take_back", "finish")
 @pytest.mark.skipif(ACTION not in (None, "cancel"), reason="SETTLEMENT_ACTION selects another action")
 @pytest.mark.parametrize("quarter", range(4))
 def test_cancellation_at_any_step_loses_no_message(quarter: int, report_measurement: Callable[[str], None]) -> None:
-    SWEEP.cancelled(sized(fast=47, full=83, long=1), quarter, 4, sized(fast=30, full=20, long=1800), report_measurement)
+    SWEEP.cancelled(
+        sized(fast=167, full=167, long=1), quarter, 4, sized(fast=10, full=10, long=1800), report_measurement
+    )
 
 
 @pytest.mark.skipif(ACTION == "cancel", reason="SETTLEMENT_ACTION selects another action")
 @pytest.mark.parametrize("action", [ACTION] if ACTION else ["drain", *BREAKS, *BROKER_DISPOSITIONS])
 def test_drain_or_fault_at_any_step_loses_no_message(action: str, report_measurement: Callable[[str], None]) -> None:
-    SWEEP.inject(action, sized(fast=797, full=797, long=3), report_measurement)
+    SWEEP.inject(action, sized(fast=1597, full=1597, long=3), report_measurement)

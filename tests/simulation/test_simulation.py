@@ -28,14 +28,15 @@ from tests.support.releases import unpack
 
 pytestmark = pytest.mark.memory
 
-FULL = 60
+FULL = 35
 SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=10, full=FULL, long=10_000)))
-FULL_WITH_INBOX = 30
-SEEDS_WITH_INBOX = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_INBOX, long=2000)))
-FULL_WITH_KEYS = 20
+FULL_WITH_INBOX = (*range(11), 28)
+"""Seed 28 is the first with the shortest `slow_database`."""
+SEEDS_WITH_INBOX = chosen("SETTLEMENT_SEED", sized(fast=range(3), full=FULL_WITH_INBOX, long=range(2000)))
+FULL_WITH_KEYS = 15
 SEEDS_WITH_KEYS = chosen("SETTLEMENT_SEED", range(3, 3 + sized(fast=3, full=FULL_WITH_KEYS, long=2000)))
 """Seed 2 passes too, but its breaker probes for hours of virtual time, which is slow."""
-FULL_WITH_JOBS = 15
+FULL_WITH_JOBS = 10
 SEEDS_WITH_JOBS = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_JOBS, long=2000)))
 
 
@@ -233,7 +234,7 @@ def test_a_fault_after_the_commit_leads_to_a_skipped_redelivery(how: str, monkey
 
 def test_a_full_run_makes_every_choice_of_every_action() -> None:
     steps = [step for seed in range(FULL) for step in draw(seed).steps]
-    steps += [step for seed in range(FULL_WITH_INBOX) for step in draw(seed, inbox=True).steps]
+    steps += [step for seed in FULL_WITH_INBOX for step in draw(seed, inbox=True).steps]
     steps += [step for seed in range(3, 3 + FULL_WITH_KEYS) for step in draw(seed, keys=True).steps]
     steps += [step for seed in range(FULL_WITH_JOBS) for step in draw(seed, keys=seed % 3 == 2, jobs=True).steps]
     for name, action in ACTIONS.items():

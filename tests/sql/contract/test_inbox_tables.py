@@ -205,7 +205,7 @@ app = Subscription(MemoryBroker().queue("orders"), tracked, middleware=[middlewa
 
 
 @pytest.mark.slow
-@backends("sqlite lease", "postgres lease")
+@backends("sqlite lease", "postgres lease", long=("postgres",))
 def test_the_command_creates_and_checks_the_table(shop: Shop, tmp_path: Path) -> None:
     (tmp_path / "service.py").write_text(APPLICATION.format(url=shop.url))
     command = partial(python, tmp_path, "-m", "actors.cli")

@@ -29,7 +29,7 @@ def run(site, role, journal, is_enough):
     return [line.split() for line in journal.read_text().splitlines()]
 
 
-@pytest.mark.parametrize("keys", [300, pytest.param(1000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("keys", [100, pytest.param(1000, marks=pytest.mark.long)])
 def test_keys_show_no_overlap_and_no_reordering(site, tmp_path, keys):
     async def fill():
         broker = site.broker()
