@@ -50,6 +50,8 @@ RESULT_UNKNOWN: Final = "the result is unknown and the message may be redelivere
 _IN_TRANSACTION: Final = (MoveToTable, Custom, RecordFailure)
 """The actions that take more than one statement."""
 _MAX_MOVED: Final = 1000
+_MAX_WRITTEN: Final = 10_000
+"""For some 30,000 ids, MariaDB gives up the index, and locks every row of the table."""
 
 
 class RowLocked(NoRowsAffected):
@@ -226,7 +228,7 @@ async def _apply(
     started = time.monotonic()
     if not isinstance(action := actions[0], _IN_TRANSACTION):
         changed = await store.settle(session, actions, tokens)
-        store.settlements.record(actions, time.monotonic() - started)
+        store.settlements.record([actions[index] for index in changed], time.monotonic() - started)
         return changed
     if isinstance(action, Custom):
         async with session.atomic_after(store.lock_statement(tokens)) as (result,):
@@ -432,7 +434,8 @@ class _RowOperation(Operation):
         if self._store.queue.catalog.cheap_fingerprint:
             await self._store.queue.refresh(session)
         for batch in batches.values():
-            await self._complete(session, batch)
+            for start in range(0, len(batch), _MAX_WRITTEN):
+                await self._complete(session, batch[start : start + _MAX_WRITTEN])
 
     async def _complete(self, session: Session, batch: Deliveries) -> None:
         """Give each delivery of a batch a result."""
@@ -569,8 +572,8 @@ class Settle(_RowOperation):
         with self._not_repeated(_refunds(batch, actions)):
             result = await self._store.settle_and_claim(session, actions, tokens, skip, len(batch))
         if result:
-            self._store.settlements.record(actions, time.monotonic() - started)
             changed, found = result
+            self._store.settlements.record([actions[index] for index in changed], time.monotonic() - started)
             if claim is not None and found is not None:
                 claim.add(found)
                 self.claimed, claim.skip.complete = True, len(found) < len(batch)

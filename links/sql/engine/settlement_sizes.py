@@ -36,7 +36,10 @@ class SettlementSizes:
         return bool(self._slow) and not self._slow.isdisjoint(map(type, actions))
 
     def record(self, actions: Iterable[SettlementAction], seconds: float) -> None:
-        """Adapt to the time that these took together, aiming at an eighth of the lease. Any type may have taken all."""
+        """Adapt to the time that these took together, aiming at an eighth of the lease. Any type may have taken all.
+
+        Pass only the actions that were applied. A statement that skips its rows is quick however slow the table is.
+        """
         for kind, rows in Counter(map(type, actions)).items():
             fitting = int(min(rows * self._lease / 8 / max(seconds, 1e-6), _MAX))
             if seconds > self._lease / 4:

@@ -82,15 +82,20 @@ _SETTINGS: Final = {
 _OTHER_SETTINGS: Final = (
     "completion_type = 'NO_CHAIN', sql_select_limit = 18446744073709551615, unique_checks = 1, "
     "foreign_key_checks = @@GLOBAL.foreign_key_checks"  # DEFAULT is 0 on MySQL
-    " /*M! , system_versioning_asof = DEFAULT */"
+    " /*M! , system_versioning_asof = DEFAULT, in_predicate_conversion_threshold = 0 */"
 )
-"""Without both checks, MariaDB would lock a whole table to insert its first row."""
+"""Without both checks, MariaDB would lock a whole table to insert its first row.
+
+It would also turn a list of 1,000 ids or more into a join, for which it may scan and lock every row of the table.
+"""
 _IDLE_SETTINGS: Final = (
     "wait_timeout = {0}, net_read_timeout = {0}, net_write_timeout = {0} /*M! , idle_transaction_timeout = 0, "
     "idle_readonly_transaction_timeout = 0, idle_write_transaction_timeout = 0 */"
 )
 """The server has no other way to notice a machine that has vanished. Heartbeats keep a healthy session from idling."""
-_HANDLER_SETTINGS: Final = "sql_select_limit = DEFAULT, autocommit = 0"
+_HANDLER_SETTINGS: Final = (
+    "sql_select_limit = DEFAULT, autocommit = 0 /*M! , in_predicate_conversion_threshold = DEFAULT */"
+)
 """Without autocommit, what a handler writes after an implicit commit or rollback is not committed at once."""
 _WORKING: Final = (
     "COMMAND <> 'Sleep' AND COALESCE(STATE, '') NOT IN "

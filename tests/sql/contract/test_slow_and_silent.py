@@ -29,7 +29,7 @@ from settlement import Ack, Backoff, DeadLetter, OutgoingMessage, Policy, RetryA
 from settlement.sql import Finish, PutBack
 from tests.support.faulty_network import FaultyNetwork, faulty_network
 from tests.support.sql_databases import sessions, uncommitted, url_of
-from tests.support.sql_variants import Backend, backends, record_calls, serving
+from tests.support.sql_variants import Backend, backends, linked, receive, record_calls, serving, settle
 from tests.support.sqlite_fixtures import until
 
 pytestmark = pytest.mark.slow
@@ -701,3 +701,14 @@ async def test_renewals_that_keep_failing_do_not_postpone_a_settlement_forever(b
     async with serving(backend, acknowledge, queue=backend.broker().queue(backend.table(), claim=Lease(3000))):
         await until(lambda: not backend.rows() or len(turns) > 5)
     assert [len(each.postponed) for each in turns] == [1, 0]
+
+
+@backends("postgres lease", "mariadb lease")
+async def test_a_statement_that_skips_its_rows_does_not_vouch_for_more(backend: Backend) -> None:
+    backend.add(*[b"x"] * 20)
+    async with linked(backend.queue(), limit=20) as link:
+        held = await receive(link, 20)
+        backend.run("UPDATE jobs SET locked_until = NULL")
+        link.stop()
+        assert None not in await settle(link, held)
+        assert link._store.settlements.size(Finish) == SettlementSizes(30).size(Finish)

@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack
 import pytest
 import trio
 
+from links.sql.mysql.session import MysqlSession
 from settlement import Ack, DeadLetter, Delivery, Outcome, Policy, Retry, RetryAfter
 from tests.support.mysql_fixtures import a_database, own_server
 from tests.support.mysql_tables import MysqlTables
@@ -88,3 +89,27 @@ async def test_the_server_counts_no_deadlock_among_busy_consumers(variant: str) 
         ]
         if backend.leased:
             assert backend.run("SHOW GLOBAL STATUS LIKE 'Innodb_row_lock_waits'")[0][1] == "0"
+
+
+@LEASES
+@pytest.mark.parametrize("rows", [1300, pytest.param(40_000, marks=pytest.mark.long)])
+async def test_statements_for_many_leased_rows_lock_no_others(backend: Backend, rows: int, monkeypatch) -> None:
+    backend.add(b"x")
+    while (count := backend.run("SELECT COUNT(*) FROM jobs")[0][0]) < rows + 10:
+        backend.run("INSERT INTO jobs (payload) SELECT payload FROM jobs LIMIT ?", rows + 10 - count)
+    batch, free = MysqlSession.batch, []
+
+    async def probing(session, *statements):
+        results = await batch(session, *statements)
+        if session.in_transaction:
+            free.append(len(backend.run("SELECT payload FROM jobs WHERE id IN ? FOR UPDATE SKIP LOCKED", others)))
+        return results
+
+    async with linked(backend.queue(), limit=rows) as link:
+        held = await receive(link, rows)
+        link.stop()
+        others = [key for (key,) in backend.run("SELECT id FROM jobs WHERE locked_until IS NULL")]
+        monkeypatch.setattr(MysqlSession, "batch", probing)
+        assert await link.extend(held) == []
+        assert await settle(link, held) == [None] * rows
+    assert set(free) == {10}
