@@ -10,7 +10,7 @@ Cancellation: the handler has no outcome, so its delivery stays unsettled.
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextvars import copy_context
 from datetime import UTC, datetime
 from functools import partial
@@ -139,6 +139,8 @@ class Worker:
         """When the latest handler call began."""
         self._scope: trio.CancelScope | None = None
         self._current: Sequence[Received[Any]] = ()
+        self._members: Collection[Received[Any]] = ()
+        """A batch's deliveries as a set, once it is needed: `cancel` may be called for each of thousands."""
         """The deliveries being processed in that scope."""
         self._cancelled = False
         """Whether that scope was cancelled."""
@@ -149,7 +151,9 @@ class Worker:
 
     def cancel(self, received: Received[Any]) -> bool:
         """See `Holder.cancel`."""
-        if received not in self._current:
+        if len(self._current) > 1 and not self._members:
+            self._members = {*self._current}
+        if received not in (self._members or self._current):
             return False
         self._cancel_scope()
         return True
@@ -354,7 +358,7 @@ class Worker:
         self._current = batch
         with self._new_scope():
             called = await self._invoke(handler, argument, batch)
-        self._current = ()
+        self._current = self._members = ()
         return await self._unless_cancelled(called, batch)
 
     async def _invoke(

@@ -77,6 +77,7 @@ class LeasedRows:
         """By id, the rows that are in flight or claimed ahead. This link never claims them again, by any clock."""
         self.abandoned: dict[Received[Any], None] = {}
         """Rows that nobody works on and that have not been released yet."""
+        self._pruned_at = -math.inf
         self.settling: set[Received[Any]] = set()
         self.extending: set[Received[Any]] = set()
         self.extended = trio.Event()
@@ -88,7 +89,9 @@ class LeasedRows:
     def abandon(self, deliveries: Iterable[Received[Any]]) -> None:
         """Note that nobody works on these any more."""
         long_ago = trio.current_time() - self._duration
-        self.abandoned = {each: None for each in self.abandoned if (each.expires or math.inf) >= long_ago}
+        if long_ago >= self._pruned_at:  # not in every call, since a large batch may be lost one row at a time
+            self._pruned_at = long_ago + self._duration
+            self.abandoned = {each: None for each in self.abandoned if (each.expires or math.inf) >= long_ago}
         for received in deliveries:
             self.remove(received)
             self.abandoned[received] = None
