@@ -139,9 +139,9 @@ class Worker:
         """When the latest handler call began."""
         self._scope: trio.CancelScope | None = None
         self._current: Sequence[Received[Any]] = ()
-        self._members: Collection[Received[Any]] = ()
-        """A batch's deliveries as a set, once it is needed: `cancel` may be called for each of thousands."""
         """The deliveries being processed in that scope."""
+        self._members: Collection[Received[Any]] = ()
+        """Those of a batch as a set, once it is needed: `cancel` may be called for each of thousands."""
         self._cancelled = False
         """Whether that scope was cancelled."""
 
