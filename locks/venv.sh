@@ -10,7 +10,7 @@ make_venv() {
     venv=$root/.venv/$name
     lock=$root/locks/$name.txt
     command -v python3 >/dev/null || venv_fail "trio-settlement needs python3, 3.11 or newer"
-    [ "$name" != tests ] || python=${TEST_PYTHON:-$(venv_quickest_python)}
+    [[ $name != tests && $name != docs ]] || python=${TEST_PYTHON:-$(venv_quickest_python)}
     stamp=$("$python" -I - "$root" "$lock" <<'PYTHON'
 import hashlib, os, sys
 if sys.version_info < (3, 11):

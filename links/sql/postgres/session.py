@@ -216,7 +216,7 @@ class PostgresSession(Session):
             if not (int(value) > 0 if wanted.isdecimal() else value.partition(",")[0].lower() == wanted.lower())
         }
         if not self.pooled:
-            keepalive = dict(zip(_KEEPALIVE, (*TIMING.keepalive, 1000 * TIMING.vanished), strict=True))
+            keepalive = dict[str, float](zip(_KEEPALIVE, (*TIMING.keepalive, 1000 * TIMING.vanished), strict=True))
             unset = [each for each, _, source in sources.rows if each in keepalive and source == "default"]
             if len(unset) < len(keepalive):  # the last would override the keepalives that are configured
                 unset = [each for each in unset if each != _KEEPALIVE[-1]]
