@@ -147,7 +147,7 @@ async def run(url: str | None, path: Path) -> int:
             tolerance=unknown,
         ),
         Equation(  # an order cancelled between its dead-letter publish and its settlement is dead-lettered again
-            (sum(ledger.acked for ledger in dead), "dead orders acked"),
+            (sum(ledger.acked + ledger.unknown for ledger in dead), "dead orders acked or unknown"),
             ((dead_lettered, "dead-lettered"),),
             tolerance=unknown + starts[0][0].unsettled,
             tolerance_label="published twice",
