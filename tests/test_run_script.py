@@ -37,7 +37,7 @@ class Checkout:
     def run(self, *arguments, **variables):
         (self.folder / "calls").write_text("")
         environment = {"PATH": os.defpath, "HOME": str(self.folder), **variables}
-        command = [self.folder / "tests/run", *arguments]
+        command = ["env", "--default-signal=INT", self.folder / "tests/run", *arguments]  # background jobs ignore it
         return subprocess.run(command, env=environment, check=False, capture_output=True, text=True, timeout=120)
 
     def arguments_of(self, command):
