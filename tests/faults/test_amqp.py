@@ -43,6 +43,7 @@ def test_invariants_hold_under_random_faults(seed: int) -> None:
 @pytest.mark.parametrize(
     "delays", [Copies(), Hold(1, max_delay=3600.0), Native()], ids=lambda each: type(each).__name__
 )
+@pytest.mark.costly
 async def test_retry_after_one_hour_is_redelivered_on_time(
     delays: Delays, autojump_clock: trio.testing.MockClock
 ) -> None:

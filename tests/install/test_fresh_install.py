@@ -117,6 +117,7 @@ def test_postgres(environment, database):
 
 @pytest.mark.mysql
 @pytest.mark.costly
+@pytest.mark.long
 def test_mysql(environment, mysql_database):
     with (
         mysql_fixtures.connect(mysql_database, client_flag=CLIENT.MULTI_STATEMENTS) as connection,
@@ -129,6 +130,7 @@ def test_mysql(environment, mysql_database):
 
 @pytest.mark.amqp
 @shapes(DEFAULT_VERSION, "quorum")
+@pytest.mark.long
 def test_rabbitmq(environment, rabbit):
     name = trio.run(rabbit.queue)
     trio.run(rabbit.declare, f"dead_{name}")
@@ -141,6 +143,7 @@ def test_rabbitmq(environment, rabbit):
 
 
 @pytest.mark.pubsub
+@pytest.mark.long
 def test_pubsub(environment):
     with skip_if_unavailable("the Pub/Sub emulator"), running_emulator() as emulator:  # the example's names are fixed
         environment.install("pubsub")

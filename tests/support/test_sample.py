@@ -28,12 +28,9 @@ def chosen(*marks):
 
 def test_each_server_strategy_and_value_remains_and_quick_cases_all_do():
     on_servers = {(*name.split(" ", 1), outcome) for name, outcome in chosen() if "sqlite" not in name}
-    assert [{*column} for column in zip(*on_servers, strict=True)] == [
-        {"postgres", "mariadb", "mysql"},
-        {"lease", "row lock", "advisory"},
-        {*OUTCOMES},
-    ]
-    assert len(on_servers) == len(OUTCOMES)
+    servers, strategies, _ = map(set, zip(*on_servers, strict=True))
+    assert (servers, len(on_servers)) == ({"postgres", "mariadb", "mysql"}, 3)
+    assert "row lock" in strategies, "SQLite has the other strategies, and all values"
     assert chosen() >= {*product(("sqlite lease", "sqlite advisory"), OUTCOMES)}
 
 

@@ -39,9 +39,11 @@ class MysqlHarness(PostgresHarness):
         run(self.url, f"CREATE TABLE IF NOT EXISTS `{self.table(name).name}` ({', '.join(columns)})")
 
 
+WHOLE = {("postgres", "tables"), ("postgres", "advisory locks"), ("mariadb", "tables"), ("mariadb", "row locks")}
+"""A plain run makes every check on these, and so with each claim strategy and on both servers."""
 CASES = [
     *(
-        (server, shape, [] if server == "mysql" else [pytest.mark.every_case])
+        (server, shape, [pytest.mark.every_case] if (server, shape) in WHOLE else [])
         for server in SERVERS
         for shape in ("tables", "row locks", "advisory locks")
     ),

@@ -18,7 +18,7 @@ from tests.support.sqlite_fixtures import until
 
 pytestmark = [
     pytest.mark.slow,
-    backends(*STRATEGIES, on=SERVERS, long=("mysql",)),
+    backends(*STRATEGIES, on=SERVERS, long=("mariadb", "mysql")),
     pytest.mark.parametrize("seconds", [1.0, pytest.param(60.0, marks=pytest.mark.long)]),
 ]
 

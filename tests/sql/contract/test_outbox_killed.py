@@ -17,11 +17,12 @@ from tests.support.outbox_fixtures import BOTH, made
 ROOT = Path(__file__).parents[3]
 KILLED = -9
 LONG = os.environ.get("SETTLEMENT_TESTS") == "long"
+LONG_ONLY = [pytest.param(*each.values, marks=[*each.marks, pytest.mark.long]) for each in BOTH[2:]]
 
 
 @pytest.mark.servers
 @pytest.mark.slow
-@pytest.mark.parametrize("dialect", [*BOTH[:3], pytest.param("mysql", marks=[pytest.mark.mysql, pytest.mark.long])])
+@pytest.mark.parametrize("dialect", [*BOTH[:2], *LONG_ONLY])
 async def test_committed_records_are_handled_and_marked_after_a_kill_at_any_point(
     dialect: str, tmp_path: Path, request: pytest.FixtureRequest, report_measurement: Any
 ) -> None:

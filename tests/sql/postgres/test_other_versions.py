@@ -17,8 +17,7 @@ pytestmark = [pytest.mark.postgres, pytest.mark.servers, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[3]
 CORE = ["contract/test_settle", "contract/test_lease", "contract/test_advisory", "postgres/test_settle"]
-LONG = os.environ.get("SETTLEMENT_TESTS") == "long"
-SELECTION = ["-m", "postgres and not long", "-k", "not slow_handler", *([] if LONG else ["--sample"])]
+SELECTION = ["-m", "postgres and not long", "-k", "not slow_handler"]
 
 
 def run_tests(binaries: Path, *names: str) -> None:
@@ -36,12 +35,12 @@ def run_tests(binaries: Path, *names: str) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.long
 def test_core_tests_pass_on_the_system_postgres() -> None:
     binaries = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"), key=lambda path: int(path.parts[-3]))
     if not binaries:
         pytest.skip(f"{OPTIONAL}no /usr/lib/postgresql/*/bin/initdb")
-    names = [*CORE, "postgres/test_row_lock", "postgres/test_advisory"] if LONG else ["postgres/test_settle"]
-    run_tests(binaries[-1].parent, *names, "postgres/test_prepared")
+    run_tests(binaries[-1].parent, *CORE, "postgres/test_row_lock", "postgres/test_advisory", "postgres/test_prepared")
 
 
 @pytest.mark.long
