@@ -197,6 +197,7 @@ def test_orders_detects_a_deleted_row(tmp_path: Path, running: Callable[..., sub
     assert "ledger does not balance: +1 lines in the file" in out
 
 
+@pytest.mark.long
 def test_orders_detects_skipped_settlements(tmp_path: Path) -> None:
     """The link reports every seventh settlement as applied without executing it."""
     program = WITH_BUG.format(root=str(ROOT), orders=str(ROOT / "examples/orders.py"), folder=str(tmp_path))

@@ -175,6 +175,7 @@ def test_no_worker_outlives_the_example(number: signal.Signals, tmp_path: Path) 
         ("--url amqp://{login}", "unknown argument"),
     ],
 )
+@pytest.mark.costly
 def test_a_bad_url_gives_an_error_without_the_password(arguments: str, message: str) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))  # it does not listen, so connections are refused

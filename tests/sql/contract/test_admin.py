@@ -89,6 +89,7 @@ async def test_rows_are_copied_whole_and_a_taken_id_is_replaced(backend):
     ("sqlite lease", "BEFORE DELETE", "ignore", "dead"),
     ("postgres lease", "BEFORE INSERT", "ignore", "jobs"),
 )
+@pytest.mark.every_case
 async def test_a_refused_row_is_rolled_back_and_the_others_move(backend, event, effect, name):
     backend.run("INSERT INTO dead (payload) VALUES (?), (?), (?)", b"a", b"bad", b"c")
     backend.create_trigger(event, effect, name)
@@ -156,6 +157,7 @@ COLUMNS = {
 @backends("lease")
 @pytest.mark.parametrize("destination", ["broker", "table", "row-mode table"])
 @pytest.mark.parametrize("keeps_rows", [False, True])
+@pytest.mark.every_case
 async def test_a_row_returns_with_its_values_and_types(variant, destination, keeps_rows, request):
     backend = Backend.of(variant, 1, request)
     columns = backend.choose(**COLUMNS)

@@ -50,6 +50,7 @@ class ScriptedHandler:
 @all_variants
 @sizes
 @pytest.mark.parametrize("action", ["raise", "ignore"])
+@pytest.mark.every_case
 async def test_a_row_is_skipped_and_reported_while_a_trigger_blocks_its_claim(
     variant: str, size: int, action: str, request: pytest.FixtureRequest
 ) -> None:

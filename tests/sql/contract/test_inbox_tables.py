@@ -114,6 +114,7 @@ async def test_a_collation_that_is_changed_later_skips_no_message(shop: Shop) ->
 
 @every_database
 @pytest.mark.parametrize("source", ["memory", "table"])
+@pytest.mark.every_case
 async def test_messages_wait_while_the_table_is_missing(shop: Shop, source: str) -> None:
     subscription = shop.subscription(shop.tracked())
     add = partial(shop.memory.fill, "orders", [b"a"])

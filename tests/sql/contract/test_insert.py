@@ -202,6 +202,7 @@ def test_once_deduplicates_by_id_only(backend: Backend) -> None:
 
 @backends("lease")
 @pytest.mark.parametrize("kind", ["json", "text", "another text"])
+@pytest.mark.every_case
 def test_the_result_of_to_json_is_stored_as_text(backend: Backend, kind: str) -> None:
     other = backend.choose(postgres="jsonb", mysql="text CHARACTER SET latin1", sqlite="varchar(99)")
     backend.run(f"CREATE TABLE notes (id integer PRIMARY KEY, body {other if kind == 'another text' else kind})")
