@@ -13,6 +13,7 @@ from actors import Subscription, open_runtime
 from links.amqp import AmqpBroker
 from links.amqp.wire.sections import split
 from links.sql import AdvisoryLock, Lease
+from links.sql.engine.lease import Claim
 from settlement import RetryAfter, Stored
 from settlement.sql import ClaimStrategy
 from tests.support.amqp_fixtures import Handler, raw_of, until
@@ -94,8 +95,15 @@ async def test_two_brokers_share_a_table(harness: Harness, claim: ClaimStrategy)
     await check_shared_table(lambda: harness.database.queue(claim, table=table))
 
 
-async def test_a_row_that_was_put_back_is_left_to_other_processes_first(harness: Harness) -> None:
+async def test_a_row_that_was_put_back_is_left_to_other_processes_first(harness: Harness, monkeypatch) -> None:
     """Even while other rows keep this process claiming; otherwise the row's owner would never get it."""
+    claim = Claim.run
+
+    async def late(operation, session):  # a claim from before the row was put back then runs after it is due
+        await session.sleep(0.03)
+        await claim(operation, session)
+
+    monkeypatch.setattr(Claim, "run", late)
     harness.put(b"\x00\x53\x75\xa0\x01x", json.dumps({"amqp-queue": "orders", "amqp-broker": "amqp://other"}))
     broker, handler = harness.amqp(), Handler({b"own": [RetryAfter(0.001)] * 10_000})
     orders = Subscription(broker.queue("orders", delays=Stored(harness.database.queue(poll=0.1))), handler)

@@ -561,6 +561,9 @@ class LeaseLink(Link[R]):
                 self._rows.remove(received)
                 if type(action) is not Finish and not isinstance(result, LeaseLost):
                     self._schedule.settled(action, received.token.id, context.spec.table.name, context.wake)
+        if left := self._schedule.left_to_others():  # a waiting claim would no longer skip them as held
+            for waiting in (each.operation for each in self._jobs if isinstance(each.operation, Claim)):
+                waiting.skip.skipped = {*waiting.skip.skipped, *left}
         if settle.claim is not None:
             self._ahead.extend(self._on_claimed(job, settle.claim, succeeded=settle.claimed))
             if self._stopped:
