@@ -52,7 +52,7 @@ def pyright() -> dict[str, dict[int, str]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("checker", ["mypy", "pyright"])
+@pytest.mark.parametrize("checker", ["mypy", pytest.param("pyright", marks=pytest.mark.long)])
 def test_right_uses_are_accepted_and_wrong_ones_refused(checker: str) -> None:
     """There are no errors in right.py, and errors on exactly the marked lines of wrong.py."""
     found = mypy() if checker == "mypy" else pyright()

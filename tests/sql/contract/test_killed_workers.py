@@ -12,7 +12,10 @@ from tests.support.sql_databases import variants
 
 DEPTH, KILLS, TICKS = 4, 4, 60
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("variant", variants("lease", long=("mariadb", "mysql")))]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.parametrize("variant", variants("lease", long=("postgres", "mariadb", "mysql"))),
+]
 
 
 def run(site, role, journal, is_enough):

@@ -61,6 +61,7 @@ async def until_empty(backend: Backend) -> None:
 
 
 @pytest.mark.costly
+@pytest.mark.long
 async def test_eight_consumers_and_four_producers(
     backend: Backend,
     seconds: float,
