@@ -155,9 +155,8 @@ async def run(url: str | None, path: Path) -> int:
     ]
     for equation in equations:
         print(f"  {equation}")
-    if any(equation.difference for equation in equations) or not all(
-        ledger.balanced for ledgers in starts for ledger in ledgers
-    ):
+    balanced = all(ledger.balanced for ledgers in starts for ledger in ledgers)
+    if after or not balanced or any(equation.difference for equation in equations):  # a tolerance could hide `after`
         print("ledger does not balance")
         return 1
     print("ledger balances")
