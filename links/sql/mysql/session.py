@@ -64,9 +64,12 @@ _FOREVER: Final = 2_000_000.0
 """Nearly the longest timeout of a socket. With None it would be blocking, which its duplicates can undo."""
 _OLDEST: Final = {"MySQL": (8, 0, 1), "MariaDB": (10, 6, 0)}
 """The first versions with SKIP LOCKED."""
+_JOIN_FROM: Final = "in_predicate_conversion_threshold"
+"""MariaDB turns a list of so many ids into a join, for which it may scan and lock every row of the table."""
 _SERVER: Final = (
     "SELECT VERSION(), @@max_allowed_packet, CONNECTION_ID(), DATABASE(), IF(@@log_bin, @@binlog_format, ''), "
-    "@@init_connect, @@innodb_flush_log_at_trx_commit, @@sql_mode /*M! , @@secure_timestamp */ "
+    "@@init_connect, @@innodb_flush_log_at_trx_commit, @@sql_mode "
+    f"/*M! , @@secure_timestamp, @@{_JOIN_FROM} */ "
     "LIMIT 1"  # overrides sql_select_limit
 )
 _SETTINGS: Final = {
@@ -82,20 +85,15 @@ _SETTINGS: Final = {
 _OTHER_SETTINGS: Final = (
     "completion_type = 'NO_CHAIN', sql_select_limit = 18446744073709551615, unique_checks = 1, "
     "foreign_key_checks = @@GLOBAL.foreign_key_checks"  # DEFAULT is 0 on MySQL
-    " /*M! , system_versioning_asof = DEFAULT, in_predicate_conversion_threshold = 0 */"
+    " /*M! , system_versioning_asof = DEFAULT */"
 )
-"""Without both checks, MariaDB would lock a whole table to insert its first row.
-
-It would also turn a list of 1,000 ids or more into a join, for which it may scan and lock every row of the table.
-"""
+"""Without both checks, MariaDB would lock a whole table to insert its first row."""
 _IDLE_SETTINGS: Final = (
     "wait_timeout = {0}, net_read_timeout = {0}, net_write_timeout = {0} /*M! , idle_transaction_timeout = 0, "
     "idle_readonly_transaction_timeout = 0, idle_write_transaction_timeout = 0 */"
 )
 """The server has no other way to notice a machine that has vanished. Heartbeats keep a healthy session from idling."""
-_HANDLER_SETTINGS: Final = (
-    "sql_select_limit = DEFAULT, autocommit = 0 /*M! , in_predicate_conversion_threshold = DEFAULT */"
-)
+_HANDLER_SETTINGS: Final = "sql_select_limit = DEFAULT, autocommit = 0"
 """Without autocommit, what a handler writes after an implicit commit or rollback is not committed at once."""
 _WORKING: Final = (
     "COMMAND <> 'Sleep' AND COALESCE(STATE, '') NOT IN "
@@ -323,7 +321,7 @@ class MysqlSession(Session):
     def _configure(self) -> None:
         names = ", ".join(f"@@{name}" for name in _SETTINGS)
         server, initial = self._send([_SERVER, f"SELECT {names} LIMIT 1"])
-        ((release, packet, number, database, binlog, init, flush, mode, *secure_timestamp),) = server.rows
+        ((release, packet, number, database, binlog, init, flush, mode, *of_mariadb),) = server.rows
         product = "MariaDB" if "MariaDB" in release else "MySQL"
         if tuple(map(int, release.removeprefix("5.5.5-").partition("-")[0].split(".")[:3])) < _OLDEST[product]:
             raise LinkRefused(
@@ -340,15 +338,18 @@ class MysqlSession(Session):
         self.max_packet, self.database, self.connection_id = packet, database, number
         self._resettable = not init
         theirs = dict(zip(_SETTINGS, map(literal, initial.rows[0]), strict=True), sql_mode=literal(mode))
-        self._handler_settings = f"SET SESSION {_assignments(theirs)}, {_HANDLER_SETTINGS}"
         modes = dict.fromkeys(
             each
             for each in (*mode.split(","), *_REQUIRED_MODES, *_ROUNDING_MODES[product])
             if each and each not in _EXCLUDED_MODES
         )
         ours = {**_SETTINGS, "sql_mode": literal(",".join(modes))}
-        if secure_timestamp in ([], ["NO"]):  # otherwise MariaDB may refuse even to unfreeze the clock
+        secure_timestamp, join_from = of_mariadb or ("NO", None)
+        if secure_timestamp == "NO":  # otherwise MariaDB may refuse even to unfreeze the clock
             ours["timestamp"] = "DEFAULT"
+        if join_from is not None:
+            ours[_JOIN_FROM], theirs[_JOIN_FROM] = "0", literal(join_from)
+        self._handler_settings = f"SET SESSION {_assignments(theirs)}, {_HANDLER_SETTINGS}"
         self._our_settings = (
             "SET NAMES utf8mb4",
             f"USE {DDL.quote(database)}",

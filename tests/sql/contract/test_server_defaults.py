@@ -268,16 +268,21 @@ async def test_postgresql(database: str, pooler: bool, in_handler: bool, size: s
 
 @pytest.mark.mysql
 async def test_a_handler_has_the_settings_of_a_server_whose_clock_cannot_be_set() -> None:
+    """The user has no administrator's privileges, with which the server would skip init_connect."""
     seen = []
 
     async def handler(delivery: Delivery[bytes]) -> None:
         async with transaction(delivery) as connection:
             seen.extend(await connection.execute("SELECT @@sql_safe_updates, @@sql_big_selects, @@sql_select_limit"))
+            seen.extend(await connection.execute("SELECT @@in_predicate_conversion_threshold"))
 
     with own_server("mariadb", secure_timestamp="YES") as server, a_database(server.url) as url:
         run(url, "SET GLOBAL sql_safe_updates = 1, GLOBAL sql_big_selects = 0, GLOBAL sql_select_limit = 1000")
-        await consume_one(SqlBroker(url), handler)
-    assert seen == [(1, 0, 1000)]
+        run(url, "SET GLOBAL init_connect = 'SET in_predicate_conversion_threshold = 7'")
+        run(url, "CREATE USER app IDENTIFIED BY 'secret'")
+        run(url, "GRANT ALL ON * TO app")
+        await consume_one(SqlBroker(url.replace("tests:", "app:")), handler)
+    assert seen == [(1, 0, 1000), (7,)]
 
 
 async def consume_one(broker: SqlBroker, handler: Any) -> None:
