@@ -156,8 +156,11 @@ async def run(url: str | None, path: Path) -> int:
     for equation in equations:
         print(f"  {equation}")
     balanced = all(ledger.balanced for ledgers in starts for ledger in ledgers)
-    if after or not balanced or any(equation.difference for equation in equations):  # a tolerance could hide `after`
+    if not balanced or any(equation.difference for equation in equations):
         print("ledger does not balance")
+        return 1
+    if after:
+        print(f"{after} order(s) are still at the broker; run the example again to handle them")
         return 1
     print("ledger balances")
     return 0
