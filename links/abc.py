@@ -116,8 +116,9 @@ class Received(Generic[R]):
             updates it.
         started: Whether the handler was called.
         unreadable: The error, if the transport could not parse the message. `delivery.message` is then invalid.
-        claim: An object shared by deliveries that one commit settles. A batch never mixes claims, and `Link.receive`
-            is called only with room for a whole batch. None if the delivery is settled independently.
+        claim: An object shared by deliveries that one commit settles. A batch never mixes claims. After the first such
+            delivery, `Link.receive` is called only with room for a whole batch. None if the delivery is settled
+            independently.
         interrupted: Whether a drain cancelled the handler on the message's last attempt, or on a later one.
     """
 

@@ -7,16 +7,17 @@ import os
 import random
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 import trio
 
 __all__ = ["chosen", "covering_seeds", "same_schedule", "seeded_rng", "sized", "steps"]
 
+T = TypeVar("T")
 SIZE: Literal["fast", "full", "long"] = os.environ.get("SETTLEMENT_TESTS", "full")  # type: ignore[assignment]
 
 
-def sized(*, fast: int, full: int, long: int) -> int:
+def sized(*, fast: T, full: T, long: T) -> T:
     """Return the value for the size selected by SETTLEMENT_TESTS."""
     return {"fast": fast, "full": full, "long": long}[SIZE]
 

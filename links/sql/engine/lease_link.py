@@ -78,6 +78,7 @@ class LeasedRows:
         self.abandoned: dict[Received[Any], None] = {}
         """Rows that nobody works on and that have not been released yet."""
         self._pruned_at = -math.inf
+        """When the rows whose leases had long expired were last removed from `abandoned`."""
         self.settling: set[Received[Any]] = set()
         self.extending: set[Received[Any]] = set()
         self.extended = trio.Event()
@@ -491,7 +492,7 @@ class LeaseLink(Link[R]):
     ) -> tuple[bool, dict[Received[Any], Verdict], list[Received[Any]]]:
         """Run one `Settle`. Returns whether it met the deadline, all verdicts, and the deliveries that it postponed.
 
-        It is `overdue` if a renewal has postponed all of the previous one. Then none may start before it does.
+        Pass `overdue` if a renewal has postponed the whole previous turn. No renewal may then go before this one.
         """
         slotless = bool(self._refused) and not self._refused.isdisjoint(actions)
         slow = self._store.settlements.are_slow(actions.values())

@@ -387,8 +387,8 @@ class LockLink(Link[R]):
     async def receive(self, limit: int) -> Sequence[Received[R]]:
         """Return rows that slots have claimed. Cancellation: they stay available.
 
-        A claim is divided only if it exceeds `limit`. Its parts would go to different handlers, and settling one part
-        unlocks the other for a moment.
+        The rows of one claim stay together, unless that claim alone exceeds `limit`. Otherwise two handlers would share
+        it, and the first settlement would unlock the other handler's rows for a moment.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
         while not self._ready:

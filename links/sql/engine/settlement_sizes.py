@@ -38,7 +38,7 @@ class SettlementSizes:
     def record(self, actions: Iterable[SettlementAction], seconds: float) -> None:
         """Adapt to the time that these took together, aiming at an eighth of the lease. Any type may have taken all.
 
-        Pass only the actions that were applied. A statement that skips its rows is quick however slow the table is.
+        Of the actions that `size` limits, pass only those that were applied: skipping a row is quick in any table.
         """
         for kind, rows in Counter(map(type, actions)).items():
             fitting = int(min(rows * self._lease / 8 / max(seconds, 1e-6), _MAX))
