@@ -6,7 +6,6 @@ import gc
 from collections.abc import Callable
 from contextlib import ExitStack
 from fnmatch import fnmatchcase
-from pathlib import Path
 from typing import Any
 
 import hypothesis
@@ -88,23 +87,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         unwanted |= {item.nodeid for item in items if part_of(item) != part}
     config.hook.pytest_deselected(items=[item for item in items if item.nodeid in unwanted])
     items[:] = [item for item in items if item.nodeid not in unwanted]
-    items[:] = interleaved(items)
     items.sort(key=lambda item: "faults" not in item.path.parts and item.get_closest_marker("slow") is None)
-
-
-def interleaved(items: list[pytest.Item]) -> list[pytest.Item]:
-    """Spread each file's tests over the run. Otherwise the cores idle while all workers are in a file that waits.
-
-    A file whose tests share a fixture stays together.
-    """
-    files: dict[Path, list[pytest.Item]] = {}
-    for item in items:
-        files.setdefault(item.path, []).append(item)
-    position = {}
-    for number, (path, tests) in enumerate(files.items()):
-        start, together = number / len(files), 'scope="module"' in path.read_text()
-        position |= {item: start if together else (index + start) / len(tests) for index, item in enumerate(tests)}
-    return sorted(items, key=position.__getitem__)
 
 
 def pytest_configure(config: pytest.Config) -> None:
