@@ -404,6 +404,7 @@ with Portal(brokers=[broker := MemoryBroker()]) as portal:
     ("patches", "works"),
     [("", False), ("aggressive=False", False), ("thread=False", False), ("thread=False, select=False", True)],
 )
+@pytest.mark.costly
 def test_under_gevent_a_portal_works_or_says_why_not(patches, works, tmp_path):
     if find_spec("gevent") is None:
         pytest.skip("gevent is not installed")

@@ -305,6 +305,7 @@ app = Subscription(broker.queue("orders"), ship, policy=Policy(dead_letter="dead
 
 @pytest.mark.servers
 @pytest.mark.parametrize("setup", LOGGING)
+@pytest.mark.costly
 def test_run_logs_failures_under_any_logging_configuration(setup, tmp_path):
     (tmp_path / "shop.py").write_text(FAILING.format(configure=LOGGING[setup]))
     result = python(tmp_path, "-m", "actors.cli", "run", "shop:app", "--port", "0")

@@ -1,4 +1,7 @@
-"""Third-party clients (rhea and proton's blocking client) against the embedded broker over loopback TCP."""
+"""Third-party clients (rhea and proton's blocking client) against the embedded broker over loopback TCP.
+
+Each test starts Node.js, so a plain run has only a few. test_interop_rabbitmq.py uses these clients with a real broker.
+"""
 
 from __future__ import annotations
 
@@ -61,6 +64,7 @@ async def test_rhea_receives_messages_from_rhea(rhea: Rhea) -> None:
     }
 
 
+@pytest.mark.long
 async def test_proton_receives_messages_from_rhea(rhea: Rhea) -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
@@ -81,6 +85,7 @@ async def test_proton_receives_messages_from_rhea(rhea: Rhea) -> None:
     }
 
 
+@pytest.mark.long
 async def test_rhea_receives_messages_from_proton(rhea: Rhea) -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
@@ -100,6 +105,7 @@ async def test_rhea_receives_messages_from_proton(rhea: Rhea) -> None:
     }
 
 
+@pytest.mark.long
 async def test_three_megabyte_message_is_delivered_and_redelivered_intact(rhea: Rhea) -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
@@ -168,6 +174,7 @@ async def test_rhea_and_proton_share_a_queue(rhea: Rhea) -> None:
 
 
 @pytest.mark.parametrize(("address", "options"), [("news", ["--topic"]), ("topic://news", [])])
+@pytest.mark.long
 async def test_topic_delivers_every_message_to_both_subscribers(rhea: Rhea, address: str, options: list[str]) -> None:
     broker = EmbeddedBroker()
     async with (
@@ -196,6 +203,7 @@ async def test_topic_delivers_every_message_to_both_subscribers(rhea: Rhea, addr
         ("undeliverable", [(1, None), (2, None)], 1),
     ],
 )
+@pytest.mark.long
 async def test_rhea_disposition_has_the_documented_effect(
     rhea: Rhea, answer: str, following: list[tuple[int, int | None]], dead: int
 ) -> None:
@@ -216,6 +224,7 @@ async def test_rhea_disposition_has_the_documented_effect(
         assert (event["message_annotations"], event["hash"]) == ({"x-opt-lane": "fast"}, digest(0))
 
 
+@pytest.mark.long
 async def test_message_delayed_by_rhea_is_redelivered_after_the_others(rhea: Rhea) -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
@@ -224,6 +233,7 @@ async def test_message_delayed_by_rhea_is_redelivered_after_the_others(rhea: Rhe
     assert seen(events) == [(0, None), (1, None), (2, None), (0, 1)]
 
 
+@pytest.mark.long
 async def test_a_dead_letter_keeps_its_count(rhea: Rhea) -> None:
     broker = EmbeddedBroker(policies={"q": QueuePolicy(dead_letter="dead", delivery_limit=2)})
     async with broker.serve() as url:
@@ -234,6 +244,7 @@ async def test_a_dead_letter_keeps_its_count(rhea: Rhea) -> None:
 
 
 @pytest.mark.parametrize("ending", ["close", "detach", "session", "connection"])
+@pytest.mark.long
 async def test_clean_close_requeues_unsettled_messages_without_counting(rhea: Rhea, ending: str) -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
@@ -243,6 +254,7 @@ async def test_clean_close_requeues_unsettled_messages_without_counting(rhea: Rh
         assert seen(await rhea.run("consume.js", url, "q", "--count", "3")) == [(0, 0), (1, 0), (2, None)]
 
 
+@pytest.mark.long
 async def test_killed_client_has_its_unsettled_messages_requeued_and_counted(rhea: Rhea) -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
@@ -275,6 +287,7 @@ async def test_receiver_settle_mode_second_is_supported(rhea: Rhea) -> None:
 # --- links
 
 
+@pytest.mark.long
 async def test_a_small_window_holds_messages_back(rhea: Rhea, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regardless of credit, at most 1 MiB waits for the session window. The rest stays in the queue."""
     broker, max_queued, deliver = EmbeddedBroker(), 0, ServerConnection.deliver
@@ -306,6 +319,7 @@ async def test_drain_delivers_the_available_messages_and_is_answered(rhea: Rhea)
 
 
 @pytest.mark.parametrize("credit", ["2", "3", "4"])
+@pytest.mark.long
 async def test_drain_is_answered_once_regardless_of_remaining_credit(rhea: Rhea, credit: str) -> None:
     """Like RabbitMQ, the broker replies even if the messages used all the credit. By itself, proton would not."""
     broker = EmbeddedBroker()
@@ -316,6 +330,7 @@ async def test_drain_is_answered_once_regardless_of_remaining_credit(rhea: Rhea,
     assert only(events, "drained") == [True]
 
 
+@pytest.mark.long
 async def test_presettled_delivery_resumes_when_the_window_opens(rhea: Rhea) -> None:
     """A session-only flow frame produces no event, and no disposition arrives to wake the broker."""
     broker = EmbeddedBroker()
@@ -326,6 +341,7 @@ async def test_presettled_delivery_resumes_when_the_window_opens(rhea: Rhea) -> 
 
 
 @pytest.mark.parametrize("ending", ["close", "detach"])
+@pytest.mark.long
 async def test_link_can_reattach_under_the_same_name(rhea: Rhea, ending: str) -> None:
     broker = EmbeddedBroker()
     async with broker.serve() as url:
@@ -339,6 +355,7 @@ async def test_link_can_reattach_under_the_same_name(rhea: Rhea, ending: str) ->
     assert seen(events) == [(0, None), (1, None), (1, 0), (2, None), (3, None), (4, None)]
 
 
+@pytest.mark.long
 async def test_rhea_receives_the_reason_for_a_refusal(rhea: Rhea) -> None:
     broker = EmbeddedBroker(max_message=100_000)
     broker.refuse("closed", Condition("amqp:unauthorized-access", "not yours"))

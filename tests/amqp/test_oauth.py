@@ -70,6 +70,7 @@ async def test_handlers_and_delays_outlast_a_token_although_a_renewal_fails(url,
     assert_hidden(tokens, caplog.text)
 
 
+@pytest.mark.long  # in another worker, it starts a node of its own
 async def test_invalid_new_token_ends_the_connection_without_being_quoted(url):
     tokens = [token(LIFETIME), token(600, key=b"another key" * 3)]
     with trio.fail_after(30), pytest.raises(ConnectionBroken, match="credential update failed") as broken:

@@ -55,6 +55,11 @@ CASES = {
 SWEEP = Sweep(AmqpWorld, CASES, "tests/faults/test_cancel_sweep_amqp.py")
 BREAKS = ("cut", "sever", "detach", "end_session", "close_connection", "freeze_out", "freeze_back")
 BROKER_DISPOSITIONS = ("take_back", "finish")
+ACTIONS = [
+    pytest.param(each, marks=() if each in ("drain", "cut", "detach", "take_back") else pytest.mark.long)
+    for each in ("drain", *BREAKS, *BROKER_DISPOSITIONS)
+]
+"""test_amqp.py injects all of them at random, also in a plain run."""
 
 
 @pytest.mark.skipif(ACTION not in (None, "cancel"), reason="SETTLEMENT_ACTION selects another action")
@@ -66,6 +71,6 @@ def test_cancellation_at_any_step_loses_no_message(quarter: int, report_measurem
 
 
 @pytest.mark.skipif(ACTION == "cancel", reason="SETTLEMENT_ACTION selects another action")
-@pytest.mark.parametrize("action", [ACTION] if ACTION else ["drain", *BREAKS, *BROKER_DISPOSITIONS])
+@pytest.mark.parametrize("action", [ACTION] if ACTION else ACTIONS)
 def test_drain_or_fault_at_any_step_loses_no_message(action: str, report_measurement: Callable[[str], None]) -> None:
     SWEEP.inject(action, sized(fast=1597, full=1597, long=3), report_measurement)

@@ -74,6 +74,7 @@ def visible_state(url: str) -> list[object]:
 
 
 @pytest.mark.parametrize("what", [*REUSED, *REPLACED])
+@pytest.mark.costly
 def test_no_state_leaks_to_the_next_test(what: str, provider: Databases, postgres: str) -> None:
     """The database is reused if it can be reset, and replaced otherwise."""
     with provider.one() as first:

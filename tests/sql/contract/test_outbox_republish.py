@@ -240,6 +240,7 @@ trio.run(main)
 
 
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_two_processes_send_each_record_once(tables: RecordTables, tmp_path: Path) -> None:
     tables.fill(130)
     tables.age()

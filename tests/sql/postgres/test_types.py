@@ -621,6 +621,7 @@ SETTINGS = [
 
 
 @pytest.mark.parametrize("setting", SETTINGS)
+@pytest.mark.costly
 async def test_behaviour_is_independent_of_session_defaults(setting: str, database: str) -> None:
     columns = (
         "id float8 PRIMARY KEY, body bytea, heads jsonb, due timestamptz NOT NULL DEFAULT now(), lock timestamptz, "
