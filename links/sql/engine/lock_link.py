@@ -83,6 +83,29 @@ class _Request:
             await trio.lowlevel.wait_task_rescheduled(abort)
 
 
+class _Joined(_Request):
+    """Settlements of different rows that share a commit, because they have all waited for the connection."""
+
+    def __init__(self) -> None:
+        self._actions: dict[Received[Any], SettlementAction | None] = {}
+        self._parts: list[_Request] = []
+        super().__init__(self._actions)
+
+    def add(self, request: _Request) -> bool:
+        """Include a request if that is possible."""
+        actions = request.actions
+        if not actions or None in actions.values() or not self._actions.keys().isdisjoint(actions):
+            return False
+        self._actions.update(actions)
+        self._parts.append(request)
+        return True
+
+    def finish(self) -> None:
+        for part in self._parts:
+            part.verdicts = {each: self.verdicts[each] for each in part.actions if each in self.verdicts}
+            part.finish()
+
+
 class Slot:
     """A task that claims rows with one `LockHolder`, and serves requests for them. It is their `TransactionOwner`."""
 
@@ -238,7 +261,7 @@ class Slot:
                 elif self._in_block or not (self._requests or self._monitored):
                     await self._changed.park()
                 elif self._requests:
-                    await self._serve(self._requests[0])
+                    await self._serve(self._next_request())
                 else:
                     await self._watch()
         finally:
@@ -251,6 +274,17 @@ class Slot:
             elif not (self._in_block or all(rows.values())):
                 with trio.move_on_after(self._link.close_timeout, shield=True):
                     await self.holder.release(rows, last=True)
+
+    def _next_request(self) -> _Request:
+        """Join waiting settlements. Under row locks, each commit must lock the rest of the batch again."""
+        requests = self._requests
+        if len(requests) > 1 and self._link.size > 1:  # so there are no handler's writes to keep
+            joined = _Joined()
+            while requests and joined.add(requests[0]):
+                requests.popleft()
+            if joined.actions:
+                requests.appendleft(joined)
+        return requests[0]
 
     async def _watch(self) -> None:
         with trio.CancelScope() as self._monitor:
@@ -312,10 +346,10 @@ class Slot:
         self._rows.pop(received, None)
         self._link.ended(received)
 
-    def _lose(self, deliveries: Iterable[Received[Any]], reason: str) -> None:
+    def _lose(self, deliveries: Sequence[Received[Any]], reason: str) -> None:
         for received in deliveries:
             self._end(received)
-            self._link.lose(received, reason)
+        self._link.lose(deliveries, reason)
 
 
 def _hurry(slots: Iterable[Slot]) -> None:
@@ -539,8 +573,11 @@ class LockLink(Link[R]):
             now = trio.current_time()
             skipped.update(row_id for row_id, (until, _) in self._postponed.items() if now < until)
         skip = ClaimFilter(self._held_by_others(slot), skipped)
-        skip.large = self._large
+        skip.large, skip.stopped = self._large, self._is_stopped
         return skip
+
+    def _is_stopped(self) -> bool:
+        return self._stopped
 
     def _held_by_others(self, slot: Slot | None) -> set[Any]:
         return {received.token.id for received, holder in self._slot_of.items() if holder is not slot}
@@ -578,14 +615,18 @@ class LockLink(Link[R]):
         if self._empty or self._poller is not None:
             self._schedule.wake()
 
-    def lose(self, received: Received[R], reason: str) -> None:
-        """Report a lock that ended unexpectedly, unless nobody has received its row yet."""
-        if received in self._ready:
-            self._ready.remove(received)
+    def lose(self, deliveries: Sequence[Received[R]], reason: str) -> None:
+        """Report locks that ended unexpectedly, except for the rows that nobody has received yet."""
+        unreceived = set(self._ready).intersection(deliveries)
+        self._ready = deque(each for each in self._ready if each not in unreceived)
+        if not (lost := [each for each in deliveries if each not in unreceived]):
             return
-        message = "%s: lost the lock on delivery %s, so the message will be redelivered: %s"
-        log.warning(message, self.name, received.delivery.id, reason, extra=log_fields(self.name, received.delivery))
-        self._lost(received, FinalStatus.UNSETTLED)
+        first, others = lost[0].delivery, len(lost) - 1
+        which = f"{first.id} and {others} more, so the messages" if others else f"{first.id}, so the message"
+        message = "%s: lost the lock on delivery %s will be redelivered: %s"
+        log.warning(message, self.name, which, reason, extra=log_fields(self.name, first))
+        for received in lost:
+            self._lost(received, FinalStatus.UNSETTLED)
 
     def postpone(self, row_id: Any, *, transient: bool) -> None:
         """Skip a row for a while, because its settlement failed and it is claimable again."""

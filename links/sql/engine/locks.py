@@ -139,7 +139,10 @@ class AdvisoryStore(ABC, Generic[N, Q]):
 
     @abstractmethod
     async def acquire(self, session: N, keys: dict[Any, Any], limit: int, skip: ClaimFilter) -> list[ClaimedRow]:
-        """Lock the keys of up to `limit` due rows, one row per key, add them to `keys`, and count their attempts."""
+        """Lock the keys of up to `limit` due rows, one row per key, add them to `keys`, and count their attempts.
+
+        If each row has a commit of its own, end once `skip` is exhausted, and call `try_refund` before an error.
+        """
 
     def unlock_statement(self, locks: Sequence[Any]) -> Statement | None:
         """Return a statement that releases locks, if one suffices. A false value in its result means failure."""
@@ -178,6 +181,14 @@ class AdvisoryStore(ABC, Generic[N, Q]):
     async def refund(self, rows: Sequence[ClaimedRow], session: N) -> None:
         """Restore the attempts of rows that no handler has seen, or that could not be dead-lettered."""
         await session.execute(self.queue.statements.refund, {"ids": [row.id for row in rows]})
+
+    async def try_refund(self, rows: Sequence[ClaimedRow], session: N) -> None:
+        """Call `refund` on a dedicated connection if there is anything to restore. A failure is only logged."""
+        try:
+            if self.queue.table.attempt and rows:
+                await self.refund(rows, session)
+        except SessionError as error:
+            self.refund_failed(error)
 
     def refund_failed(self, error: BaseException) -> None:
         """Log a failure of `refund`."""
@@ -540,21 +551,14 @@ class AdvisoryClaim(LockClaim):
 
     async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
         await self._session.rollback()
-        await self._refund([row for row, counts in rows.items() if not counts])
+        await self._store.try_refund([row for row, counts in rows.items() if not counts], self._session)
         await self._unlock([row.id for row in rows], everything=last)
-
-    async def _refund(self, rows: Sequence[ClaimedRow]) -> None:
-        try:
-            if self._queue.table.attempt and rows:
-                await self._store.refund(rows, self._session)
-        except SessionError as error:
-            self._store.refund_failed(error)
 
     async def _settle(self, actions: Actions, rest: Sequence[ClaimedRow], then: ClaimFilter | None) -> Settled:
         if self._session.transaction_failed:  # for example by a cancel request that arrived late
             await self._session.rollback()
         self.verdicts = await together_or_in_parts(actions, self._attempt) | self.verdicts
-        await self._refund(refused_dead_letters(self.verdicts))
+        await self._store.try_refund(refused_dead_letters(self.verdicts), self._session)
         await self._unlock([row.id for row in actions])
         if then is not None and not rest and self._store.claims_after_settling and not any(self.verdicts.values()):
             with contextlib.suppress(SessionError, LinkError):  # the next separate claim reports it

@@ -112,6 +112,8 @@ class ClaimFilter:
         """Whether to expect large rows."""
         self.again_in: float | None = None
         """After how many seconds to claim again, if the claim has left a part of the table for later."""
+        self.stopped: Callable[[], bool] = bool
+        """Returns whether the link has stopped. It may be called in a thread."""
 
     def __contains__(self, row_id: Any) -> bool:
         return row_id in self.held or row_id in self.skipped or row_id in self.failed
@@ -122,8 +124,8 @@ class ClaimFilter:
 
     @property
     def exhausted(self) -> bool:
-        """Whether so many rows have failed that the claim should end with what it has."""
-        return len(self.failed) >= self.MAX_FAILURES
+        """Whether the claim should end with what it has, because many rows have failed or no more are wanted."""
+        return len(self.failed) >= self.MAX_FAILURES or self.stopped()
 
     @contextmanager
     def isolating(self, row_id: Any) -> Generator[None, None, None]:

@@ -8,10 +8,20 @@ from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Self
 
+from links.errors import LinkError
 from links.sql.engine.codec import ClaimedRow, Token
 from links.sql.engine.lease import LeaseStore
 from links.sql.engine.locks import AdvisoryStore, RowLockStore
-from links.sql.engine.session import NoRowsAffected, Parameters, Query, Result, Statement, StatementFailed
+from links.sql.engine.session import (
+    Failure,
+    NoRowsAffected,
+    Parameters,
+    Query,
+    Result,
+    SessionError,
+    Statement,
+    StatementFailed,
+)
 from links.sql.engine.tables import ClaimFilter, PreparedQueue
 from links.sql.mysql.session import MysqlSession, literal
 from links.sql.mysql.statements import AdvisoryStatements, LeaseStatements, MysqlStatements
@@ -22,6 +32,11 @@ _LOOKAHEAD: Final = 31
 _CANDIDATE_LIFETIME: Final = 0.05
 """For how many seconds they serve later claims. A more urgent row can be overtaken for that long."""
 _MAX_CANDIDATES: Final = 1000
+_SKIP_LOCKED_PERIOD: Final = 60.0
+"""For how many seconds after a lock timeout the candidates leave out locked rows.
+
+Not always, because that query locks its rows for a moment, and so hides them from other claims.
+"""
 
 
 class _TwoTrips:
@@ -208,6 +223,7 @@ class MysqlAdvisoryLocks(AdvisoryStore[MysqlSession, AdvisoryStatements]):
         self._reserved: dict[str, object] = {}
         """The locks that this link holds or is trying, so that its connections do not compete."""
         self._candidates, self._valid_until = deque[_Candidate](), 0.0
+        self._skips_locked_until = 0.0
 
     def forget(self, locks: Iterable[Any]) -> None:
         for lock in locks:
@@ -225,6 +241,18 @@ class MysqlAdvisoryLocks(AdvisoryStore[MysqlSession, AdvisoryStatements]):
         self, session: MysqlSession, keys: dict[Any, Any], limit: int, skip: ClaimFilter
     ) -> list[ClaimedRow]:
         rows: list[ClaimedRow] = []
+        try:
+            await self._fill(rows, session, keys, limit, skip)
+        except (SessionError, LinkError) as error:
+            if isinstance(error, StatementFailed) and Failure.LOCK_TIMEOUT in error.failure:
+                self._valid_until, self._skips_locked_until = 0.0, time.monotonic() + _SKIP_LOCKED_PERIOD
+            await self.try_refund(rows, session)  # noqa: ASYNC120 -- runs in a thread
+            raise
+        return rows
+
+    async def _fill(
+        self, rows: list[ClaimedRow], session: MysqlSession, keys: dict[Any, Any], limit: int, skip: ClaimFilter
+    ) -> None:
         saw_all: bool | None = None
         for _ in range(_MAX_CANDIDATES):
             if len(rows) == limit or skip.exhausted:
@@ -241,10 +269,10 @@ class MysqlAdvisoryLocks(AdvisoryStore[MysqlSession, AdvisoryStatements]):
                     "skip": [*skip.skipped, *skip.failed],
                     "limit": limit + _LOOKAHEAD,
                 }
-                found = (await session.execute(self.queue.statements.unlocked, parameters)).rows
+                locking = " FOR UPDATE SKIP LOCKED" if time.monotonic() < self._skips_locked_until else ""
+                found = (await session.execute(self.queue.statements.unlocked + locking, parameters)).rows
                 self._candidates = deque(map(_Candidate._make, found))
                 self._valid_until, saw_all = time.monotonic() + _CANDIDATE_LIFETIME, len(found) < limit + _LOOKAHEAD
-        return rows
 
     async def _take(
         self, session: MysqlSession, keys: dict[Any, Any], candidate: _Candidate, skip: ClaimFilter

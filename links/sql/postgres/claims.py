@@ -7,7 +7,7 @@ from collections.abc import Collection, Hashable, Mapping, Sequence
 from operator import length_hint
 from typing import Any, Final
 
-from links.errors import OperationFailed
+from links.errors import LinkError, OperationFailed
 from links.sql.engine.codec import ClaimedRow, Token
 from links.sql.engine.custom import custom_lock
 from links.sql.engine.lease import LeaseStore, batch_key
@@ -312,6 +312,21 @@ class PostgresCustomLocks(PostgresAdvisoryLocks):
     ) -> list[ClaimedRow]:
         session.connection.prepare_threshold = None  # a stale plan must not be blamed on a row
         rows: list[ClaimedRow] = []
+        try:
+            await self._fill(rows, session, keys, limit, skip)
+        except (SessionError, LinkError) as error:
+            failure = error
+        else:
+            return rows
+        await self.try_refund(rows, session)
+        if isinstance(failure, OperationFailed):  # the 'lock' statement may have taken its lock before it failed
+            await self.unlock(session, [keys.pop(row_id) for row_id in [*keys]])
+            session.close()
+        raise failure
+
+    async def _fill(
+        self, rows: list[ClaimedRow], session: PostgresSession, keys: dict[Any, Any], limit: int, skip: ClaimFilter
+    ) -> None:
         tried: list[str] = []
         skip.complete = False
         while not skip.complete:  # each round adds to `tried`
@@ -320,23 +335,18 @@ class PostgresCustomLocks(PostgresAdvisoryLocks):
             for row_id, key in candidates:
                 if key not in tried:
                     tried.append(key)
-                    if await self._lock(session, keys, key):
+                    if await self._lock(session, key):
                         keys[row_id] = key
                         rows += await self._take(session, keys, row_id, skip)
                 if len(rows) == limit or skip.exhausted:
-                    return rows
+                    return
             skip.complete = len(candidates) < limit + _LOOKAHEAD
-        return rows
 
-    async def _lock(self, session: PostgresSession, keys: dict[Any, Any], key: str) -> bool:
+    async def _lock(self, session: PostgresSession, key: str) -> bool:
         try:
             return await custom_lock(session, self.queue, "lock", key)
-        except OperationFailed as error:
-            failure = error
         except StatementFailed as error:  # it cannot be retried in this session
             failure = caused_by(OperationFailed(f"the custom 'lock' statement failed: {error}"), error)
-        await self.unlock(session, [keys.pop(row_id) for row_id in [*keys]])
-        session.close()  # the statement may have taken the lock before it failed
         raise failure
 
     async def _take(
