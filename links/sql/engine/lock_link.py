@@ -89,7 +89,7 @@ class _Joined(_Request):
     def __init__(self) -> None:
         self._actions: dict[Received[Any], SettlementAction | None] = {}
         self._parts: list[_Request] = []
-        super().__init__(self._actions)
+        super().__init__(self._actions, keep=True)
 
     def add(self, request: _Request) -> bool:
         """Include a request if that is possible."""
@@ -98,6 +98,7 @@ class _Joined(_Request):
             return False
         self._actions.update(actions)
         self._parts.append(request)
+        self.keep &= request.keep
         return True
 
     def finish(self) -> None:

@@ -64,6 +64,7 @@ class Server:
     """Whether that failure is reported as a conflict with another transaction."""
     begin_delay: float = 0.0
     release_delay: float = 0.0
+    settle_delay: float = 0.0
     """Seconds until a released row can be claimed again."""
     early: bool = False
     """Whether a claim sees only the rows that existed when it started."""
@@ -118,7 +119,7 @@ class FakeConnection(BlockScoped):
             await trio.sleep_forever()
         self.server.settled.append(({row.id for row in actions}, {row.id for row in rest}))
         self.server.actions += [(row.id, str(action)) for row, action in actions.items()]
-        await trio.lowlevel.checkpoint()
+        await trio.sleep(self.server.settle_delay)
         if keys := {row.id for row in actions} & self.server.never:
             self.server.rows = sorted([*self.server.rows, *(row.id for row in actions)])
             return Settled(dict.fromkeys(actions, LeaseLost(f"by {keys}")), transient=self.server.transient)
@@ -447,7 +448,7 @@ async def test_opening_a_transaction_fails_if_the_connection_is_lost_meanwhile(a
         assert lost == [(received, FinalStatus.UNSETTLED)]
 
 
-async def test_concurrent_settlements_of_one_claim_commit_separately(autojump_clock: MockClock) -> None:
+async def test_concurrent_settlements_of_one_claim_share_a_commit(autojump_clock: MockClock) -> None:
     """A pre-settlement task and a worker can settle rows of the same batch at the same time."""
     server = Server([*range(3)])
     async with linked(server, limit=3, size=3) as (link, _):
@@ -461,9 +462,7 @@ async def test_concurrent_settlements_of_one_claim_commit_separately(autojump_cl
             nursery.start_soon(settle, one)
             nursery.start_soon(settle, two, three)
         assert verdicts == [None] * 3
-        assert sorted(map(len, [rows for rows, _ in server.settled])) == [1, 2]
-        assert server.settled[0][0] | server.settled[0][1] == {0, 1, 2}
-        assert server.settled[1][1] == set()
+        assert server.settled == [({0, 1, 2}, set())]
 
 
 async def test_settling_a_row_twice_applies_once_and_reports_lease_lost(autojump_clock: MockClock) -> None:
@@ -504,7 +503,7 @@ async def test_forgetting_a_row_does_not_affect_a_settlement_in_progress(autojum
 async def test_queued_settlements_all_get_a_verdict_when_the_connection_is_lost(autojump_clock: MockClock) -> None:
     server = Server([*range(4)])
     server.verdicts = [SettlementUnknown("broken")]
-    server.lost = [1, 2]
+    server.lost, server.settle_delay = [1, 2], 1.0
     async with linked(server, limit=3, size=3) as (link, _):
         one, two, three = await receive_exactly(link, 3)
         verdicts: dict[str, Verdict] = {}
@@ -514,14 +513,12 @@ async def test_queued_settlements_all_get_a_verdict_when_the_connection_is_lost(
 
         with trio.fail_after(3):
             async with trio.open_nursery() as nursery:
-                for received in (one, two, three):
-                    nursery.start_soon(settle, received)
-                await trio.lowlevel.checkpoint()
-        kinds = sorted(type(verdict).__name__ for verdict in verdicts.values())
-        assert kinds in (
-            ["LeaseLost", "LeaseLost", "SettlementUnknown"],
-            ["LeaseLost", "NoneType", "SettlementUnknown"],
-        )
+                nursery.start_soon(settle, one)
+                await wait_all_tasks_blocked()
+                nursery.start_soon(settle, two)
+                nursery.start_soon(settle, three)
+        kinds = [type(verdicts[each.delivery.id]) for each in (one, two, three)]
+        assert kinds == [SettlementUnknown, LeaseLost, LeaseLost]
         assert len(await receive_exactly(link, 1)) == 1
 
 

@@ -16,6 +16,7 @@ import trio
 
 from links.errors import LeaseLost, LinkRefused
 from links.sql import AdvisoryLock, SqlBroker
+from links.sql.engine.tables import ClaimFilter
 from links.sql.sqlite.files import HeldKeys
 from settlement import Ack, Policy, Retry
 from tests.support.sql_links import open_limited_link, receive_exactly, receives_nothing
@@ -300,11 +301,18 @@ async def test_a_trigger_that_rolls_back_fails_only_its_own_row_of_a_batch(datab
     assert [row["payload"] for row in database.rows()] == [b"a1", b"b0", b"b1", b"c1"]
 
 
+@pytest.fixture
+def claims_ignore_stop(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a claim that waits at the gate take its row, like one that was already under way when its link stopped."""
+    monkeypatch.setattr(ClaimFilter, "exhausted", False)
+
+
 def is_held(database: Unleased, key: bytes) -> bool:
     with HeldKeys.join(database.path) as keys:
         return key in keys.held
 
 
+@pytest.mark.usefixtures("claims_ignore_stop")
 async def test_a_claim_that_resumes_after_its_broker_has_closed_takes_nothing(
     virtual_clock: VirtualClock, database: Unleased, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -326,6 +334,7 @@ def open_after_delay(gate: Gate) -> None:
     gate.open()
 
 
+@pytest.mark.usefixtures("claims_ignore_stop")
 async def test_a_cancelled_claim_releases_its_keys(database: Unleased, monkeypatch: pytest.MonkeyPatch) -> None:
     """The running thread finishes, and the attempt count is restored."""
     gate = Gate(monkeypatch)
@@ -342,6 +351,7 @@ async def test_a_cancelled_claim_releases_its_keys(database: Unleased, monkeypat
         assert not is_held(database, b"order-a")
 
 
+@pytest.mark.usefixtures("claims_ignore_stop")
 async def test_a_cancelled_claim_holds_its_key_until_the_attempt_is_restored(
     database: Unleased, monkeypatch: pytest.MonkeyPatch
 ) -> None:
