@@ -40,6 +40,7 @@ _ROLLED_BACK: Final = "the transaction was rolled back and the message will be r
 _NOT_RELOCKED: Final = (
     "the settlement failed and the row could not be locked again; another consumer may have claimed it"
 )
+_BLOCKED: Final = "another transaction has locked the row"
 _SAVEPOINT_PERIOD: Final = 60.0
 
 
@@ -130,7 +131,10 @@ class AdvisoryStore(ABC, Generic[N, Q]):
     """A dialect's advisory lock primitives for one queue. `keys` maps the ids of one claim's rows to their locks."""
 
     claims_after_settling = False
-    """Whether to make the next claim in the same call as a settlement, which saves a thread switch."""
+    """Whether to claim the next row in the same call as a settlement, which saves a thread switch.
+
+    Never a batch: the settlement would not be reported, nor a pause take effect, until that claim had ended.
+    """
     ack_needs_row = True
     """Whether a handler's writes are rolled back if its row no longer exists."""
 
@@ -332,10 +336,49 @@ class LockClaim(ABC):
             if not self._session.in_transaction:  # otherwise the row is still held
                 await self._session.clean()
             return settled
+        if len(actions) + len(rest) > 1 and (blocked := await self._blocked([*actions])):
+            return await self._settle_around(blocked, actions, rest)
         # A separate claim is needed to refresh the schema, take a guard or run a custom statement.
         queue = self._queue
         chained = queue.fresh and not queue.table.fifo and "claim" not in queue.spec.custom
         return await self._settle(actions, rest, then if chained else None)
+
+    async def _blocked(self, rows: list[ClaimedRow]) -> list[ClaimedRow]:
+        """Return the rows that other transactions have locked, and lock the others in the settlement's transaction."""
+        session, statements = self._session, self._queue.statements
+        custom = self._queue.spec.custom.keys() - {"lock", "unlock"}
+        if custom or session.transaction_failed or not statements.settle_lock:
+            return []
+        try:
+            for pause in (0.0, *TIMING.locked_row):
+                if pause:
+                    await session.sleep(pause)
+                begin = () if session.in_transaction else (session.begin,)
+                lock = statements.existing + statements.settle_lock, {"ids": [row.id for row in rows]}
+                locked = {*(await session.batch(*begin, lock))[-1].rows}
+                if rows := [row for row in rows if (row.id,) not in locked]:
+                    found = {*(await session.execute(statements.existing, {"ids": [row.id for row in rows]})).rows}
+                    rows = [row for row in rows if (row.id,) in found]
+                if not rows:
+                    break
+        except StatementFailed:  # the settlement meets the same problem, and reports it
+            return []
+        return rows
+
+    async def _settle_around(self, blocked: list[ClaimedRow], actions: Actions, rest: Sequence[ClaimedRow]) -> Settled:
+        """Wait for locked rows only if the claim has no others. Until then they stay claimed, to be retried."""
+        if len(blocked) == len(actions) and not rest:
+            return await self._settle_blocked(actions)
+        verdicts: dict[ClaimedRow, Verdict] = {row: NotApplied(_BLOCKED) for row in blocked}
+        free = {row: action for row, action in actions.items() if row not in verdicts}
+        settled = await self._settle(free, [*rest, *blocked], None) if free else Settled({})
+        verdicts |= {row: LeaseLost(_NOT_RELOCKED) for row in settled.lost if row in verdicts}
+        lost = [row for row in settled.lost if row not in verdicts]
+        return Settled({**settled.verdicts, **verdicts}, lost, transient=settled.transient)
+
+    async def _settle_blocked(self, actions: Actions) -> Settled:
+        """Settle a whole claim, all of whose rows other transactions have locked."""
+        return await self._settle(actions, (), None)
 
     async def _commit(
         self, rows: Iterable[ClaimedRow], before: Sequence[Statement], after: Sequence[Statement]
@@ -391,6 +434,10 @@ class RowLockClaim(LockClaim):
     async def _end(self) -> None:
         self._kept_since = None
         await self._session.rollback(*self._store.end())
+
+    async def _blocked(self, rows: list[ClaimedRow]) -> list[ClaimedRow]:
+        statements = self._queue.statements
+        return [] if statements.settle_lock == statements.claim_lock else await super()._blocked(rows)
 
     async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
         if last:  # a transaction cannot unlock only some of its rows
@@ -557,13 +604,27 @@ class AdvisoryClaim(LockClaim):
     async def _settle(self, actions: Actions, rest: Sequence[ClaimedRow], then: ClaimFilter | None) -> Settled:
         if self._session.transaction_failed:  # for example by a cancel request that arrived late
             await self._session.rollback()
-        self.verdicts = await together_or_in_parts(actions, self._attempt) | self.verdicts
-        await self._store.try_refund(refused_dead_letters(self.verdicts), self._session)
-        await self._unlock([row.id for row in actions])
-        if then is not None and not rest and self._store.claims_after_settling and not any(self.verdicts.values()):
+        await self._conclude(await together_or_in_parts(actions, self._attempt))
+        chains = self._store.claims_after_settling and self._limit == 1
+        if chains and then is not None and not any(self.verdicts.values()):
             with contextlib.suppress(SessionError, LinkError):  # the next separate claim reports it
                 return Settled(self.verdicts, claimed=await self._try_claim(then))
         return Settled(self.verdicts)
+
+    async def _blocked(self, rows: list[ClaimedRow]) -> list[ClaimedRow]:
+        if len(blocked := await super()._blocked(rows)) == len(rows):
+            await self._session.rollback()  # no commit may follow for a long time
+        return blocked
+
+    async def _settle_blocked(self, actions: Actions) -> Settled:
+        """Do not try the halves, each of which would wait as long."""
+        await self._conclude(dict.fromkeys(actions, await self._attempt(actions)))
+        return Settled(self.verdicts)
+
+    async def _conclude(self, verdicts: dict[ClaimedRow, Verdict]) -> None:
+        self.verdicts = verdicts | self.verdicts
+        await self._store.try_refund(refused_dead_letters(self.verdicts), self._session)
+        await self._unlock([row.id for row in verdicts])
 
     async def _attempt(self, actions: Actions) -> Verdict:
         session, kept = self._session, self._kept_since is not None

@@ -235,6 +235,16 @@ class Statements(ABC, Generic[S]):
         """Lock `next_rows`, and select them for `row`."""
         return f"SELECT {', '.join(self.selected())} {self.next_rows(self.guarded, lock=self.claim_lock)}"
 
+    @property
+    def settle_lock(self) -> str:
+        """The lock that finishing a row needs. Deleting it may need a stronger one than claiming it."""
+        return self.claim_lock
+
+    @cached_property
+    def existing(self) -> str:
+        """Select those of `ids` that the table has. A lock clause may follow."""
+        return f"SELECT {self.id.as_id} FROM {self.schema.by_key(self.table.id)} WHERE {self.by_ids}"
+
     @cached_property
     def relock(self) -> str:
         """Lock the rows `ids` that are still claimable, and select each id with its next attempt."""

@@ -40,11 +40,12 @@ JOIN pg_catalog.pg_namespace n ON n.oid = t.typnamespace
 LEFT JOIN pg_catalog.pg_type b ON b.oid = NULLIF(t.typbasetype, 0)
 LEFT JOIN pg_catalog.pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
 WHERE a.attrelid = %(oid)s AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum"""
-# In tgtype, 2 is BEFORE and 16 is UPDATE.
+# In tgtype, 2 is BEFORE, 8 is DELETE and 16 is UPDATE. A foreign key has an internal trigger for DELETE on its target.
 _TABLE = """
 SELECT c.oid, c.reltype::regtype::text,
     c.relhasrules OR EXISTS (SELECT FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid AND NOT t.tgisinternal),
     EXISTS (SELECT FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid AND NOT t.tgisinternal AND t.tgtype & 18 = 16),
+    EXISTS (SELECT FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid AND t.tgisinternal AND t.tgtype & 8 = 8),
     c.relrowsecurity, c.relkind = 'r' AND EXISTS (SELECT FROM pg_catalog.pg_inherits i WHERE i.inhparent = c.oid),
     c.relpersistence = 'u', c.relkind = 'p', c.relhasrules, (
     SELECT json_agg(ARRAY(SELECT a.attname FROM pg_catalog.pg_attribute a
@@ -64,7 +65,7 @@ SELECT n.position, c.oid, c.relkind, c.relhasrules, c.relrowsecurity, (
     WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped
 ), (SELECT string_agg(i.indexrelid::text, ',' ORDER BY i.indexrelid) FROM pg_catalog.pg_index i
     WHERE i.indrelid = c.oid AND i.indisvalid
-), (SELECT count(*) FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid AND NOT t.tgisinternal
+), (SELECT count(*) FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid
 ), (SELECT count(*) FROM pg_catalog.pg_inherits i WHERE i.inhparent = c.oid)
 FROM unnest(%(names)s::text[]) WITH ORDINALITY n(name, position)
 LEFT JOIN pg_catalog.pg_class c ON c.oid = to_regclass(n.name)) part"""
@@ -181,9 +182,8 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
     async def describe(self, session: PostgresSession, table: str) -> PostgresSchema | None:
         if any(map(self.name_problem, split_name(table))):
             return None
-        for oid, row_type, triggers, after_update, secured, children, unlogged, partitioned, rules, unique, *at in (
-            await session.execute(_TABLE, {"name": regclass(table)})
-        ).rows:
+        for oid, row_type, *facts in (await session.execute(_TABLE, {"name": regclass(table)})).rows:
+            triggers, after_update, referenced, secured, children, unlogged, partitioned, rules, unique, *at = facts
             columns = map(_column, (await session.execute(_COLUMNS, {"oid": oid})).rows)
             return PostgresSchema(
                 name=table,
@@ -198,6 +198,7 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
                 oid=oid,
                 row_type=row_type.replace("%", "%%"),
                 after_update_triggers=after_update,
+                referenced=referenced,
                 row_security=secured,
                 children=children,
                 unlogged=unlogged,

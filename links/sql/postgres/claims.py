@@ -247,7 +247,8 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
         statements = self.queue.statements
         rows: list[ClaimedRow] = []
 
-        async def claim(sql: str, wanted: int, only: Any = None) -> None:
+        async def claim(sql: str, wanted: int, only: Any = None) -> bool:
+            """Return whether it won the key of a row that is gone or locked, and so may have stopped too soon."""
             parameters: Parameters = self._parameters(wanted + _LOOKAHEAD, skip) | {"wanted": wanted, "id": only}
             if only is None:
                 sql, parameters = self._plans.dead_rows.apply(sql, parameters, skip)
@@ -255,24 +256,28 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
                 result = await session.execute(sql, parameters, binary=True)
             else:
                 (result,) = await session.batch((sql, parameters))
-            skip.complete = only is None and result.value < wanted + _LOOKAHEAD
-            self._plans.busy = not skip.complete
+            self._plans.busy = only is not None or result.value >= wanted + _LOOKAHEAD
             unused: list[int] = []
+            missed = False
             for _, lock, claimable, counted, *values in result.rows:
                 if counted:
                     rows.append(statements.row(values))
                     keys[rows[-1].id] = lock
                 elif lock is not None:
                     unused.append(lock)
+                    missed |= not claimable
                     if claimable:
                         skip.failed[statements.row(values).id] = NoRowsAffected(ATTEMPT_SUPPRESSED)
+            skip.complete = not (self._plans.busy or missed)
             if not await self.unlock(session, unused):
                 session.close()
                 raise Disconnected("an advisory lock could not be released, so its connection was closed")
+            return missed
 
-        for sql in (statements.claim, *[statements.claim_unlocked] * 3):  # others may take the free locks first
+        sql, missed = statements.claim, False
+        for _ in range(4):  # others may take the free locks first
             try:
-                await claim(sql, limit)
+                missed |= await claim(sql, limit)
                 failure = None
             except StatementFailed as error:
                 if Failure.BAD_ROW not in error.failure:
@@ -294,6 +299,7 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
                 return rows
             if rows or skip.complete or skip.exhausted:
                 break
+            sql = statements.claim_free if missed else statements.claim_unlocked
         return rows
 
     def unlock_statement(self, locks: Sequence[Any]) -> Statement:

@@ -168,6 +168,7 @@ class PostgresSchema(TableSchema[PostgresColumn]):
         row_type: The SQL name of its composite type, which a built-in type cannot shadow.
         rules: Whether it has rules.
         after_update_triggers: Whether a trigger can change a row after RETURNING has reported it.
+        referenced: Whether a foreign key refers to it.
         row_security: Whether policies can hide rows from a write.
         children: Whether other tables inherit from it. Partitions do not count.
         unlogged: Whether a server crash empties it.
@@ -177,6 +178,7 @@ class PostgresSchema(TableSchema[PostgresColumn]):
     row_type: str
     rules: bool
     after_update_triggers: bool
+    referenced: bool
     row_security: bool
     children: bool
     unlogged: bool
@@ -239,6 +241,11 @@ class PostgresStatements(Statements[PostgresSchema]):
         if self.table.fifo:
             self.guard = f"SELECT set_config('{_GUARD_SETTING}', pg_try_advisory_xact_lock({key})::text, true) = 'true'"
             self.guarded = f"current_setting('{_GUARD_SETTING}', true) = 'true'"
+
+    @property
+    def settle_lock(self) -> str:
+        """An uncommitted row that refers to a row lets it be claimed and updated, but not deleted."""
+        return " FOR UPDATE OF j SKIP LOCKED" if self.schema.referenced and not self.processed_at else self.claim_lock
 
     def custom(self, sql: str, parameters: Parameters) -> tuple[str, Parameters]:
         times = {"now": self._time.clock, "until": f"%(until)s::{self._time.type}"}
@@ -470,12 +477,13 @@ class AdvisoryStatements(PostgresStatements):
     Attributes:
         claim: Lock up to `wanted` of the first `limit` rows. See `_claim`.
         claim_unlocked: The same, ignoring rows whose lock is held. Slower, because it reads all of the server's locks.
+        claim_free: The same, also ignoring rows that another transaction has locked. It locks all that it examines.
         claim_one: The same, for the row `id`.
         key_texts: For custom locks, select the id and key text of the next rows whose keys are not in `tried`.
         take: For custom locks, count the attempt of the row `id`. Returns whether that worked, and `selected`.
     """
 
-    checked = ("claim", "claim_unlocked", "claim_one")
+    checked = ("claim", "claim_unlocked", "claim_free", "claim_one")
 
     def __init__(self, spec: QueueSpec, schema: PostgresSchema) -> None:
         super().__init__(spec, schema)
@@ -483,7 +491,9 @@ class AdvisoryStatements(PostgresStatements):
         self._key, one = f"pg_catalog.hashtextextended({text}, 0)", f"{self.id.ref} = {self.id.bound('id')}"
         self._inner, self._outer = self._claimed_columns("m", "t.attempt")
         self.claim, self.claim_one = self._claim(), self._claim(one)
-        self.claim_unlocked = self._claim(f"{self._key} NOT IN (SELECT key FROM held)", _HELD)
+        self.claim_unlocked, self.claim_free = (
+            self._claim(f"{self._key} NOT IN (SELECT key FROM held)", _HELD, lock) for lock in ("", self.claim_lock)
+        )
         self.key_texts = f"SELECT {self.id.as_id}, {text} {self.next_rows(f'NOT ({text} = ANY (%(tried)s::text[]))')}"
         self.take = (
             f"WITH {self._take(one)} SELECT t.c0 IS NOT NULL, {self._outer} FROM mine m LEFT JOIN taken t USING (c0)"
@@ -496,7 +506,7 @@ class AdvisoryStatements(PostgresStatements):
             return f"({column.ref} AT TIME ZONE 'UTC')"
         return f"encode({column.ref}, 'hex')" if column.binary else column.ref
 
-    def _claim(self, condition: str = "", cte: str = "") -> str:
+    def _claim(self, condition: str = "", cte: str = "", lock: str = "") -> str:
         """Try the locks one by one, since a lock function in a WHERE clause could be called for every row.
 
         Returns at least one row: how many rows were examined and, for each lock that was acquired, its key, whether
@@ -504,7 +514,8 @@ class AdvisoryStatements(PostgresStatements):
         """
         return (
             f"WITH RECURSIVE {cte}"
-            f"due AS MATERIALIZED (SELECT {self.id.ref} AS id, {self._key} AS key {self.next_rows(condition)}), "
+            f"due AS MATERIALIZED (SELECT {self.id.ref} AS id, {self._key} AS key "
+            f"{self.next_rows(condition, lock=lock)}), "
             "numbered AS MATERIALIZED (SELECT row_number() OVER () AS n, id, key FROM due), "
             "first AS (SELECT n, id, key, row_number() OVER (PARTITION BY key ORDER BY n) AS nth FROM numbered), "
             "tried AS MATERIALIZED (SELECT row_number() OVER (ORDER BY n) AS n, id, key FROM first WHERE nth = 1), "

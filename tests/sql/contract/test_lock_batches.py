@@ -45,7 +45,7 @@ async def test_stopping_during_a_slow_claim_uses_no_attempt(backend, how, first)
         await until(lambda: backend.run("SELECT 1 FROM jobs WHERE payload = 'bad' AND attempt > 1"))
         if how == "pause":
             runtime.pause()
-            await until(lambda: runtime.statistics()["jobs"].state == "paused")
+            await until(lambda: runtime.statistics()["jobs"].state == "paused", within=15)
     assert (attempts(backend), runtime.ledger("jobs").acked) == ({1}, first)
 
 
@@ -62,6 +62,43 @@ async def test_a_row_that_another_transaction_has_locked_costs_its_batch_nothing
         async with open_runtime(subscription(backend, handler, 4)):
             await until(lambda: len(handled) == 3)
     assert sorted(handled) == [(b"a", 1), (b"b", 1), (b"d", 1)]
+
+
+@backends("postgres advisory", "mariadb advisory", "postgres row lock")
+@pytest.mark.parametrize("size", [1, 3])
+async def test_locked_rows_at_the_head_do_not_stop_the_queue(backend, size) -> None:
+    backend.add(*[b"locked"] * 3, *[b"x"] * 6)
+    with backend.other_transaction() as execute:
+        for row_id in (1, 2, 3):
+            execute("SELECT 1 FROM jobs WHERE id = %s FOR UPDATE", [row_id])
+        async with open_runtime(BatchSubscription(backend.queue(), acknowledge, size=size, name="jobs")) as runtime:
+            await runtime.wait_for("jobs", acked=6, within=20)
+    assert (backend.payloads(), attempts(backend)) == ([b"locked"] * 3, {1})
+
+
+@backends("postgres advisory", "mariadb advisory", "mysql advisory", "postgres row lock")
+async def test_rows_that_are_locked_during_the_handler_do_not_hold_up_their_batch(backend, variant) -> None:
+    handled, lock = [], "SELECT 1 FROM jobs WHERE id = %s FOR UPDATE"
+    if variant == "postgres row lock":  # only a foreign key can lock a row that is claimed in this way
+        backend.run("CREATE TABLE parts (job bigint REFERENCES jobs ON DELETE SET NULL)")
+        lock = "INSERT INTO parts VALUES (%s)"
+
+    async def handler(batch):
+        if not handled:
+            for row_id in range(1, 41, 2):
+                execute(lock, [row_id])
+        handled.extend(each.body for each in batch)
+
+    backend.add(*[b"locked", b"x"] * 20)
+    with backend.other_transaction() as execute:
+        async with open_runtime(BatchSubscription(backend.queue(), handler, size=40, name="jobs")) as runtime:
+            await runtime.wait_for("jobs", acked=20, within=20)
+            assert backend.payloads() == [b"locked"] * 20
+            await until(lambda: "locked the row" in str(runtime.health()))
+            execute("COMMIT")
+            await runtime.wait_for("jobs", acked=40, within=20)
+    assert handled.count(b"x") == 20
+    assert backend.payloads() == []
 
 
 @row_by_row

@@ -20,12 +20,14 @@ CYCLES = 6
     "size, round_trips, thread_switches",
     *(("postgres lease", size, 1, 0) for size in (1, 4)),
     *(("postgres row lock", size, 1, 0) for size in (1, 4)),
-    *(("postgres advisory", size, 2, 0) for size in (1, 4)),
+    ("postgres advisory", 1, 2, 0),
+    ("postgres advisory", 4, 3, 0),  # a batch under advisory locks first looks for rows that others have locked
     *(("sqlite lease", size, 1, 1) for size in (1, 4)),
     *(("sqlite advisory", size, 2, 2) for size in (1, 4)),
     *((f"{server} lease", size, 2, 1) for server in ("mariadb", "mysql") for size in (1, 4)),
     *((f"{server} row lock", size, 1, 1) for server in ("mariadb", "mysql") for size in (1, 4)),
-    *((f"{server} advisory", size, 1 + size, 1) for server in ("mariadb", "mysql") for size in (1, 4)),
+    *((f"{server} advisory", 1, 2, 1) for server in ("mariadb", "mysql")),
+    *((f"{server} advisory", 4, 2 + 4, 2) for server in ("mariadb", "mysql")),
 )
 async def test_cost_of_a_settlement_and_the_next_claim(
     variant: str, size: int, round_trips: int, thread_switches: int, request: pytest.FixtureRequest

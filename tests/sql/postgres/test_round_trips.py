@@ -62,9 +62,14 @@ async def counting_proxy(url: str) -> AsyncGenerator[tuple[str, list[bytes]], No
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize("size", [1, 5])
 @pytest.mark.parametrize(
-    ("strategy", "expected"), [(Lease(600.0), 1), (RowLock(), 1), (AdvisoryLock("{id}"), 2)], ids=str
+    ("strategy", "size", "expected"),
+    [
+        *((strategy, size, 1) for strategy in (Lease(600.0), RowLock()) for size in (1, 5)),
+        (AdvisoryLock("{id}"), 1, 2),
+        (AdvisoryLock("{id}"), 5, 3),
+    ],
+    ids=str,
 )
 async def test_round_trips_per_settle_and_claim(
     database: str, monkeypatch: pytest.MonkeyPatch, strategy: ClaimStrategy, expected: int, size: int
