@@ -177,7 +177,7 @@ class AdvisoryStore(ABC, Generic[N, Q]):
         """Apply actions in the open transaction, without releasing their locks. The caller rolls back errors."""
         if self.queue.catalog.cheap_fingerprint:
             await self.queue.refresh(session)
-        writes = {row: action for row, action in actions.items() if not isinstance(action, PutBack)}
+        writes = _writes(actions)
         for row in writes:
             await self.verify(session, row)
         await _apply(session, self.queue, writes)
@@ -206,6 +206,11 @@ class AdvisoryStore(ABC, Generic[N, Q]):
 
 def _all_true(results: Iterable[Result]) -> bool:
     return all(value for result in results for row in result.rows for value in row)
+
+
+def _writes(actions: Actions) -> Actions:
+    """Return the actions that change their rows under an advisory lock."""
+    return {row: action for row, action in actions.items() if not isinstance(action, PutBack)}
 
 
 def _batchable(actions: Actions) -> bool:
@@ -281,6 +286,7 @@ class LockClaim(ABC):
         """When the handler acked, if its writes are still uncommitted."""
         self.verdicts: dict[ClaimedRow, Verdict] = {}
         """What is certain about the current settlement, in case it is interrupted."""
+        self._known_blocked: set[ClaimedRow] = set()
 
     @abstractmethod
     async def _acquire(self, skip: ClaimFilter) -> Sequence[ClaimedRow]: ...
@@ -302,7 +308,7 @@ class LockClaim(ABC):
     async def claim(self, limit: int, skip: ClaimFilter) -> Sequence[ClaimedRow]:
         """Claim up to `limit` rows. After an error, nothing is held."""
         self._limit, self._kept_since = limit, None
-        self.verdicts = {}  # frees the previous rows
+        self.verdicts, self._known_blocked = {}, set()  # frees the previous rows
         await self._queue.refresh(self._session)
         return await retrying(self._session, partial(self._try_claim, skip), self._queue)
 
@@ -336,16 +342,16 @@ class LockClaim(ABC):
             if not self._session.in_transaction:  # otherwise the row is still held
                 await self._session.clean()
             return settled
-        if len(actions) + len(rest) > 1 and (blocked := await self._blocked([*actions])):
+        if len(actions) + len(rest) > 1 and (blocked := await self._blocked(actions)):
             return await self._settle_around(blocked, actions, rest)
         # A separate claim is needed to refresh the schema, take a guard or run a custom statement.
         queue = self._queue
         chained = queue.fresh and not queue.table.fifo and "claim" not in queue.spec.custom
         return await self._settle(actions, rest, then if chained else None)
 
-    async def _blocked(self, rows: list[ClaimedRow]) -> list[ClaimedRow]:
+    async def _blocked(self, actions: Actions) -> list[ClaimedRow]:
         """Return the rows that other transactions have locked, and lock the others in the settlement's transaction."""
-        session, statements = self._session, self._queue.statements
+        session, statements, rows = self._session, self._queue.statements, [*actions]
         custom = self._queue.spec.custom.keys() - {"lock", "unlock"}
         if custom or session.transaction_failed or not statements.settle_lock:
             return []
@@ -367,8 +373,9 @@ class LockClaim(ABC):
 
     async def _settle_around(self, blocked: list[ClaimedRow], actions: Actions, rest: Sequence[ClaimedRow]) -> Settled:
         """Wait for locked rows only if the claim has no others. Until then they stay claimed, to be retried."""
-        if len(blocked) == len(actions) and not rest:
-            return await self._settle_blocked(actions)
+        self._known_blocked = self._known_blocked.intersection(rest).union(blocked)
+        if self._known_blocked.issuperset([*actions, *rest]):
+            return await self._settle_blocked(actions, rest)
         verdicts: dict[ClaimedRow, Verdict] = {row: NotApplied(_BLOCKED) for row in blocked}
         free = {row: action for row, action in actions.items() if row not in verdicts}
         settled = await self._settle(free, [*rest, *blocked], None) if free else Settled({})
@@ -376,9 +383,9 @@ class LockClaim(ABC):
         lost = [row for row in settled.lost if row not in verdicts]
         return Settled({**settled.verdicts, **verdicts}, lost, transient=settled.transient)
 
-    async def _settle_blocked(self, actions: Actions) -> Settled:
-        """Settle a whole claim, all of whose rows other transactions have locked."""
-        return await self._settle(actions, (), None)
+    async def _settle_blocked(self, actions: Actions, rest: Sequence[ClaimedRow]) -> Settled:
+        """Settle rows of a claim, all of whose rows other transactions have locked."""
+        return await self._settle(actions, rest, None)
 
     async def _commit(
         self, rows: Iterable[ClaimedRow], before: Sequence[Statement], after: Sequence[Statement]
@@ -435,9 +442,9 @@ class RowLockClaim(LockClaim):
         self._kept_since = None
         await self._session.rollback(*self._store.end())
 
-    async def _blocked(self, rows: list[ClaimedRow]) -> list[ClaimedRow]:
+    async def _blocked(self, actions: Actions) -> list[ClaimedRow]:
         statements = self._queue.statements
-        return [] if statements.settle_lock == statements.claim_lock else await super()._blocked(rows)
+        return [] if statements.settle_lock == statements.claim_lock else await super()._blocked(actions)
 
     async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
         if last:  # a transaction cannot unlock only some of its rows
@@ -611,12 +618,13 @@ class AdvisoryClaim(LockClaim):
                 return Settled(self.verdicts, claimed=await self._try_claim(then))
         return Settled(self.verdicts)
 
-    async def _blocked(self, rows: list[ClaimedRow]) -> list[ClaimedRow]:
-        if len(blocked := await super()._blocked(rows)) == len(rows):
+    async def _blocked(self, actions: Actions) -> list[ClaimedRow]:
+        blocked = await super()._blocked(writes) if (writes := _writes(actions)) else []
+        if len(blocked) == len(actions):
             await self._session.rollback()  # no commit may follow for a long time
         return blocked
 
-    async def _settle_blocked(self, actions: Actions) -> Settled:
+    async def _settle_blocked(self, actions: Actions, rest: Sequence[ClaimedRow]) -> Settled:
         """Do not try the halves, each of which would wait as long."""
         await self._conclude(dict.fromkeys(actions, await self._attempt(actions)))
         return Settled(self.verdicts)

@@ -492,7 +492,7 @@ class AdvisoryStatements(PostgresStatements):
         self._inner, self._outer = self._claimed_columns("m", "t.attempt")
         self.claim, self.claim_one = self._claim(), self._claim(one)
         self.claim_unlocked, self.claim_free = (
-            self._claim(f"{self._key} NOT IN (SELECT key FROM held)", _HELD, lock) for lock in ("", self.claim_lock)
+            self._claim(f"{self._key} NOT IN (SELECT key FROM held)", _HELD, lock) for lock in ("", self.settle_lock)
         )
         self.key_texts = f"SELECT {self.id.as_id}, {text} {self.next_rows(f'NOT ({text} = ANY (%(tried)s::text[]))')}"
         self.take = (
@@ -536,5 +536,5 @@ class AdvisoryStatements(PostgresStatements):
             update = self.schema.update(self.increment, f"{self.id.ref} = ANY (ARRAY({taken}))")
             taken = f"{update} RETURNING {self.id.ref} AS c0, {self.attempt.ref} AS attempt"
         claimable = f"COALESCE({self.claimable}, false)"  # keeps the planner from scanning the claim index for the ids
-        mine = f"SELECT {self._inner} FROM {self.schema.sql} j WHERE {condition} AND {claimable}{self.claim_lock}"
+        mine = f"SELECT {self._inner} FROM {self.schema.sql} j WHERE {condition} AND {claimable}{self.settle_lock}"
         return f"mine AS MATERIALIZED ({mine}), taken AS ({taken})"

@@ -8,12 +8,14 @@ import trio.testing
 
 from actors import BatchSubscription, open_runtime
 from links.sql.engine.lock_holder import DedicatedHolder
-from settlement import Policy, RetryAfter
+from settlement import Ack, Policy, Retry, RetryAfter
 from tests.support.sql_databases import sessions, terminate
-from tests.support.sql_variants import backends
+from tests.support.sql_variants import backends, cases
 from tests.support.sqlite_fixtures import until
 
 LOCK, UNLOCK = "SELECT pg_try_advisory_lock(hashtext(:key))", "SELECT pg_advisory_unlock(hashtext(:key))"
+LOCK_ROW, REFER_TO_ROW = "SELECT 1 FROM jobs WHERE id = %s FOR UPDATE", "INSERT INTO parts VALUES (%s)"
+PARTS = "CREATE TABLE parts (job bigint REFERENCES jobs (id) ON DELETE SET NULL)"
 
 row_by_row = backends("postgres advisory", "mariadb advisory", "mysql advisory")
 
@@ -64,13 +66,21 @@ async def test_a_row_that_another_transaction_has_locked_costs_its_batch_nothing
     assert sorted(handled) == [(b"a", 1), (b"b", 1), (b"d", 1)]
 
 
-@backends("postgres advisory", "mariadb advisory", "postgres row lock")
-@pytest.mark.parametrize("size", [1, 3])
-async def test_locked_rows_at_the_head_do_not_stop_the_queue(backend, size) -> None:
+@cases(
+    "size, lock",
+    *(
+        (name, size, LOCK_ROW)
+        for name in ("postgres advisory", "mariadb advisory", "postgres row lock")
+        for size in (1, 3)
+    ),
+    ("postgres advisory", 1, REFER_TO_ROW),
+)
+async def test_locked_rows_at_the_head_do_not_stop_the_queue(backend, size, lock) -> None:
     backend.add(*[b"locked"] * 3, *[b"x"] * 6)
+    backend.run(PARTS)
     with backend.other_transaction() as execute:
         for row_id in (1, 2, 3):
-            execute("SELECT 1 FROM jobs WHERE id = %s FOR UPDATE", [row_id])
+            execute(lock, [row_id])
         async with open_runtime(BatchSubscription(backend.queue(), acknowledge, size=size, name="jobs")) as runtime:
             await runtime.wait_for("jobs", acked=6, within=20)
     assert (backend.payloads(), attempts(backend)) == ([b"locked"] * 3, {1})
@@ -78,10 +88,10 @@ async def test_locked_rows_at_the_head_do_not_stop_the_queue(backend, size) -> N
 
 @backends("postgres advisory", "mariadb advisory", "mysql advisory", "postgres row lock")
 async def test_rows_that_are_locked_during_the_handler_do_not_hold_up_their_batch(backend, variant) -> None:
-    handled, lock = [], "SELECT 1 FROM jobs WHERE id = %s FOR UPDATE"
+    handled, lock = [], LOCK_ROW
     if variant == "postgres row lock":  # only a foreign key can lock a row that is claimed in this way
-        backend.run("CREATE TABLE parts (job bigint REFERENCES jobs ON DELETE SET NULL)")
-        lock = "INSERT INTO parts VALUES (%s)"
+        backend.run(PARTS)
+        lock = REFER_TO_ROW
 
     async def handler(batch):
         if not handled:
@@ -99,6 +109,22 @@ async def test_rows_that_are_locked_during_the_handler_do_not_hold_up_their_batc
             await runtime.wait_for("jobs", acked=40, within=20)
     assert handled.count(b"x") == 20
     assert backend.payloads() == []
+
+
+@backends("mariadb advisory", "mysql advisory")
+async def test_locked_rows_with_different_outcomes_do_not_keep_their_connection(backend) -> None:
+    async def handler(batch):
+        if batch[0].body == b"x":
+            return None
+        for row_id in (1, 2, 3):
+            execute(LOCK_ROW, [row_id])
+        return [Ack(), RetryAfter(600), Retry()]
+
+    backend.add(*[b"locked"] * 3, b"x")
+    with backend.other_transaction() as execute:
+        async with open_runtime(BatchSubscription(backend.queue(), handler, size=3, name="jobs")) as runtime:
+            await runtime.wait_for("jobs", superseded=2, retried=1, acked=1, within=20)
+    assert backend.payloads() == [b"locked"] * 3
 
 
 @row_by_row
