@@ -197,8 +197,7 @@ class AdvisoryStore(ABC, Generic[N, Q]):
     def refund_failed(self, error: BaseException) -> None:
         """Log a failure of `refund`."""
         self.queue.warn(
-            "table %r: could not restore the attempt count of rows released before their handler ran, so they lose one "
-            "attempt: %s",
+            "table %r: could not restore the attempt count of released rows, so they lose one attempt: %s",
             self.queue.table.name,
             error,
         )
