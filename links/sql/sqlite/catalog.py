@@ -9,7 +9,7 @@ import contextlib
 import re
 import sqlite3
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from itertools import groupby
+from itertools import count, groupby
 from operator import itemgetter
 from typing import Any, ClassVar, Final, NamedTuple
 
@@ -37,6 +37,7 @@ SELECT m.name, k.id, k.on_delete, k."from",
 FROM {database}.sqlite_master m, pragma_foreign_key_list(m.name, ?) k
 WHERE m.type = 'table' AND lower(k."table") = lower(?) ORDER BY m.name, k.id"""
 _SAMPLED_ROWS: Final = 1000
+_EXPLAINED: Final = count()
 
 
 def locate(table: str) -> tuple[str, str]:
@@ -98,8 +99,9 @@ def _definition(session: SqliteSession, database: str, kind: str, name: str) -> 
 
 
 async def _explain(session: SqliteSession, sql: str, parameters: Parameters, what: str = "") -> Result:
-    # The comment keeps Python from reusing a statement that it prepared before an ALTER TABLE.
-    return await session.execute(f"EXPLAIN {what} {sql} -- {session.schema_version()}", parameters)
+    # The comment keeps Python from reusing a prepared statement. SQLite does not prepare an EXPLAIN again when it has
+    # reloaded the schema, so the statement would read freed memory.
+    return await session.execute(f"EXPLAIN {what} {sql} -- {next(_EXPLAINED)}", parameters)
 
 
 async def _plan(session: SqliteSession, statements: Statements[Any], sql: str) -> list[str]:

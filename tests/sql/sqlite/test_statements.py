@@ -5,6 +5,7 @@
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ import pytest
 
 from links.sql import Lease, Table
 from links.sql.engine.runner import run_blocking
+from links.sql.engine.session import StatementFailed
 from links.sql.engine.statements import QueueSpec
 from links.sql.sqlite.catalog import SqliteCatalog
 from links.sql.sqlite.session import SqliteSession
@@ -49,6 +51,22 @@ def build(tmp_path: Path) -> Build:
         return LeaseStatements(QueueSpec(table, None, Lease(30.0), "test", None, {}), schema)
 
     return statements
+
+
+def test_a_check_that_raced_with_a_schema_change_is_not_reused(tmp_path: Path) -> None:
+    """Reusing it would read the schema that SQLite has since freed, which can crash the process."""
+    with (
+        closing(sqlite3.connect(tmp_path / "q.db", isolation_level=None)) as other,
+        closing(SqliteSession(tmp_path / "q.db", "test", durable=False)) as session,
+    ):
+        other.execute("CREATE TABLE jobs (id INTEGER PRIMARY KEY, old)")
+        run_blocking(session.open())
+        other.execute("ALTER TABLE jobs RENAME COLUMN old TO new")
+        check = partial(SqliteCatalog().dry_run, session, "SELECT old FROM jobs", {}, custom=False)
+        run_blocking(check())  # EXPLAIN does not notice the change
+        session.query("SELECT * FROM jobs")
+        with pytest.raises(StatementFailed, match="no such column: old"):
+            run_blocking(check())
 
 
 # --- generated SQL
