@@ -400,9 +400,14 @@ async def test_a_settlement_that_hits_statement_timeout_is_retried_and_blocks_no
     backend.run("CREATE TABLE notes (job bigint REFERENCES jobs)")
     backend.add(b"bad", b"good")
     set_database_default(backend, "statement_timeout = '700ms'")
-    handler = ScriptedHandler()
+
+    def refer_to_the_row(delivery: Delivery[bytes]) -> Outcome:
+        if delivery.attempt == 1:
+            other.execute(b"INSERT INTO notes VALUES (1)")  # after the claim, which might otherwise skip the row
+        return Ack()
+
+    handler = ScriptedHandler(bad=refer_to_the_row)
     with psycopg.connect(backend.tables.url) as other:
-        other.execute(b"INSERT INTO notes VALUES (1)")
         async with serving(backend, handler, concurrency=2) as (_, ledger):
             await until(lambda: ledger().acked == 1 and backend.payloads() == [b"bad"], 20)
             await until(
