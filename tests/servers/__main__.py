@@ -1,7 +1,7 @@
 """Install or run the test servers.
 
 python -m tests.servers install NAME...    download and prepare servers
-python -m tests.servers start NAME         run one and print its addresses, until Ctrl-C
+python -m tests.servers start NAME         run one and print its addresses, until Ctrl-C or SIGTERM
 """
 
 import argparse
@@ -69,6 +69,7 @@ def main():
     elif arguments.command == "keep":
         shared.keep(arguments.name, serve(arguments.name))
     else:
+        signal.signal(signal.SIGTERM, signal.default_int_handler)
         with suppress(KeyboardInterrupt), serve(arguments.name) as addresses:
             print(*addresses, sep="\n", flush=True)
             signal.pause()
