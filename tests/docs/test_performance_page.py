@@ -30,6 +30,7 @@ def test_tables_match_the_results(path):
     "case",
     [
         "postgres-pickup-pgqueuer",
+        "postgres-pickup-graphile",
         "postgres-work-pgqueuer",
         "pubsub-consume-100",
         "amqp-read-1000",
