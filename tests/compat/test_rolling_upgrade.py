@@ -89,13 +89,13 @@ class WorkerProcess:
 
 
 @pytest.fixture(scope="module")
-def process_of(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str | None], WorkerProcess]]:
+def process_of() -> Iterator[Callable[[str | None], WorkerProcess]]:
     """Gives the process of a release, or for None the current one. Tests share them, because they are slow to start."""
     with ExitStack() as stack:
 
         @cache
         def process(release: str | None) -> WorkerProcess:
-            root = ROOT if release is None else unpack(release, tmp_path_factory.mktemp(release))
+            root = ROOT if release is None else unpack(release)
             return stack.enter_context(closing(WorkerProcess(root)))
 
         yield process

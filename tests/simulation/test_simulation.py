@@ -143,7 +143,7 @@ def test_a_known_fault_stays_fixed(name: str) -> None:
 
 @pytest.mark.long
 def test_the_checks_find_the_known_faults_of_a_release(tmp_path: Path) -> None:
-    path = os.pathsep.join([str(unpack(RELEASE, tmp_path)), str(ROOT)])
+    path = os.pathsep.join([str(unpack(RELEASE)), str(ROOT)])
     command = [sys.executable, "-m", "tests.simulation.known_faults"]
     output = subprocess.check_output(command, cwd=tmp_path, env={**os.environ, "PYTHONPATH": path}, timeout=100)
     assert json.loads(output) == {name: check for name, (check, _) in RELEASED.items()}

@@ -7,14 +7,22 @@ from pathlib import Path
 
 import pytest
 
+from tests.servers import packages
 from tests.support.availability import OPTIONAL
 from tests.support.programs import ROOT
 
 
-def unpack(release: str, folder: Path) -> Path:
-    """Put the packages of a commit into `folder` and return it, or skip the test if the history lacks that commit."""
+def unpack(release: str) -> Path:
+    """Return a folder with the packages of a commit, or skip the test if the history lacks that commit.
+
+    The folder is in the cache, so that all workers and runs share its bytecode.
+    """
     run = partial(subprocess.run, cwd=ROOT, stdout=subprocess.PIPE, timeout=60, check=True)
     if not shutil.which("git") or run(["git", "cat-file", "-e", f"{release}^{{commit}}"], check=False).returncode:
         pytest.skip(f"{OPTIONAL}this test needs commit {release}, which is not in this checkout's history")
-    run(["tar", "-x", "-C", folder], input=run(["git", "archive", release, "actors", "links", "settlement"]).stdout)
-    return folder
+
+    def extract(folder: Path) -> None:
+        folder.mkdir()
+        run(["tar", "-x", "-C", folder], input=run(["git", "archive", release, "actors", "links", "settlement"]).stdout)
+
+    return packages.cached(f"release-{release}", extract)
