@@ -119,6 +119,10 @@ class LookAhead:
         self._woken |= woken
         self._outdated |= woken or self._polled_at >= self._next_routine
 
+    def claimed(self) -> None:
+        """Note that a claim has found rows."""
+        self._queue.needs_upkeep = self._queue.upkeep is not None
+
     def missed(self) -> None:
         """Note that rows may have been published without a notification."""
         self._outdated = True
@@ -140,8 +144,10 @@ class LookAhead:
 
     def _submit(self) -> None:
         if not self._closed:
-            tend = self._woken or self._queues() == 1
+            tend = self._woken or self._queue.needs_upkeep or self._queues() == 1
             upcoming = Upcoming(self._queue, self._polled_at, peek=self._changed, tend=tend)
+            if self._queue.needs_upkeep and not self._woken:
+                upcoming.merge_key = None  # a shared query tends only one queue
             self._outdated = self._woken = self._changed = False
             self._executor.submit(Job(upcoming, self._on_done))
 

@@ -135,6 +135,8 @@ class PollSchedule:
 
     def claimed(self, skip: ClaimFilter, *, found: bool) -> None:
         """Note the result of a claim."""
+        if found and self.look_ahead is not None:
+            self.look_ahead.claimed()
         if found and self.eager:
             self._found_at = time.monotonic()
         if skip.again_in is not None:

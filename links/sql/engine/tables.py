@@ -163,6 +163,8 @@ class PreparedQueue(Generic[Q]):
         """When the schema was last checked, by `time.monotonic`."""
         self.upkeep: Callable[[Any], Awaitable[None]] | None = None
         """The dialect's part of `tend`."""
+        self.needs_upkeep = False
+        """Whether `upkeep` must run even if the queue is idle. Claimed rows set this, and `upkeep` clears it."""
         self.slowdown: str | None = None
         """What keeps the server from removing finished rows, if that slows down claims."""
         self._data_checked_at = -math.inf

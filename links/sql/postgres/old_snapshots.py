@@ -127,6 +127,7 @@ class DeadRows:
         except StatementFailed:  # claims start at the head, and the last report stands
             pass
         else:
+            self._queue.needs_upkeep = slow
             pause = TIMING.snapshot_check if slow else pause
             rows = first.rows if age >= TIMING.snapshot_check else None
             self._queue.slowdown = None if rows is None or age < TIMING.old_snapshot else self._describe()

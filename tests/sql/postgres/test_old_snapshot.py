@@ -3,7 +3,8 @@
 import psycopg
 import pytest
 
-from links.sql import SqlBroker
+from actors import Subscription, open_runtime
+from links.sql import SqlBroker, Table
 from links.sql.engine.timing import TIMING
 from links.sql.postgres import old_snapshots
 from links.sql.postgres.old_snapshots import DeadRows
@@ -88,6 +89,28 @@ async def test_health_names_the_transaction_until_it_ends(backend, report, monke
         runtime.resume("billing")
         await until(lambda: "old snapshot" in str(runtime.health().problems))
         assert "no longer failing" not in caplog.text
+        report.commit()
+        await until(lambda: not runtime.health().degraded)
+
+
+@backends("postgres lease", "postgres row lock")
+async def test_health_follows_the_transaction_while_a_queue_is_idle_beside_another(backend, request, monkeypatch):
+    async def handle(_):
+        pass
+
+    broker, other = backend.broker(), Table.standard("other")
+    await broker.create(other)
+    billing = Subscription(broker.queue(backend.table(), claim=backend.claim), handle, name="billing")
+    monkeypatch.setattr(TIMING, "old_snapshot", 0.0)
+    scans = record_calls(monkeypatch, DeadRows, "_scan")
+    async with open_runtime(billing, Subscription(broker.queue(other), handle)) as runtime:
+        await broker.publisher(backend.table()).publish(b"before the finished rows")
+        await runtime.wait_for("billing", acked=1, within=30)
+        await until(lambda: scans)
+        report = request.getfixturevalue("report")
+        await broker.publisher(backend.table()).publish(b"before the next scan is due")
+        await runtime.wait_for("billing", acked=2, within=30)
+        await until(lambda: "old snapshot" in str(runtime.health().problems))
         report.commit()
         await until(lambda: not runtime.health().degraded)
 
