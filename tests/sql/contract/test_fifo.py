@@ -124,12 +124,12 @@ async def test_a_higher_priority_row_waits_for_the_row_in_flight(fifo: FifoTable
     fifo.add(b"a", b"b", rank=1)
     one, two = fifo.queue(), fifo.queue()
     async with linked(one) as first, linked(two) as second:
-        received = await some(first)
+        link, received = await receive_from_any(first, second)  # under row locks, a link claims as soon as it attaches
         assert received.delivery.body == b"a"
         fifo.add(b"urgent", rank=0)
         await nothing(first)
         await nothing(second)
-        assert await first.settle([order(one, received, Retry())]) == [None]
+        assert await link.settle([order(one, received, Retry())]) == [None]
     async with linked(fifo.queue()) as link:
         assert (await some(link)).delivery.body == b"urgent"
 

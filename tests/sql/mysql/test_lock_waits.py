@@ -42,11 +42,12 @@ async def test_a_claim_keeps_no_lock_for_a_row_that_it_skips(backend: Backend) -
 @backends("mariadb row lock", "mysql row lock", long=())
 async def test_the_rest_of_a_batch_is_settled_while_another_consumer_holds_a_later_row(backend: Backend) -> None:
     backend.add(b"a", b"b", b"c")
-    async with linked(backend.queue(), limit=2, size=2) as link, linked(backend.queue()) as other:
+    async with linked(backend.queue(), limit=2, size=2) as link:
         first, second = await receive(link, 2)
         assert await settle(link, [first]) == [None]
-        assert [each.delivery.body for each in await receive(other)] == [b"c"]
-        assert await settle(link, [second]) == [None]
+        async with linked(backend.queue()) as other:  # not earlier, because it claims as soon as it attaches
+            assert [each.delivery.body for each in await receive(other)] == [b"c"]
+            assert await settle(link, [second]) == [None]
     assert backend.payloads() == [b"c"]
 
 
