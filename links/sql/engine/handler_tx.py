@@ -24,7 +24,7 @@ from links.errors import (
 )
 from links.sql.engine.dialect import Dialect
 from links.sql.engine.lease import RESULT_UNKNOWN
-from links.sql.engine.locks import WRITES_DISCARDED, lock_lost, transaction_ended
+from links.sql.engine.locks import WRITES_DISCARDED, lock_lost, transaction_ended, unconfirmed
 from links.sql.engine.polling import SettleDeadline
 from links.sql.engine.pool import PooledTransaction, TransactionPool, held, let_go
 from links.sql.engine.session import Disconnected, Failure, Session, SessionError, Statement, StatementFailed, caused_by
@@ -234,8 +234,7 @@ class HandlerTransaction(PooledTransaction):
         except Disconnected as error:
             verdict = lock_lost(_ROLLED_BACK, error)
             if self._committing:
-                unknown = SettlementUnknown(f"connection lost during COMMIT; {RESULT_UNKNOWN}: {error}")
-                verdict = None if runner.session.committed else caused_by(unknown, error)
+                verdict = None if runner.session.committed else unconfirmed("COMMIT", error)
         if not isinstance(verdict, NotApplied):
             self._release()
         return verdict

@@ -23,6 +23,7 @@ from links.abc import Received
 from links.errors import LeaseLost, LinkError, SettlementUnknown
 from links.sql.engine.codec import ClaimedRow, Token, body_of
 from links.sql.engine.custom import custom_claim, run_for_row, settle_custom
+from links.sql.engine.locked_head import find_missed_head
 from links.sql.engine.moves import DeadLettering, InPlace, destination_of, move_key
 from links.sql.engine.session import (
     Busy,
@@ -301,6 +302,8 @@ class Claim(Operation):
         )
         if self.skip.complete:
             await queue.check_data(session)
+            if not self.rows:
+                await find_missed_head(session, queue, self.skip)
 
     async def run_merged(self, session: Session, operations: Sequence[Claim]) -> Sequence[Claim]:
         """Complete the claims of empty queues. One still runs, in turn, to notice an altered or read-only table."""

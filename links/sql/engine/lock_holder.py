@@ -16,14 +16,12 @@ from links.errors import (
     LeaseLost,
     LinkRefused,
     OperationFailed,
-    SettlementUnknown,
     TransactionUsageError,
 )
 from links.sql.engine.codec import ClaimedRow
 from links.sql.engine.dialect import Dialect
 from links.sql.engine.executor import Call, Executor, Job
 from links.sql.engine.handler_tx import HandlerTransaction, LinkPool
-from links.sql.engine.lease import RESULT_UNKNOWN
 from links.sql.engine.locks import (
     Actions,
     AdvisoryClaim,
@@ -35,9 +33,10 @@ from links.sql.engine.locks import (
     lock_released,
     refused_dead_letters,
     together_or_in_parts,
+    unconfirmed,
 )
 from links.sql.engine.runner import Runner
-from links.sql.engine.session import Disconnected, Operation, Session, SessionError, caused_by
+from links.sql.engine.session import Disconnected, Operation, Session, SessionError
 from links.sql.engine.tables import ClaimFilter
 from links.sql.engine.timing import TIMING
 from settlement.sql import PutBack
@@ -107,10 +106,6 @@ class LockHolder(Protocol):
         ...
 
 
-def _unknown(error: BaseException) -> Verdict:
-    return caused_by(SettlementUnknown(f"connection lost during settlement; {RESULT_UNKNOWN}: {error}"), error)
-
-
 class DedicatedHolder:
     """A `LockHolder` whose connection holds the locks. It connects at its first claim."""
 
@@ -167,7 +162,7 @@ class DedicatedHolder:
             return await self._runner.run_own(partial(self._claim.settle, actions, rest, keep=keep, then=then))
         except Disconnected as error:
             self.close()
-            return Settled({row: self.verdicts.get(row, _unknown(error)) for row in actions}, rest)
+            return Settled({row: self.verdicts.get(row, unconfirmed("settlement", error)) for row in actions}, rest)
 
     async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
         try:
@@ -271,7 +266,7 @@ class SharedHolder:
         job = await self._execute(partial(self._store.apply, actions))
         if job.error is None:
             return None
-        return _unknown(job.error) if job.uncertain else lock_released(actions, job.error)
+        return unconfirmed("settlement", job.error) if job.uncertain else lock_released(actions, job.error)
 
     async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
         await self.undo()

@@ -10,9 +10,11 @@ from functools import partial
 from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 from links.abc import Verdict
-from links.errors import LeaseLost, LinkError, NotApplied, TransactionEnded
+from links.errors import LeaseLost, LinkError, NotApplied, SettlementUnknown, TransactionEnded
 from links.sql.engine.codec import ClaimedRow, Token
 from links.sql.engine.custom import custom_claim, settle_custom
+from links.sql.engine.lease import RESULT_UNKNOWN
+from links.sql.engine.locked_head import find_missed_head
 from links.sql.engine.moves import DeadLettering, destination_of, is_refused_dead_letter, move_key
 from links.sql.engine.session import (
     Failure,
@@ -22,6 +24,7 @@ from links.sql.engine.session import (
     SessionError,
     Statement,
     StatementFailed,
+    TimedOut,
     caused_by,
 )
 from links.sql.engine.statements import Statements
@@ -35,7 +38,9 @@ Actions: TypeAlias = Mapping[ClaimedRow, SettlementAction]
 
 ATTEMPT_SUPPRESSED: Final = "a trigger suppressed the update of the attempt column"
 WRITES_DISCARDED: Final = "the settlement kept failing, so the handler's writes were rolled back"
-LOCK_RELEASED: Final = "the settlement failed and the lock was released; the message will be redelivered"
+LOCK_RELEASED: Final = (
+    "the settlement failed and the lock was released; the message will be redelivered if its row still exists"
+)
 _ROLLED_BACK: Final = "the transaction was rolled back and the message will be redelivered"
 _NOT_RELOCKED: Final = (
     "the settlement failed and the row could not be locked again; another consumer may have claimed it"
@@ -47,6 +52,12 @@ _SAVEPOINT_PERIOD: Final = 60.0
 def lock_lost(what: str, cause: BaseException) -> LeaseLost:
     """Return the verdict for a claim that ended without its settlement."""
     return caused_by(LeaseLost(f"{what}: {cause}"), cause)
+
+
+def unconfirmed(step: str, cause: BaseException) -> SettlementUnknown:
+    """Return the verdict for a step of a settlement whose connection ended before the reply."""
+    event = "timed out" if isinstance(cause, TimedOut) else "connection lost"
+    return caused_by(SettlementUnknown(f"{event} during {step}; {RESULT_UNKNOWN}: {cause}"), cause)
 
 
 class DeadLetterRefused(LeaseLost):
@@ -435,6 +446,7 @@ class RowLockClaim(LockClaim):
         skip.complete = not result.rows
         if skip.complete:
             await self._end()
+            await find_missed_head(self._session, self._queue, skip)
         return [statements.row(values) for values in result.rows]
 
     async def _end(self) -> None:

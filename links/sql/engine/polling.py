@@ -15,6 +15,7 @@ from links.errors import SettlementUnknown
 from links.sql.engine.codec import UnreadableHeaders, name_of
 from links.sql.engine.dialect import Wake
 from links.sql.engine.lease import RESULT_UNKNOWN
+from links.sql.engine.locked_head import LockedHead
 from links.sql.engine.look_ahead import LookAhead
 from links.sql.engine.statements import QueueSpec
 from links.sql.engine.tables import ClaimFilter
@@ -221,6 +222,7 @@ class SkippedRows:
     def __init__(self, spec: QueueSpec, schedule: PollSchedule, degraded: Callable[[str, str | None], None]) -> None:
         self._spec, self._schedule, self._degraded = spec, schedule, degraded
         self._rows: dict[Any, _Skipped] = {}
+        self._locked_head = LockedHead(spec, degraded) if spec.table.fifo else None
         self._logged = 0
         self._reported_healthy = False
         """False at first, because the previous link may have reported a problem."""
@@ -243,6 +245,8 @@ class SkippedRows:
         """Learn from a claim, and schedule the retries. Returns the claimed rows that must not be delivered."""
         unreadable = [each for each in claimed if each.unreadable and isinstance(each.unreadable, UnreadableHeaders)]
         self._schedule.claimed(skip, found=len(claimed) > len(unreadable))
+        if self._locked_head is not None:
+            self._locked_head.update(skip, found=bool(claimed))
         if not (self._rows or skip.failed or unreadable):
             if succeeded and not self._reported_healthy:
                 self._report()

@@ -16,7 +16,7 @@ import trio
 from links.abc import cleaning_up
 from links.errors import ConnectionBroken, TransactionUsageError
 from links.sql.engine.forking import OPEN_SESSIONS
-from links.sql.engine.session import Busy, Disconnected, ProxyCursor, Session, SessionError, StatementFailed
+from links.sql.engine.session import Busy, Disconnected, ProxyCursor, Session, SessionError, StatementFailed, TimedOut
 from links.sql.engine.timing import TIMING, jitter
 
 T = TypeVar("T")
@@ -99,14 +99,14 @@ class Runner:
         self._limit.deadline = min(trio.current_time() + TIMING.statement, self._limit_end)
 
     async def run_own(self, work: Work[T]) -> T:
-        """Run the library's own statements. If they time out, close the connection and raise `Disconnected`.
+        """Run the library's own statements. If they time out, close the connection and raise `TimedOut`.
 
         Cancellation: as for `run`.
         """
         with self._limited():
             return await self.run(work)
         self.close()
-        raise Disconnected(too_slow())
+        raise TimedOut(too_slow())
 
     async def run(self, work: Work[T], *, abandon: bool = False) -> T:
         """Run work that uses the session.

@@ -93,6 +93,10 @@ class Disconnected(SessionError):
     """The connection is unusable. A statement that was running may or may not have taken effect."""
 
 
+class TimedOut(Disconnected):
+    """The library has closed the connection, because one of its statements took too long."""
+
+
 class Busy(SessionError):
     """Another connection has locked the whole database, so the transaction did not begin."""
 

@@ -213,6 +213,14 @@ class Statements(ABC, Generic[S]):
         return f"SELECT {self.id.as_id} {self.next_rows()}"
 
     @cached_property
+    def ready_head(self) -> str:
+        """Like `candidates` with the attempt, for a FIFO group, unless one of its rows is leased."""
+        idle = ""
+        if self.locked_until:  # for NOT EXISTS, a planner may scan the table in the hope of an early match
+            idle = f"(SELECT COUNT(*) FROM {self.schema.sql} AS j WHERE {self.unfinished} AND {self.unexpired}) = 0"
+        return f"SELECT {self.id.as_id}, {self.stored_attempt} {self.next_rows(idle)}"
+
+    @cached_property
     def peek(self) -> str:
         """Select a row if a claim may find one."""
         return f"SELECT 1 {self._first(self.claimable)}" if self.keys else self.candidates

@@ -108,6 +108,8 @@ class ClaimFilter:
         self.failed: dict[Any, BaseException] = {}
         self.complete = False
         """Whether the claim has seen every row that is due."""
+        self.missed_head: Sequence[Any] | None = None
+        """The id and attempt of a FIFO group's head that is ready, although the claim has found nothing."""
         self.large = False
         """Whether to expect large rows."""
         self.again_in: float | None = None

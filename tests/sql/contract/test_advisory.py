@@ -169,6 +169,7 @@ async def test_settling_a_deleted_row_reports_lease_lost(backend: Backend, outco
         (verdict,) = await link.settle([order(queue, received, outcome)])
         assert type(verdict) is LeaseLost
         assert "deleted" in str(verdict)
+        assert "redelivered if its row still exists" in str(verdict)
         assert bodies(await receive_exactly(link, 1)) == [b"2"]
 
 

@@ -11,6 +11,7 @@ import trio
 
 import links.sql
 from links.errors import PublishNotAccepted
+from links.sql.engine.timing import TIMING
 from settlement import Ack, Delivery, Outcome, OutgoingMessage, Policy, Retry, RetryAfter
 from tests.faults.schedule import sized
 from tests.support.sql_variants import BACKENDS, ON_MYSQL, ON_POSTGRES, Backend, serving, shorten_retry_delays
@@ -418,6 +419,27 @@ async def test_a_settlement_that_hits_statement_timeout_is_retried_and_blocks_no
     assert handler.calls.count((b"good", 1)) == handler.calls.count((b"bad", 1)) == 1
     assert backend.rows() == []
     assert ledger().balanced
+
+
+@pytest.mark.postgres
+@pytest.mark.servers
+async def test_a_lock_wait_that_the_library_ends_is_logged_as_a_timeout(request, monkeypatch, caplog):
+    backend = create_backend("postgres advisory", 1, request)
+    backend.add(b"bad")
+
+    def lock_the_row(delivery):
+        if delivery.attempt == 1:
+            other.execute(b"SELECT * FROM jobs FOR UPDATE")
+            monkeypatch.setattr(TIMING, "statement", 0.5)
+        return Ack()
+
+    with psycopg.connect(backend.tables.url) as other:
+        async with serving(backend, ScriptedHandler(bad=lock_the_row)):
+            await until(lambda: "during settlement" in caplog.text, 20)
+            other.rollback()
+            await until(lambda: not backend.rows(), 30)
+    assert "timed out during settlement" in caplog.text
+    assert "connection lost during" not in caplog.text
 
 
 @all_variants

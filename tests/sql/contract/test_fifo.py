@@ -13,6 +13,7 @@ import trio
 from actors import BatchSubscription, Subscription, open_runtime
 from links.errors import LeaseLost
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, Table
+from links.sql.engine.timing import TIMING
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
 from settlement.sql import Finish
 from tests.faults.schedule import sized
@@ -342,15 +343,44 @@ def test_postgresql_supports_fifo_with_leases_and_row_locks(variant: str) -> Non
 
 
 @for_variants("lease", "row lock")
-async def test_a_head_locked_by_another_transaction_is_not_overtaken(fifo: FifoTable) -> None:
-    fifo.add(b"a", b"b")
-    open_connection = connect if fifo.mysql else psycopg.connect
-    with open_connection(fifo.url, autocommit=False) as other:
-        other.cursor().execute("SELECT * FROM jobs WHERE id = 1 FOR UPDATE")
-        async with linked(fifo.queue()) as link:
-            await nothing(link)
-            other.rollback()
-            assert (await some(link)).delivery.body == b"a"
+@pytest.mark.parametrize("deleted", [False, True])
+async def test_a_head_locked_by_another_transaction_is_reported_and_not_overtaken(fifo, deleted, monkeypatch):
+    monkeypatch.setattr(TIMING, "stall_report", 0.1)
+    fifo.add(*([b"a"] if deleted else [b"a", b"b"]))
+    broker, handled = SqlBroker(fifo.url, poll_interval=0.02), []
+
+    async def handler(delivery):
+        handled.append((delivery.body, delivery.attempt))
+
+    groups = [Subscription(broker.queue(fifo.table(), group=name), handler, name=name) for name in ("g", "idle")]
+    with (connect if fifo.mysql else psycopg.connect)(fifo.url, autocommit=False) as other:
+        other.cursor().execute("DELETE FROM jobs WHERE id = 1")
+        async with open_runtime(*groups) as runtime:
+            await until(lambda: "row 1 of table 'jobs' is due, but another" in problems(runtime))
+            assert "group 'idle'" not in problems(runtime)
+            assert handled == []
+            (other.commit if deleted else other.rollback)()
+            await until(lambda: not (problems(runtime) or fifo.left()))
+    assert handled == ([] if deleted else [(b"a", 1), (b"b", 1)])
+
+
+def problems(runtime):
+    return " ".join(problem.cause for problem in runtime.health().problems)
+
+
+@for_variants("lease", "row lock")
+async def test_a_head_that_waits_for_another_consumer_is_not_reported(fifo, monkeypatch):
+    monkeypatch.setattr(TIMING, "stall_report", 0.02)
+    fifo.add(b"a", rank=1)
+    reports = []
+    async with linked(fifo.queue()) as first:
+        await some(first)
+        async with linked(fifo.queue()) as second:
+            second.degraded = lambda what, why: reports.append(why) if "head" in what else None
+            await nothing(second)
+            fifo.add(b"urgent", rank=0)
+            await nothing(second)
+    assert reports == []
 
 
 @for_variants()
