@@ -68,7 +68,8 @@ class _Lock(Mutex):
 
     waits: int | None = None
     """The socket, while a task is waiting for it."""
-    last_checkpoint = 0.0
+    busy_since: float | None = None
+    """When the first step after the latest wait began. Idle time does not count, or it would delay the next query."""
     replies = 0
     pinged: int | None = None
     """While a heartbeat has no reply, the status of the transaction."""
@@ -98,14 +99,16 @@ class _Driver(Generic[R]):
             while True:
                 events: Any = None
                 if self._wanted is None or self._wanted == Wait.RW:
-                    if time.monotonic() - lock.last_checkpoint > _MAX_BUSY:
+                    if lock.busy_since is None:
+                        lock.busy_since = time.monotonic()
+                    elif time.monotonic() - lock.busy_since > _MAX_BUSY:
                         await trio.lowlevel.checkpoint()
-                        lock.last_checkpoint = time.monotonic()
+                        lock.busy_since = time.monotonic()
                     if self._wanted is not None:
                         events = await ready(self._socket, Wait.RW)
                 else:
                     events = await ready(self._socket, self._wanted)
-                    lock.last_checkpoint = time.monotonic()
+                    lock.busy_since = None
                 if events and events & Ready.R:
                     lock.replies += 1
                 if self._pgconn.pgconn_ptr is None:  # calling libpq on a freed connection would crash the process

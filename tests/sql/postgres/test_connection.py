@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 import psycopg
 import pytest
 import trio
+import trio.testing
 from psycopg.pq import TransactionStatus
 
 from links.sql.engine.session import StatementFailed
@@ -402,6 +403,22 @@ async def test_copy(database: str) -> None:
         assert scope.cancelled_caught
         assert written
         assert await fetch_value(connection, "SELECT count(*) FROM t") == 1000
+
+
+async def test_other_tasks_go_first_only_if_the_connection_has_worked_without_waiting(
+    database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("links.sql.postgres.trio_connection._MAX_BUSY", -1)  # any time is too long
+
+    def step_without_io() -> Any:
+        yield from ()
+
+    async with opened(database) as connection:
+        await connection.execute(b"SELECT pg_sleep(0.05)")
+        with pytest.raises(AssertionError, match="did not yield"), trio.testing.assert_checkpoints():
+            await connection.wait(step_without_io())
+        with trio.testing.assert_checkpoints():
+            await connection.wait(step_without_io())
 
 
 async def test_unprepare_and_executemany(database: str) -> None:
