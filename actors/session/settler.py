@@ -40,9 +40,9 @@ _Failure = tuple[Settlement, SettlementError, str]
 class Settler:
     """The settling task of one link session.
 
-    With `SettlementMode.ALONE`, what each sender submits is settled in a task of its own, and so is what the link
-    lists in `settle_alone` or asks for with `overlap_from`. With `serial`, a slot is freed only when its settlement has
-    been written to the connection.
+    With `SettlementMode.ALONE`, what each sender submits is settled separately and concurrently, and so is what the
+    link lists in `settle_alone` or asks for with `overlap_from`. With `serial`, a slot is freed only when its
+    settlement has been written to the connection.
     """
 
     def __init__(
@@ -69,6 +69,7 @@ class Settler:
         """The batch that is in the mailbox; empty if there is none."""
         self._overlapping: set[Settlement] = set()
         """The first settlement of each large batch that is being settled in its own task."""
+        self._free_tasks = 1
         self._retrier = SettlementRetrier(self._settle, in_flight, recorder, drain)
 
     def submit(self, *settlements: Settlement) -> None:
@@ -95,21 +96,34 @@ class Settler:
         """Serve the mailbox until it is closed and no retry is waiting. Raises the link's errors."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._retrier.run)
-            async with trio.open_nursery() as claims:
-                async for batch in self._incoming:
-                    if batch is self._batch:
-                        self._batch = []
-                        await self._settle(batch)
-                    else:
-                        claims.start_soon(self._settle_alone, batch)
-                    del batch  # or its bodies would stay in memory until the next one arrives
+            async with trio.open_nursery() as tasks:
+                await (self._take_turns if self._alone else self._serve)(tasks)
             self._retrier.close()
         self._confirmer.close()
 
+    async def _serve(self, tasks: trio.Nursery) -> None:
+        async for batch in self._incoming:
+            if batch is self._batch:
+                self._batch = []
+                await self._settle(batch)
+            else:
+                tasks.start_soon(self._settle_alone, batch)
+            del batch  # or its bodies would stay in memory until the next one arrives
+
+    async def _take_turns(self, tasks: trio.Nursery) -> None:
+        """Share the mailbox with other tasks, of which one is always free. That costs less than a task per batch."""
+        async for batch in self._incoming:
+            if self._free_tasks > 1:
+                self._free_tasks -= 1
+            else:
+                tasks.start_soon(self._take_turns, tasks)
+            await self._settle(batch)
+            del batch
+            self._free_tasks += 1
+
     async def _settle_alone(self, batch: SettlementBatch) -> None:
         await self._settle(batch)
-        if self._overlapping:
-            self._overlapping.discard(batch[0])
+        self._overlapping.discard(batch[0])
 
     async def _settle(self, settlements: Sequence[Settlement]) -> None:
         """Send settlements, record the verdicts and free the slots. Raises the link's errors."""

@@ -590,7 +590,8 @@ class LockLink(Link[R]):
         if self._reported_refusals:
             self._forget_refusals(skip, rows)
         self._empty = len(unreadable) == len(rows)
-        self._idle_slots.unpark()
+        if self._idle_slots:  # checking costs less than unparking nobody
+            self._idle_slots.unpark()
         if not rows:
             if not self._held_by_others(slot).issuperset(skip.held):  # a row, and perhaps its key, was freed meanwhile
                 self._schedule.wake()
@@ -598,7 +599,8 @@ class LockLink(Link[R]):
         self._large = any_large(found)
         if self._poller is not None and not self._empty:
             self._schedule.wake()
-        self._monitor.unpark()
+        if self._monitor:
+            self._monitor.unpark()
         for received in found:
             received.claim = slot.handle
             self._slot_of[received] = slot
