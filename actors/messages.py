@@ -45,8 +45,16 @@ S_co = TypeVar("S_co", bound=Step, covariant=True)
 SettlementBatch: TypeAlias = list[Settlement]
 """Outcomes that are ready for the broker. Senders append to a batch until it is received; see `Settler.submit`."""
 
-AwaitingConfirmation: TypeAlias = dict[FinalStatus, list[Received[Any]]]
-"""Deliveries whose settlements were sent, by the status to record once the broker confirms them."""
+
+class AwaitingConfirmation:
+    """Settlements that were sent together, and that get one status once the broker confirms them.
+
+    The deliveries are kept only for observers. Otherwise they are freed a round trip sooner, which spares the garbage
+    collector most of its work.
+    """
+
+    def __init__(self, status: FinalStatus, count: int, observed: list[Received[Any]]) -> None:
+        self.status, self.count, self.observed = status, count, observed
 
 
 @attrs.frozen

@@ -307,7 +307,7 @@ class RunningSubscription:
     def ledger(self) -> Ledger:
         """A snapshot of the ledger."""
         session = self._session  # read once, because other threads take snapshots too
-        in_flight = 0 if session is None else len(session.in_flight.open)
+        in_flight = 0 if session is None else session.in_flight.count()
         return self.recorder.ledger.snapshot(in_flight=in_flight, waiting=self._timer.waiting)
 
     @property
@@ -317,7 +317,7 @@ class RunningSubscription:
         return Statistics(
             attached=is_attached(cause),
             degraded=tuple(f"{what}: {why}" for what, why in self.recorder.degraded.copy().items()),
-            in_flight=0 if session is None else len(session.in_flight.open),
+            in_flight=0 if session is None else session.in_flight.count(),
             waiting=self._timer.waiting,
             restarts=self._restarts,
             paused=self._throttle.paused,

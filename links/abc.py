@@ -120,6 +120,7 @@ class Received(Generic[R]):
             delivery, `Link.receive` is called only with room for a whole batch. None if the delivery is settled
             independently.
         interrupted: Whether a drain cancelled the handler on the message's last attempt, or on a later one.
+        sent_with: Private state of the runtime, for a settlement that the broker has yet to confirm.
     """
 
     delivery: Delivery[R]
@@ -129,6 +130,7 @@ class Received(Generic[R]):
     unreadable: Exception | None = None
     claim: object = None
     interrupted: bool = False
+    sent_with: Any = attrs.field(default=None, init=False, repr=False)
 
     @property
     def counts(self) -> bool:

@@ -61,6 +61,8 @@ class LedgerRecorder:
         self._logged_causes: dict[str, dict[str, float]] = {}
         """When the recent causes of each failing operation were logged, oldest first."""
         self._dispatch = dispatch
+        self.observed = bool(dispatch.observers)
+        """Whether anything reads the deliveries of an entry."""
         self._warned: set[Notice] = set()
         """The notices that are logged as a warning only once."""
 
@@ -68,10 +70,10 @@ class LedgerRecorder:
         """Record deliveries as received."""
         self._enter(Took(len(received)), received)
 
-    def ended(self, status: FinalStatus, received: Sequence[Received[Any]]) -> None:
-        """Record the final status of deliveries."""
-        if received:
-            self._enter(Ended(status, len(received)), received)
+    def ended(self, status: FinalStatus, received: Sequence[Received[Any]], count: int = 0) -> None:
+        """Record the final status of deliveries. Unless they are `observed`, their `count` is enough."""
+        if count := count or len(received):
+            self._enter(Ended(status, count), received)
 
     def copy_pending(self) -> None:
         """Record that a retry copy must be published."""

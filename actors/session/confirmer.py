@@ -32,7 +32,6 @@ class Confirmer:
         """Run until the channel is closed and everything is confirmed. Raises the link's errors."""
         while batch := await receive_all(mailbox):
             await self._link.proved()
-            for by_status in batch:
-                for status, received in by_status.items():
-                    self._in_flight.confirm(status, received)
+            for sent in batch:
+                self._in_flight.confirm(sent)
             await trio.sleep(INTERVAL)

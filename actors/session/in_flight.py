@@ -8,6 +8,7 @@ its ledger entry. Only the methods of `InFlight` change a delivery's state:
 `start`, `hand_over`   A worker has it, then perhaps the pre-settlement or the retrier.
 `restart`              It is to be handled again, and counts as not started.
 `sending`              Its settlement is on the way to the broker.
+`sent`                 That settlement awaits confirmation, so the delivery is only counted.
 `ended` and the like   It has a final status. `close` ends whatever remains of the session.
 =====================  =====================================================================
 """
@@ -19,7 +20,7 @@ from typing import Any, Protocol
 
 import trio
 
-from actors.messages import Republish
+from actors.messages import AwaitingConfirmation, Republish
 from actors.reporting.recorder import LedgerRecorder
 from actors.supervision.delay_timer import DelayTimer
 from links.abc import Link, Received, Settlement
@@ -62,7 +63,9 @@ class InFlight:
         self._states: dict[Received[Any], Holder | Settlement | None] = {}
         """The state of each delivery: None in the backlog, then its holder, then the settlement that was sent."""
         self.open: KeysView[Received[Any]] = self._states.keys()
-        """The deliveries that have no final status yet."""
+        """The deliveries that have no final status yet, except for those that only await confirmation."""
+        self._unconfirmed: dict[AwaitingConfirmation, None] = {}
+        self._unconfirmed_count = 0
         self.default_status = default_status
         self.needs_confirmation = False
         """The value of `Link.proves`."""
@@ -88,6 +91,10 @@ class InFlight:
         """Note the session's link, once it is attached."""
         self.needs_confirmation, self._forget = link.proves, link.forget
         self._will_handle_again = link.will_handle_again
+
+    def count(self) -> int:
+        """Return the number of deliveries that have no final status yet. Any thread may call this."""
+        return len(self._states) + self._unconfirmed_count
 
     # --- slots
 
@@ -184,6 +191,17 @@ class InFlight:
         """Note that a settlement is about to be passed to the link."""
         self._states[settlement.received] = settlement
 
+    def sent(self, status: FinalStatus, batch: Sequence[Received[Any]]) -> AwaitingConfirmation:
+        """Note that settlements await confirmation, except for deliveries that the broker has revoked meanwhile."""
+        take = self._states.pop
+        batch = [received for received in batch if take(received, _GONE) is not _GONE]
+        sent = AwaitingConfirmation(status, len(batch), batch if self._recorder.observed else [])
+        self._unconfirmed[sent] = None
+        self._unconfirmed_count += sent.count
+        for received in batch:
+            received.sent_with = sent
+        return sent
+
     def unsent(self) -> list[Received[Any]]:
         """Return the deliveries whose settlement has not been sent."""
         return [received for received, state in self._states.items() if not isinstance(state, Settlement)]
@@ -202,10 +220,12 @@ class InFlight:
             del self._states[received]
         self._recorder.ended(status, batch)
 
-    def confirm(self, status: FinalStatus, batch: Sequence[Received[Any]]) -> None:
-        """Record confirmed settlements, except for deliveries that the broker revoked before confirming."""
-        take = self._states.pop
-        self._recorder.ended(status, [received for received in batch if take(received, _GONE) is not _GONE])
+    def confirm(self, sent: AwaitingConfirmation, status: FinalStatus | None = None) -> None:
+        """Record confirmed settlements. With `status`, record that instead, because no confirmation will come."""
+        del self._unconfirmed[sent]
+        self._unconfirmed_count -= sent.count
+        observed, sent.observed = sent.observed, []  # they refer to `sent`
+        self._recorder.ended(status or sent.status, [each for each in observed if each.sent_with is sent], sent.count)
 
     def abandon(self, received: Received[Any], status: FinalStatus | None = None) -> None:
         """End a delivery without settling it, and free all the capacity that it holds."""
@@ -220,6 +240,12 @@ class InFlight:
 
         Return False if the delivery has already ended, or if the reply to its settlement will decide its status.
         """
+        if (sent := received.sent_with) in self._unconfirmed:
+            received.sent_with = None
+            sent.count -= 1
+            self._unconfirmed_count -= 1
+            self._recorder.ended(status, [received])
+            return True
         if received not in self._states:
             return False
         holder = self._states[received]
@@ -288,6 +314,8 @@ class InFlight:
                 self.republish(settlement)
         for received in list(self._reserved):
             self.release(received)
+        for unconfirmed in [*self._unconfirmed]:
+            self.confirm(unconfirmed, FinalStatus.UNKNOWN)
         self.ended(FinalStatus.UNKNOWN, [settlement.received for settlement in sent])
         self.ended(self.default_status, list(self._states))
         self.free_keys = _without_keys  # the backlog may refer to this table

@@ -22,7 +22,7 @@ from actors.reporting.recorder import CONSEQUENCES, LOGGED_AT_ONCE, LedgerRecord
 from actors.session.in_flight import InFlight
 from actors.session.settlement_retrier import SettlementRetrier
 from actors.supervision.drain import Drain
-from links.abc import Link, Settlement, SettlementMode, log, log_fields
+from links.abc import Link, Received, Settlement, SettlementMode, log, log_fields
 from links.errors import AlreadySettled, LeaseLost, NotApplied, SettlementError, SettlementUnknown
 from settlement.ledger import FinalStatus
 
@@ -34,6 +34,7 @@ _STATUS_OF_VERDICT: dict[type[SettlementError], FinalStatus] = {
 }
 _MAX_OVERLAPPING = 2
 """More would only wait inside the link, where the lease keeper does not renew them."""
+_ByStatus = dict[FinalStatus, list[Received[Any]]]
 _Failure = tuple[Settlement, SettlementError, str]
 
 
@@ -131,7 +132,7 @@ class Settler:
         await trio.lowlevel.checkpoint_if_cancelled()
         in_flight, opened = self._in_flight, self._in_flight.open
         outgoing: list[Settlement] = []
-        ended: AwaitingConfirmation = {}
+        ended: _ByStatus = {}
         for settlement in settlements:
             received = settlement.received
             if received not in opened:  # superseded while it waited here
@@ -142,7 +143,7 @@ class Settler:
             else:
                 in_flight.sending(settlement)
                 outgoing.append(settlement)
-        sent: AwaitingConfirmation = {} if in_flight.needs_confirmation else ended
+        sent: _ByStatus = {} if in_flight.needs_confirmation else ended
         if outgoing:
             verdicts = await self._link.settle(outgoing)
             if self._serial:
@@ -161,11 +162,11 @@ class Settler:
             in_flight.ended(status, batch)
             in_flight.free(batch)
         if sent and sent is not ended:
-            for batch in sent.values():
+            for status, batch in sent.items():
+                self._confirmer.send_nowait(in_flight.sent(status, batch))
                 in_flight.free(batch)
-            self._confirmer.send_nowait(sent)
 
-    def _all_done(self, settlements: Sequence[Settlement], by_status: AwaitingConfirmation) -> None:
+    def _all_done(self, settlements: Sequence[Settlement], by_status: _ByStatus) -> None:
         """Call `_done` for each settlement, with a fast path for a batch that shares one plan."""
         plan = settlements[0].plan
         if not plan.after and all(settlement.plan is plan for settlement in settlements):
@@ -174,12 +175,12 @@ class Settler:
             for settlement in settlements:
                 self._done(settlement, by_status)
 
-    def _done(self, settlement: Settlement, by_status: AwaitingConfirmation) -> None:
+    def _done(self, settlement: Settlement, by_status: _ByStatus) -> None:
         by_status.setdefault(settlement.plan.line, []).append(settlement.received)
         if settlement.plan.after:
             self._in_flight.republish(settlement)
 
-    def _failed(self, settlement: Settlement, verdict: SettlementError, by_status: AwaitingConfirmation) -> str:
+    def _failed(self, settlement: Settlement, verdict: SettlementError, by_status: _ByStatus) -> str:
         """Act on a verdict, and return what happens to the message, for the log."""
         if isinstance(verdict, NotApplied):
             wait = self._retrier.add(settlement, verdict)

@@ -5,6 +5,7 @@ Freeing the in-flight slot and scheduling the retry copy do not wait for the con
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -73,6 +74,21 @@ async def test_a_delivery_is_in_flight_until_its_settlement_is_confirmed(autojum
         peer.answers.set()
         await trio.sleep(1.0)
         assert ledger_counts(runtime.ledger("q")) == {"received": 2, "acked": 1, "retried": 1}
+
+
+async def test_a_delivery_is_freed_before_its_settlement_is_confirmed(autojump_clock: Clock) -> None:
+    peer, alive = Peer(), weakref.WeakSet[Received[bytes]]()
+
+    class WatchedLink(ConfirmingLink):
+        async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
+            alive.update(each.received for each in settlements)
+            return await super().settle(settlements)
+
+    queue = ScriptedQueue(ScriptedBroker(), numbered(40), link=partial(WatchedLink, peer=peer))
+    async with open_runtime(Subscription(queue, answers(), concurrency=4)) as runtime:
+        await trio.sleep(5.0)
+        assert (len(peer.settled), runtime.ledger("q").in_flight, len(alive)) == (40, 40, 0)
+        peer.answers.set()
 
 
 @pytest.mark.parametrize("concurrency", [1, 4])

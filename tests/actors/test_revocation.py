@@ -9,11 +9,12 @@ import pytest
 import trio
 
 from actors import BatchSubscription, Subscription, open_runtime
+from actors.events import Event, Recorded
 from links.abc import Settlement, Verdict
 from links.errors import NotApplied, PublishNotAccepted
 from settlement import Ack, Delivery, Plan, Policy, Publish, RetryAfter, Wait
 from settlement.delivery import OutgoingMessage
-from settlement.ledger import FinalStatus
+from settlement.ledger import Ended, FinalStatus
 from settlement.policy import Ending
 from tests.actors.doubles import (
     HANGS,
@@ -144,6 +145,38 @@ async def test_revocation_supersedes_an_unconfirmed_or_failed_settlement(when: s
         confirmed.set()
         await trio.sleep(10.0)
     assert ledger_counts(runtime.ledger("q")) == {"received": 2, "superseded": 1, "acked": 1}
+
+
+@pytest.mark.parametrize("ending", [FinalStatus.ACKED, FinalStatus.UNKNOWN])
+@pytest.mark.parametrize("observed", [False, True])
+async def test_each_unconfirmed_settlement_ends_once(
+    observed: bool, ending: FinalStatus, autojump_clock: Clock
+) -> None:
+    """One of three is revoked twice. Another is revoked after its confirmation, which is too late."""
+    queue, confirmed, events = RevokingQueue(ScriptedBroker(), numbered(3)), trio.Event(), list[Event]()
+
+    class ConfirmingLink(RecordingLink):
+        proves = True
+
+        async def proved(self) -> None:
+            await confirmed.wait()
+
+    queue._link = ConfirmingLink
+    subscription = Subscription(queue, answers(), concurrency=3)
+    async with open_runtime(subscription, observers=[events.append] if observed else []) as runtime:
+        await trio.sleep(0.5)
+        first, revoked, last = (each.delivery.id for each in queue.current_link.delivered)
+        queue.revoke(1)
+        queue.revoke(1)
+        assert ledger_counts(runtime.ledger("q")) == {"received": 3, "superseded": 1, "in_flight": 2}
+        if ending is FinalStatus.ACKED:
+            confirmed.set()
+            await trio.sleep(0.5)
+            queue.revoke(0)
+    assert ledger_counts(runtime.ledger("q")) == {"received": 3, "superseded": 1, ending.name.lower(): 2}
+    ended = [each for each in events if isinstance(each, Recorded) and isinstance(each.entry, Ended)]
+    statuses = sorted((delivery.id, each.entry.line.name) for each in ended for delivery in each.deliveries)
+    assert statuses == ([(first, ending.name), (revoked, "SUPERSEDED"), (last, ending.name)] if observed else [])
 
 
 async def test_a_delivery_revoked_while_waiting_for_capacity_gets_no_retry_copy(autojump_clock: Clock) -> None:
