@@ -63,6 +63,20 @@ def dispatch_notifications(pgconn: PGconn) -> list[str]:
     return channels
 
 
+def _discard_output(pgconn: PGconn) -> Generator[Wait, Ready, None]:
+    """Read a statement's remaining rows and COPY data. If it is waiting for data instead, psycopg will end it."""
+    while True:
+        while pgconn.is_busy():
+            yield Wait.R
+            pgconn.consume_input()
+        if (result := pgconn.get_result()) is None or result.status in (ExecStatus.COPY_IN, ExecStatus.COPY_BOTH):
+            return
+        while result.status == ExecStatus.COPY_OUT and (size := pgconn.get_copy_data(1)[0]) >= 0:
+            if not size:
+                yield Wait.R
+                pgconn.consume_input()
+
+
 class _Lock(Mutex):
     """Replaces psycopg's `asyncio.Lock`. All objects that wrap one libpq connection share it."""
 
@@ -184,10 +198,11 @@ class TrioConnection(AsyncConnection[TupleRow]):
         finally:
             self._uninterrupted = None
 
-    async def _stop_statement(self, driver: _Driver[Any]) -> None:
+    async def _stop_statement(self, step: _Driver[Any] | None = None) -> None:
         """Cancel the running statement and wait for its end, or else close the connection.
 
-        A step of COPY ends before its statement does. psycopg's context manager then ends the statement.
+        A step of COPY or of a stream ends before its statement does, and psycopg cannot read the rest in a cancelled
+        scope.
         """
         if self.pgconn.pipeline_status != PipelineStatus.OFF:  # the outstanding results are unknown
             self._give_up("a pipeline was cancelled")
@@ -196,8 +211,11 @@ class TrioConnection(AsyncConnection[TupleRow]):
             return
         with cleaning_up(TIMING.cancellation) as timeout:
             try:
-                await self.cancel_safe()
-                await driver.finish()
+                await self._send_cancel()
+                if step is not None:
+                    await step.finish()
+                if self.transaction_status == TransactionStatus.ACTIVE:
+                    await _Driver(_discard_output(self.pgconn), self).finish()
             except errors.QueryCanceled:
                 pass
             except errors.Error as error:
@@ -301,24 +319,37 @@ class TrioConnection(AsyncConnection[TupleRow]):
     async def cancel_safe(self, *, timeout: float = 30.0) -> None:  # noqa: ASYNC109 -- psycopg's signature
         """Ask the server to cancel the running statement.
 
-        Raises `psycopg.OperationalError`. Cancellation: the request may or may not have been sent.
+        Raises `psycopg.OperationalError`. Cancellation: the request may or may not have been sent. But a statement that
+        no task is waiting for is stopped as in `wait`, because psycopg calls this to leave a COPY or a stream.
         """
-        if self.closed:
-            return
         with trio.fail_after(timeout):
             try:
-                request = self.pgconn.cancel_conn()  # libpq 17
-            except errors.NotSupportedError:
-                await trio.to_thread.run_sync(self.cancel, abandon_on_cancel=True)
-                return
-            try:
-                request.start()
-                while (status := request.poll()) not in (PollingStatus.OK, PollingStatus.FAILED):
-                    await ready(request.socket, Wait.R if status == PollingStatus.READING else Wait.W)
-                if status == PollingStatus.FAILED:
-                    raise errors.OperationalError(f"could not send the cancel request: {request.get_error_message()}")
-            finally:
-                request.finish()
+                await self._send_cancel()
+            except trio.Cancelled:
+                if self.lock.waits is None and self.transaction_status == TransactionStatus.ACTIVE:
+                    self.lock.waits = self.pgconn.socket
+                    try:
+                        await self._stop_statement()  # noqa: ASYNC102 -- shielded, with a deadline
+                    finally:
+                        self.lock.waits = None
+                raise
+
+    async def _send_cancel(self) -> None:
+        if self.closed:
+            return
+        try:
+            request = self.pgconn.cancel_conn()  # libpq 17
+        except errors.NotSupportedError:
+            await trio.to_thread.run_sync(self.cancel, abandon_on_cancel=True)
+            return
+        try:
+            request.start()
+            while (status := request.poll()) not in (PollingStatus.OK, PollingStatus.FAILED):
+                await ready(request.socket, Wait.R if status == PollingStatus.READING else Wait.W)
+            if status == PollingStatus.FAILED:
+                raise errors.OperationalError(f"could not send the cancel request: {request.get_error_message()}")
+        finally:
+            request.finish()
 
     async def close(self) -> None:
         """Call `finish`. This is not a checkpoint."""

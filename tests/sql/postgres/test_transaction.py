@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable
+from contextlib import aclosing
 from typing import Any
 
 import psycopg
@@ -13,7 +14,7 @@ import trio
 from actors import Runtime, Subscription, open_runtime
 from links.errors import TransactionUsageError
 from links.sql import transaction
-from settlement import Ack, Delivery, Ledger, Outcome, Policy, Retry
+from settlement import Ack, Delivery, Ledger, Outcome, Policy, Retry, RetryAfter
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sqlite_fixtures import until
 
@@ -44,6 +45,35 @@ async def handle_one(tables: PostgresTables, handler: Handler, policy: Policy = 
 
 def notes(tables: PostgresTables) -> list[bytes]:
     return [row[0] for row in tables.run("SELECT body FROM notes ORDER BY body")]
+
+
+@pytest.mark.parametrize("where", ["while reading", "between reads"])
+@pytest.mark.parametrize("how", ["copy", "stream"])
+async def test_a_handler_that_is_cancelled_in_the_middle_of_a_result_is_settled(
+    tables: PostgresTables, how: str, where: str
+) -> None:
+    endless = "SELECT generate_series(1, 1e15::bigint)"
+
+    async def read(rows: Any, scope: trio.CancelScope) -> None:
+        async with aclosing(rows):
+            async for _ in rows:
+                scope.cancel()
+                if where == "between reads":
+                    await trio.sleep_forever()
+
+    async def handler(delivery: Delivery[Any]) -> Outcome:
+        async with transaction(delivery) as connection:
+            await connection.execute(NOTE, [b"undone"])
+            with trio.CancelScope() as scope:
+                if how == "copy":
+                    async with connection.cursor().copy(f"COPY ({endless}) TO STDOUT") as copy:
+                        await read(aiter(copy), scope)
+                else:
+                    await read(connection.cursor().stream(endless), scope)
+        return RetryAfter(3600)
+
+    ledger = await handle_one(tables, handler)
+    assert (ledger.received, ledger.delayed, notes(tables)) == (1, 1, [])
 
 
 @pytest.mark.parametrize("trigger", [False, True], ids=["plain", "trigger"])
