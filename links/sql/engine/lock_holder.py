@@ -158,8 +158,9 @@ class DedicatedHolder:
             self.close()
             return Settled(dict.fromkeys(actions, LeaseLost(CONNECTION_CLOSED)), rest, transient=True)
         then = None if self._runner.session.read_only else then
+        settle = partial(self._claim.settle, actions, rest, keep=keep, then=then)
         try:
-            return await self._runner.run_own(partial(self._claim.settle, actions, rest, keep=keep, then=then))
+            return await self._runner.run_own(settle, partial(self._claim.after_lock_wait, actions))
         except Disconnected as error:
             self.close()
             return Settled({row: self.verdicts.get(row, unconfirmed("settlement", error)) for row in actions}, rest)

@@ -47,6 +47,7 @@ R = TypeVar("R")
 _AFTER_CONFLICT: Final = 0.01
 """How long a row is skipped at first if only a conflict prevented its settlement."""
 _CLAIMING: Final = "claiming on a dedicated connection"
+_DEAD_LETTERING, _SETTLING = "dead-lettering", "settling a redelivered row"
 _MAX_FAILURES: Final = 5
 """How many claims must fail in a row, on connections that work, before the link does."""
 _LARGE_CLAIMS: Final = 3
@@ -385,8 +386,8 @@ class LockLink(Link[R]):
         """The number of claims that have failed in a row, and when the first of them began."""
         self._postponed: dict[Any, tuple[float, float]] = {}
         """By id, the rows that could not be settled: until when they are skipped, and for how long."""
-        self._refusals: dict[Any, str] = {}
-        """By id, why some of those could not be dead-lettered."""
+        self._refusals: dict[Any, tuple[str, str]] = {}
+        """By id, the operation and error of those that could not be dead-lettered, or have failed repeatedly."""
         self._reported_refusals = True
         """True at first, because the previous link may have reported some."""
         # `degraded` is assigned after construction.
@@ -467,25 +468,33 @@ class LockLink(Link[R]):
         received, action = settlement.received, settlement.plan.verb
         if received not in results:
             return LeaseLost(f"{self.name!r}: row {received.delivery.id}: {CONNECTION_CLOSED}")
-        verdict = results[received]
+        verdict, row_id = results[received], received.token.id
         if verdict is None:
-            self._postponed.pop(received.token.id, None)
-        if isinstance(verdict, DeadLetterRefused):
-            self._refusals[received.token.id] = f"row {received.delivery.id}: {verdict}"
-            self._report_refusals()
-        elif verdict is None and self._refusals.pop(received.token.id, None) is not None:
+            self._postponed.pop(row_id, None)
+            if self._refusals.pop(row_id, None) is not None:
+                self._report_refusals()
+        elif isinstance(verdict, DeadLetterRefused) or (isinstance(verdict, LeaseLost) and self._failed_before(row_id)):
+            operation = _DEAD_LETTERING if isinstance(verdict, DeadLetterRefused) else _SETTLING
+            self._refusals[row_id] = operation, f"row {received.delivery.id}: {verdict}"
             self._report_refusals()
         if action is not None and (verdict is None or isinstance(verdict, SettlementUnknown)):
-            self._schedule.settled(action, received.token.id, self.context.spec.table.name, self.context.wake)
+            self._schedule.settled(action, row_id, self.context.spec.table.name, self.context.wake)
         return copy.copy(verdict) if verdict is _INTERRUPTED else verdict
+
+    def _failed_before(self, row_id: Any) -> bool:
+        """A single failure is not reported, because the row may have been deleted."""
+        _, pause = self._postponed.get(row_id, (0.0, 0.0))
+        return pause > TIMING.unsettled_first
 
     def _report_refusals(self) -> None:
         self._reported_refusals = bool(self._refusals)
-        others = f" (and {len(self._refusals) - 1} more)" if len(self._refusals) > 1 else ""
-        self.degraded("dead-lettering", next((f"{first}{others}" for first in self._refusals.values()), None))
+        for operation in (_DEAD_LETTERING, _SETTLING):
+            errors = [error for failed, error in self._refusals.values() if failed == operation]
+            others = f" (and {len(errors) - 1} more)" if len(errors) > 1 else ""
+            self.degraded(operation, errors[0] + others if errors else None)
 
     def _forget_refusals(self, skip: ClaimFilter, rows: Sequence[ClaimedRow]) -> None:
-        """Forget refused dead letters that claims no longer find, because they were deleted or settled elsewhere."""
+        """Forget refused rows that claims no longer find, because they were deleted or settled elsewhere."""
         now, current = trio.current_time(), {*skip.ids(), *(row.id for row in rows), *self._held_by_others(None)}
         for row_id in self._refusals.keys() - current:
             until, _ = self._postponed.get(row_id, (-math.inf, 0.0))

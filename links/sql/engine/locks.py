@@ -68,10 +68,13 @@ class DeadLetterRefused(LeaseLost):
         caused_by(self, cause)
 
 
+def _is_lock_wait(error: BaseException) -> bool:
+    return isinstance(error, StatementFailed) and Failure.LOCK_TIMEOUT in error.failure
+
+
 def _is_refused(action: SettlementAction, error: BaseException) -> bool:
     """A locked dead-letter table counts too, or its dead letters would soon occupy every connection."""
-    locked = isinstance(error, StatementFailed) and Failure.LOCK_TIMEOUT in error.failure
-    return is_refused_dead_letter(action, error) or (locked and destination_of(action) is not None)
+    return is_refused_dead_letter(action, error) or (_is_lock_wait(error) and destination_of(action) is not None)
 
 
 def lock_released(actions: Actions, cause: BaseException) -> LeaseLost:
@@ -314,6 +317,9 @@ class LockClaim(ABC):
 
     def abandon(self) -> None:  # noqa: B027 -- optional
         """Note that the connection has been closed. Called in trio."""
+
+    async def after_lock_wait(self, actions: Actions) -> None:  # noqa: B027 -- optional
+        """Note that a settlement has given up waiting for another transaction, which is no fault of its messages."""
 
     async def claim(self, limit: int, skip: ClaimFilter) -> Sequence[ClaimedRow]:
         """Claim up to `limit` rows. After an error, nothing is held."""
@@ -591,6 +597,8 @@ class AdvisoryClaim(LockClaim):
         super().__init__(session, store.queue)
         self._store = store
         self._keys: dict[Any, Any] = {}
+        self._lock_waits: set[Verdict] = set()
+        """The verdicts of the current settlement whose cause is another transaction's lock."""
 
     async def _acquire(self, skip: ClaimFilter) -> Sequence[ClaimedRow]:
         return await self._store.acquire(self._session, self._keys, self._limit, skip)
@@ -622,7 +630,7 @@ class AdvisoryClaim(LockClaim):
     async def _settle(self, actions: Actions, rest: Sequence[ClaimedRow], then: ClaimFilter | None) -> Settled:
         if self._session.transaction_failed:  # for example by a cancel request that arrived late
             await self._session.rollback()
-        await self._conclude(await together_or_in_parts(actions, self._attempt))
+        await self._conclude(await together_or_in_parts(actions, self._attempt), actions)
         chains = self._store.claims_after_settling and self._limit == 1
         if chains and then is not None and not any(self.verdicts.values()):
             with contextlib.suppress(SessionError, LinkError):  # the next separate claim reports it
@@ -637,10 +645,26 @@ class AdvisoryClaim(LockClaim):
 
     async def _settle_blocked(self, actions: Actions, rest: Sequence[ClaimedRow]) -> Settled:
         """Do not try the halves, each of which would wait as long."""
-        await self._conclude(dict.fromkeys(actions, await self._attempt(actions)))
+        await self._conclude(dict.fromkeys(actions, await self._attempt(actions)), actions)
         return Settled(self.verdicts)
 
-    async def _conclude(self, verdicts: dict[ClaimedRow, Verdict]) -> None:
+    async def after_lock_wait(self, actions: Actions) -> None:
+        """Restore the attempts, or a lock that a trigger needs would end in a dead letter.
+
+        A row that is itself locked keeps its attempt, but claims skip it until it is free.
+        """
+        waited = {row: action for row, action in actions.items() if row.id in self._keys and row not in self.verdicts}
+        if waited and self._queue.table.attempt:
+            await self._session.rollback()
+            blocked = await super()._blocked(waited)
+            await self._store.try_refund([row for row in waited if row not in blocked], self._session)
+            await self._session.commit()
+
+    async def _conclude(self, verdicts: dict[ClaimedRow, Verdict], actions: Actions) -> None:
+        if waited := {row: actions[row] for row, verdict in verdicts.items() if verdict in self._lock_waits}:
+            with contextlib.suppress(StatementFailed):
+                await self.after_lock_wait(waited)
+        self._lock_waits.clear()
         self.verdicts = verdicts | self.verdicts
         await self._store.try_refund(refused_dead_letters(self.verdicts), self._session)
         await self._unlock([row.id for row in verdicts])
@@ -662,7 +686,12 @@ class AdvisoryClaim(LockClaim):
             return None
         self._kept_since = None
         await session.rollback()
-        return None if actions.keys() <= self.verdicts.keys() else lock_released(actions, failure)
+        if actions.keys() <= self.verdicts.keys():
+            return None
+        verdict = lock_released(actions, failure)
+        if _is_lock_wait(failure) and not isinstance(verdict, DeadLetterRefused):
+            self._lock_waits.add(verdict)
+        return verdict
 
     async def _commit_and_unlock(self, actions: Actions, *, kept: bool) -> None:
         """Settle in one round trip."""

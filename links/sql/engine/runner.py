@@ -98,13 +98,16 @@ class Runner:
         """Give the library's running statement more time, because it is making progress."""
         self._limit.deadline = min(trio.current_time() + TIMING.statement, self._limit_end)
 
-    async def run_own(self, work: Work[T]) -> T:
+    async def run_own(self, work: Work[T], on_timeout: Work[None] | None = None) -> T:
         """Run the library's own statements. If they time out, close the connection and raise `TimedOut`.
 
-        Cancellation: as for `run`.
+        `on_timeout` runs briefly before that, if the connection is still open. Cancellation: as for `run`.
         """
         with self._limited():
             return await self.run(work)
+        if on_timeout is not None and not self.session.closed:
+            with trio.move_on_after(TIMING.cancellation), contextlib.suppress(SessionError):
+                await self.run(on_timeout)
         self.close()
         raise TimedOut(too_slow())
 

@@ -145,6 +145,20 @@ async def test_a_failed_settlement_releases_the_key_and_skips_the_row_for_a_seco
 
 
 @each_dialect
+@pytest.mark.parametrize("remedy", ["DELETE FROM refusing", "UPDATE jobs SET retry_after = '2999-01-01 00:00:00'"])
+async def test_a_row_whose_settlements_keep_failing_is_reported(backend: Backend, remedy: str) -> None:
+    async def acknowledge(_: Delivery[bytes]) -> None:
+        pass
+
+    add_keyed(backend, ("a", b"bad"))
+    backend.refuse("raise", "BEFORE DELETE")
+    async with open_runtime(Subscription(queue_of(backend), acknowledge)) as runtime:
+        await until(lambda: "not today" in str(runtime.health().problems), within=20)
+        backend.run(remedy)
+        await until(lambda: not runtime.health().problems, within=20)
+
+
+@each_dialect
 async def test_a_failed_settlement_in_a_batch_affects_only_its_row(backend: Backend) -> None:
     add_keyed(backend, ("a", b"1"), ("b", b"bad"), ("c", b"3"))
     backend.refuse("raise", "BEFORE DELETE")

@@ -8,6 +8,7 @@ import trio.testing
 
 from actors import BatchSubscription, open_runtime
 from links.sql.engine.lock_holder import DedicatedHolder
+from links.sql.engine.timing import TIMING
 from settlement import Ack, Policy, Retry, RetryAfter
 from tests.support.sql_databases import sessions, terminate
 from tests.support.sql_variants import backends, cases
@@ -109,6 +110,29 @@ async def test_rows_that_are_locked_during_the_handler_do_not_hold_up_their_batc
             await runtime.wait_for("jobs", acked=40, within=20)
     assert handled.count(b"x") == 20
     assert backend.payloads() == []
+
+
+@row_by_row
+@pytest.mark.parametrize("size", [1, 2])
+async def test_waiting_for_a_lock_that_a_trigger_needs_uses_no_attempt(backend, size, monkeypatch) -> None:
+    handled = []
+
+    async def handler(batch):
+        handled.extend((each.body, each.attempt) for each in batch)
+
+    backend.add(b"bad", b"x")
+    backend.run("CREATE TABLE totals AS SELECT 0 AS n")
+    backend.create_trigger("BEFORE DELETE", "UPDATE totals SET n = n + 1")
+    policy = Policy(max_attempts=1, dead_letter="dead")
+    with backend.other_transaction() as execute:
+        execute("UPDATE totals SET n = n")
+        async with open_runtime(BatchSubscription(backend.queue(), handler, size=size, policy=policy)) as runtime:
+            monkeypatch.setattr(TIMING, "statement", 1.0)  # PostgreSQL waits for this long
+            await until(lambda: [body for body, _ in handled].count(b"bad") >= 2, within=20)
+            execute("COMMIT")
+            await until(lambda: not backend.rows(), within=20)
+    assert set(handled) == {(b"bad", 1), (b"x", 1)}
+    assert (backend.rows("dead"), backend.run("SELECT n FROM totals"), runtime.ledger("jobs").acked) == ([], [(1,)], 2)
 
 
 @backends("mariadb advisory", "mysql advisory")
