@@ -353,7 +353,8 @@ async def test_a_head_locked_by_another_transaction_is_reported_and_not_overtake
         handled.append((delivery.body, delivery.attempt))
 
     groups = [Subscription(broker.queue(fifo.table(), group=name), handler, name=name) for name in ("g", "idle")]
-    with (connect if fifo.mysql else psycopg.connect)(fifo.url, autocommit=False) as other:
+    open_connection = connect if fifo.mysql else psycopg.connect
+    with open_connection(fifo.url, autocommit=False) as other:
         other.cursor().execute("DELETE FROM jobs WHERE id = 1")
         async with open_runtime(*groups) as runtime:
             await until(lambda: "row 1 of table 'jobs' is due, but another" in problems(runtime))

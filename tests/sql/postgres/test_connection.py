@@ -238,10 +238,10 @@ async def test_a_statement_that_cannot_be_cancelled_closes_the_connection(
 ) -> None:
     monkeypatch.setattr(TIMING, "cancellation", 0.3)
 
-    async def ignore_cancel(_: TrioConnection, **__: object) -> None:
+    async def ignore_cancel(_: TrioConnection) -> None:
         await trio.lowlevel.checkpoint()
 
-    monkeypatch.setattr(TrioConnection, "cancel_safe", ignore_cancel)
+    monkeypatch.setattr(TrioConnection, "_send_cancel", ignore_cancel)
     async with opened(database) as connection:
         await run_and_cancel(connection, "SELECT pg_sleep(3600)", 0.1)
         assert connection.closed
