@@ -597,8 +597,8 @@ class AdvisoryClaim(LockClaim):
         super().__init__(session, store.queue)
         self._store = store
         self._keys: dict[Any, Any] = {}
-        self._lock_waits: set[Verdict] = set()
-        """The verdicts of the current settlement whose cause is another transaction's lock."""
+        self._lock_waits: dict[Verdict, float] = {}
+        """The verdicts of the current settlement whose cause is another transaction's lock, and their times."""
 
     async def _acquire(self, skip: ClaimFilter) -> Sequence[ClaimedRow]:
         return await self._store.acquire(self._session, self._keys, self._limit, skip)
@@ -670,6 +670,10 @@ class AdvisoryClaim(LockClaim):
         await self._unlock([row.id for row in verdicts])
 
     async def _attempt(self, actions: Actions) -> Verdict:
+        if self._lock_waits:
+            first, since = next(iter(self._lock_waits.items()))
+            if time.monotonic() > since + TIMING.statement / 2:  # a wait for each part would exceed the time limit
+                return first
         session, kept = self._session, self._kept_since is not None
         checked = self._queue.statements.schema.suppresses_writes or (kept and self._store.ack_needs_row)
         try:
@@ -690,7 +694,7 @@ class AdvisoryClaim(LockClaim):
             return None
         verdict = lock_released(actions, failure)
         if _is_lock_wait(failure) and not isinstance(verdict, DeadLetterRefused):
-            self._lock_waits.add(verdict)
+            self._lock_waits[verdict] = time.monotonic()
         return verdict
 
     async def _commit_and_unlock(self, actions: Actions, *, kept: bool) -> None:

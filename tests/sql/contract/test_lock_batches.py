@@ -113,26 +113,28 @@ async def test_rows_that_are_locked_during_the_handler_do_not_hold_up_their_batc
 
 
 @row_by_row
-@pytest.mark.parametrize("size", [1, 2])
+@pytest.mark.parametrize("size", [1, 8])
+@pytest.mark.costly
 async def test_waiting_for_a_lock_that_a_trigger_needs_uses_no_attempt(backend, size, monkeypatch) -> None:
     handled = []
 
     async def handler(batch):
         handled.extend((each.body, each.attempt) for each in batch)
 
-    backend.add(b"bad", b"x")
+    backend.add(*[b"bad"] * size, b"x")
     backend.run("CREATE TABLE totals AS SELECT 0 AS n")
     backend.create_trigger("BEFORE DELETE", "UPDATE totals SET n = n + 1")
     policy = Policy(max_attempts=1, dead_letter="dead")
     with backend.other_transaction() as execute:
         execute("UPDATE totals SET n = n")
         async with open_runtime(BatchSubscription(backend.queue(), handler, size=size, policy=policy)) as runtime:
-            monkeypatch.setattr(TIMING, "statement", 1.0)  # PostgreSQL waits for this long
-            await until(lambda: [body for body, _ in handled].count(b"bad") >= 2, within=20)
+            monkeypatch.setattr(TIMING, "statement", 1.0 if backend.postgres else 10.0)  # the others give up sooner
+            await until(lambda: [body for body, _ in handled].count(b"bad") > size, within=30)
             execute("COMMIT")
             await until(lambda: not backend.rows(), within=20)
     assert set(handled) == {(b"bad", 1), (b"x", 1)}
-    assert (backend.rows("dead"), backend.run("SELECT n FROM totals"), runtime.ledger("jobs").acked) == ([], [(1,)], 2)
+    assert (backend.rows("dead"), backend.run("SELECT n FROM totals")) == ([], [(size,)])
+    assert runtime.ledger("jobs").acked == size + 1
 
 
 @backends("mariadb advisory", "mysql advisory")
