@@ -173,14 +173,14 @@ class Equation:
 
 
 def equations(
-    lines: int, before: RowCounts, after: RowCounts, starts: Sequence[Mapping[str, Ledger]]
+    lines: int, before: RowCounts, after: RowCounts, starts: Sequence[Mapping[str, Ledger]], others: int = 0
 ) -> list[Equation]:
-    """Build the checks that compare the input file, the tables and the ledgers."""
+    """Build the checks that compare the input file, the tables and the ledgers. `others` came from other files."""
     orders = [start["orders"] for start in starts]
     dead = [start["dead_orders"] for start in starts]
     return [
         Equation(
-            (lines, "lines in the file"),
+            (lines + others, "lines in this file and earlier ones" if others else "lines in the file"),
             ((after.finished, "rows finished"), (after.dead, "rows dead"), (after.open, "rows open")),
         ),
         Equation(
@@ -240,6 +240,13 @@ def read_orders(path: Path, database: Path) -> list[tuple[str, bytes]]:
     return [(key, line) for key, line in lines if line.strip() or (key, line) in stored]
 
 
+def count_others(lines: Sequence[tuple[str, bytes]], database: Path) -> int:
+    """Count the orders that earlier runs have published from other files."""
+    with closing(sqlite3.connect(database)) as connection:
+        stored = {key for (key,) in connection.execute("SELECT id FROM orders UNION SELECT id FROM dead_orders")}
+    return len(stored - {key for key, _ in lines})
+
+
 async def publish(broker: SqlBroker, lines: Sequence[tuple[str, bytes]], database: Path) -> int:
     """Publish the lines that no earlier run has published, and return their number."""
     with closing(sqlite3.connect(database)) as connection:
@@ -290,7 +297,8 @@ async def run(
     database = folder / "orders.db"
     create_tables(database)
     lines = read_orders(orders, database)
-    before = count_rows(database)
+    before, others = count_rows(database), count_others(lines, database)
+    total = len(lines) + others
     if before.open:
         output(
             f"resuming: {before.open} orders from an earlier run are open, of which {before.in_flight} were in flight"
@@ -299,24 +307,24 @@ async def run(
     async with broker.connect():
         new = await publish(broker, lines, database)
     output(f"published {new} of {len(lines)} lines as new orders")
-    half = before.finished + (len(lines) - before.finished - before.dead) // 2
+    half = before.finished + (total - before.finished - before.dead) // 2
     starts: list[dict[str, Ledger]] = []
     if count_rows(database).done:
         output("all orders are already processed; use --fresh to start over")
     else:
         output(f"running {CONCURRENCY} concurrent handlers; the service will be cancelled halfway")
     starts.append(
-        await serve(broker, database, lambda rows: show_progress(len(lines), rows), lambda rows: rows.finished > half)
+        await serve(broker, database, lambda rows: show_progress(total, rows), lambda rows: rows.finished > half)
     )
     rows = count_rows(database)
     if not rows.done:
         output(f"cancelled with {rows.open} orders open; starting again")
-        starts.append(await serve(broker, database, lambda rows: show_progress(len(lines), rows), lambda _: False))
+        starts.append(await serve(broker, database, lambda rows: show_progress(total, rows), lambda _: False))
     after = count_rows(database)
     for number, start in enumerate(starts, 1):
         for name, ledger in start.items():
             output(f"ledger, start {number}, {name}: {ledger.deliveries}")
-    checks = equations(len(lines), before, after, starts)
+    checks = equations(len(lines), before, after, starts, others)
     for equation in checks:
         output(f"  {equation}")
     failed = [equation for equation in checks if equation.difference]

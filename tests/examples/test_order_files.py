@@ -56,6 +56,13 @@ def test_orders_publishes_each_element_of_an_array_once(tmp_path: Path) -> None:
         assert connection.execute("SELECT id, body FROM dead_orders").fetchall() == [("line-2", b'"not an order"')]
 
 
+@pytest.mark.sqlite
+def test_a_second_file_still_balances(tmp_path: Path) -> None:
+    run("orders", tmp_path, "--folder", tmp_path)
+    output = run("orders", tmp_path, "--folder", tmp_path, content=ORDER.replace("A-1", "B-1"))
+    assert "3 lines in this file and earlier ones = 2 rows finished + 1 rows dead" in output
+
+
 @pytest.mark.parametrize(
     ("content", "lines"),
     [
