@@ -111,11 +111,12 @@ class Runner:
         self.close()
         raise TimedOut(too_slow())
 
-    async def run(self, work: Work[T], *, abandon: bool = False) -> T:
+    async def run(self, work: Work[T], *, abandon: bool = False, keep_locks: bool = False) -> T:
         """Run work that uses the session.
 
         Cancellation: the running statement is interrupted, which takes at most `TIMING.cancellation`. It may or may not
-        have taken effect, and the connection may have been closed. With `abandon`, a thread is not waited for.
+        have taken effect, and the connection may have been closed. With `abandon`, a thread is not waited for. With
+        `keep_locks`, for a handler's statement, the connection is closed only if the server does not stop that.
         """
         return await work()
 
@@ -187,7 +188,7 @@ class ThreadRunner(Runner):
             if closing:
                 self.session.close()
 
-    async def run(self, work: Work[T], *, abandon: bool = False) -> T:
+    async def run(self, work: Work[T], *, abandon: bool = False, keep_locks: bool = False) -> T:
         finished, outcomes = trio.Event(), list[Any]()
 
         def done(outcome: Any) -> None:
@@ -199,20 +200,23 @@ class ThreadRunner(Runner):
             try:
                 await finished.wait()
             except trio.Cancelled:
-                await self._stop(finished, abandon=abandon)  # noqa: ASYNC102 -- shielded, with a deadline
+                await self._stop(finished, abandon=abandon, keep_locks=keep_locks)  # noqa: ASYNC102 -- shielded
                 raise
         return cast("T", outcomes[0].unwrap())
 
-    async def _stop(self, finished: trio.Event, *, abandon: bool) -> None:
+    async def _stop(self, finished: trio.Event, *, abandon: bool, keep_locks: bool) -> None:
         """Stop the running work. Cancellation: each wait is shielded for up to `TIMING.cancellation`."""
         session, on_server, silent = self.session, not (finished.is_set() or abandon), False
-        if on_server and session.in_handler and self.watched:
+        if (on_server or keep_locks) and session.in_handler and self.watched:
             # The server goes first, because only its reply tells a slow statement from a connection that is lost.
             with cleaning_up(TIMING.cancellation) as asking:
-                await self._wait_for(lambda: run_blocking(session.stop_on_server()))
+                stop = session.cancel_handler if keep_locks else session.stop_on_server
+                await self._wait_for(lambda: run_blocking(stop()))
                 asking.deadline = min(asking.deadline, trio.current_time() + TIMING.silence)
                 await finished.wait()
-            on_server, silent = False, not finished.is_set()
+                if keep_locks and not session.closed:
+                    return
+            on_server, silent = keep_locks, not finished.is_set()
         session.interrupt()
         with cleaning_up(0 if abandon else TIMING.cancellation):
             await finished.wait()
@@ -321,8 +325,8 @@ class HandlerConnection(BlockScoped):
             TransactionUsageError: The `transaction` block has ended, or the statement begins or ends a transaction.
 
         Cancellation:
-            The statement is interrupted. On MySQL and MariaDB, or if the statement writes, that rolls back the
-            transaction.
+            The statement is interrupted. On MySQL and MariaDB, or if the statement writes, the transaction's writes are
+            rolled back. A row or advisory lock is kept, unless the server does not stop the statement within 2 seconds.
         """
         return [*(await self._run(partial(self.runner.session.execute_for_handler, statement, parameters))).rows]
 
@@ -345,7 +349,7 @@ class HandlerConnection(BlockScoped):
             raise used_outside_block()
         session = self.runner.session
         try:
-            return await self.runner.run(work)
+            return await self.runner.run(work, keep_locks=not session.for_user)
         except Disconnected as error:
             raise session.driver_error(str(error)) from None
 

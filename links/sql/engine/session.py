@@ -248,6 +248,9 @@ class Session(ABC):
     async def stop_on_server(self) -> None:  # noqa: B027 -- optional
         """End the session on the server, which would otherwise finish its statement. Never raises."""
 
+    async def cancel_handler(self) -> None:  # noqa: B027 -- optional
+        """Stop only the handler's statement on the server, and refuse to commit its writes. Never raises."""
+
     # --- for `links.sql.engine.watch`, on servers only. Those that are not async are called in trio and must not block.
 
     backend = ""

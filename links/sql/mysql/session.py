@@ -254,7 +254,7 @@ class MysqlSession(Session):
         self._connection: pymysql.Connection[Any] | None = None
         self._socket: socket.socket | None = None
         """A duplicate of the driver's socket, for watching and interrupting it."""
-        self._closed = self._in_transaction = self._deadlocked = False
+        self._closed = self._in_transaction = self._deadlocked = self._cancelled = False
         self._our_settings: Sequence[str] = ()
         self._handler_settings = ""
         self._resettable = False
@@ -377,9 +377,17 @@ class MysqlSession(Session):
 
     async def stop_on_server(self) -> None:
         """The server notices a closed socket only when the statement ends."""
+        await self._kill("KILL")
+
+    async def cancel_handler(self) -> None:
+        self._cancelled = True
+        await self._kill("KILL QUERY")
+
+    async def _kill(self, command: str) -> None:
         with contextlib.closing(MysqlSession(self._url)) as other, contextlib.suppress(SessionError, LinkError):
             await other.open()
-            await (other.terminate(self) if ":" in self._host else other.batch(f"KILL {self.connection_id}"))
+            if ":" not in self._host or await other._finds(self):  # noqa: SLF001 -- the same class
+                await other.batch(f"{command} {self.connection_id}")
 
     def close(self) -> None:
         self._closed = True
@@ -484,9 +492,12 @@ class MysqlSession(Session):
         return Activity.WORKING if found.rows else Activity.IDLE
 
     async def terminate(self, other: MysqlSession) -> None:
-        """Ids start again after a restart, so an id is certain only together with the client's port."""
-        if ":" in other._host and (await self.batch(f"SELECT 1 {_SESSIONS} {other.backend}"))[0].rows:
+        if await self._finds(other):
             await self.batch(f"KILL {other.connection_id}")
+
+    async def _finds(self, other: MysqlSession) -> bool:
+        """Ids start again after a restart, so an id is certain only together with the client's port."""
+        return ":" in other._host and bool((await self.batch(f"SELECT 1 {_SESSIONS} {other.backend}"))[0].rows)
 
     # --- statements
 
@@ -602,7 +613,7 @@ class MysqlSession(Session):
             self.close()
 
     async def enter_handler(self, *first: Statement) -> Sequence[Result]:
-        self.modified, self._deadlocked = True, False
+        self.modified, self._deadlocked, self._cancelled = True, False, False
         begin = [] if self.in_transaction else [self.begin]
         results = await self.batch(*begin, *first, self._handler_settings, HANDLER_SAVEPOINT)
         self.in_handler = True
@@ -613,6 +624,11 @@ class MysqlSession(Session):
         if self._deadlocked:
             message = "a deadlock rolled back the handler's writes; the message will be redelivered"
             raise StatementFailed(message, Failure.CONFLICT | Failure.TX_ABORTED)
+        if keep and self._cancelled:  # the statement may or may not have taken effect
+            raise StatementFailed(
+                "a statement was cancelled in the handler transaction, so the handler's writes were rolled back; "
+                "return Retry() after cancelling one"
+            )
         undo = [] if keep else [f"ROLLBACK TO {HANDLER_SAVEPOINT}"]
         try:
             await self.batch(*undo, f"RELEASE {HANDLER_SAVEPOINT}", *self._our_settings, *after)
@@ -631,6 +647,12 @@ class MysqlSession(Session):
                 1213,
                 "a deadlock rolled back the handler transaction; no further statements can run in it. Let this error "
                 "propagate or return Retry()",
+            )
+        if self._cancelled:
+            raise pymysql.OperationalError(
+                INTERRUPTED,
+                "a statement was cancelled, so the handler's writes will be rolled back, and no further statements can "
+                "run in its transaction. Let this error propagate or return Retry()",
             )
         if not _DML.match(sql) or _SIDE_EFFECT.search(sql):
             self.dirty, self._resettable = True, self._resettable and not _SET_ROLE.search(sql)

@@ -189,8 +189,8 @@ async def test_cancellation_interrupts_the_statement_rolls_back_and_releases_the
     backend.run("UPDATE jobs SET lane = 'unlocked'")
 
 
-@backends("postgres lease", "postgres row lock", "sqlite")
-async def test_a_handler_timeout_interrupts_the_statement_and_rolls_back(backend: Backend) -> None:
+@backends()
+async def test_a_handler_timeout_interrupts_the_statement_and_rolls_back(backend: Backend, caplog) -> None:
     async def handler(delivery: Delivery[bytes]) -> None:
         async with transaction(delivery) as connection:
             await backend.execute(connection, NOTE, "written")
@@ -199,7 +199,44 @@ async def test_a_handler_timeout_interrupts_the_statement_and_rolls_back(backend
     subscription = Subscription(backend.queue(), handler, policy=Policy(on_error=Drop()), within=0.3)
     async with open_runtime(subscription) as runtime:
         await until(lambda: runtime.ledger("jobs").dropped)
-    assert (notes(backend), backend.rows()) == ([], [])
+    assert (notes(backend), backend.rows(), runtime.ledger("jobs").received) == ([], [], 1)
+    assert "lost the lock" not in caplog.text
+
+
+@backends()
+async def test_a_drain_during_a_statement_restores_the_last_attempt(backend: Backend, caplog) -> None:
+    started = trio.Event()
+
+    async def handler(delivery: Delivery[bytes]) -> None:
+        async with transaction(delivery) as connection:
+            started.set()
+            await connection.execute(slow_statement(backend))
+
+    subscription = Subscription(backend.queue(), handler, policy=Policy(max_attempts=1, dead_letter="dead"))
+    async with open_runtime(subscription, grace=0.1, close_timeout=30.0) as runtime:
+        await started.wait()
+    assert (runtime.ledger("jobs").unsettled, backend.row()["attempt"]) == (1, 1)
+    assert "lost the lock" not in caplog.text
+
+
+@backends("postgres", "mariadb", "mysql")
+async def test_a_handler_that_cancels_its_own_statement_commits_nothing(backend: Backend) -> None:
+    calls = []
+
+    async def handler(delivery: Delivery[bytes]) -> None:
+        calls.append(call := f"call {len(calls)}")
+        async with transaction(delivery) as connection:
+            await backend.execute(connection, NOTE, call)
+            if len(calls) == 1:
+                with trio.move_on_after(0.3):
+                    await connection.execute(slow_statement(backend))
+
+    async with open_runtime(Subscription(backend.queue(), handler)) as runtime:
+        await until(lambda: runtime.ledger("jobs").superseded)
+        if backend.leased:
+            backend.run("UPDATE jobs SET locked_until = NULL")
+        await runtime.wait_for("jobs", acked=1, within=20)
+    assert (notes(backend), backend.rows()) == (["call 1"], [])
 
 
 @backends("lease", "sqlite")
