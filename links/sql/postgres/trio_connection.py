@@ -211,7 +211,8 @@ class TrioConnection(AsyncConnection[TupleRow]):
             return
         with cleaning_up(TIMING.cancellation) as timeout:
             try:
-                await self._send_cancel()
+                with contextlib.suppress(errors.OperationalError):  # the statement may still end in time
+                    await self._send_cancel()
                 if step is not None:
                     await step.finish()
                 if self.transaction_status == TransactionStatus.ACTIVE:
@@ -321,6 +322,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
 
         Raises `psycopg.OperationalError`. Cancellation: the request may or may not have been sent. But a statement that
         no task is waiting for is stopped as in `wait`, because psycopg calls this to leave a COPY or a stream.
+        That can take `TIMING.cancellation` longer than `timeout`.
         """
         with trio.fail_after(timeout):
             try:

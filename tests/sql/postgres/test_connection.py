@@ -233,13 +233,16 @@ async def test_transactions_nest(database: str) -> None:
         assert await fetch_value(connection, "SELECT sum(n) FROM t") == 1
 
 
+@pytest.mark.parametrize("request_is", ["ignored", "refused"])
 async def test_a_statement_that_cannot_be_cancelled_closes_the_connection(
-    database: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    request_is: str, database: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(TIMING, "cancellation", 0.3)
 
     async def ignore_cancel(_: TrioConnection) -> None:
         await trio.lowlevel.checkpoint()
+        if request_is == "refused":
+            raise psycopg.OperationalError("could not send the cancel request")
 
     monkeypatch.setattr(TrioConnection, "_send_cancel", ignore_cancel)
     async with opened(database) as connection:
