@@ -16,6 +16,7 @@ over.
 from __future__ import annotations
 
 import argparse
+import hashlib
 import json
 import logging
 import sqlite3
@@ -214,12 +215,13 @@ def create_tables(database: Path) -> None:
         connection.commit()
 
 
-def row_key(line: bytes, number: int) -> str:
-    """Return the order id, or a key made from the line number if the line is invalid."""
+def row_key(line: bytes, number: int, stored: Mapping[str, bytes]) -> str:
+    """Return the order id or, if the line is invalid, a key made from its number that no other file has used."""
     try:
         return decode(line).id
     except Exception:  # noqa: BLE001 -- publish invalid lines too, so that the service dead-letters them
-        return f"line-{number}"
+        key = f"line-{number}"
+        return key if stored.get(key, line) == line else f"{key}-{hashlib.sha256(line).hexdigest()[:12]}"
 
 
 def read_lines(path: Path) -> list[bytes]:
@@ -235,9 +237,9 @@ def read_lines(path: Path) -> list[bytes]:
 def read_orders(path: Path, database: Path) -> list[tuple[str, bytes]]:
     """Return the key and body of each line. Skip a blank line unless the database already has a row for it."""
     with closing(sqlite3.connect(database)) as connection:
-        stored = set(connection.execute("SELECT id, body FROM orders UNION ALL SELECT id, body FROM dead_orders"))
-    lines = [(row_key(line, number), line) for number, line in enumerate(read_lines(path), 1)]
-    return [(key, line) for key, line in lines if line.strip() or (key, line) in stored]
+        stored = dict(connection.execute("SELECT id, body FROM orders UNION ALL SELECT id, body FROM dead_orders"))
+    lines = [(row_key(line, number, stored), line) for number, line in enumerate(read_lines(path), 1)]
+    return [(key, line) for key, line in lines if line.strip() or stored.get(key) == line]
 
 
 def count_others(lines: Sequence[tuple[str, bytes]], database: Path) -> int:
