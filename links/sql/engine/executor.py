@@ -85,6 +85,8 @@ class Job(Generic[P]):
         self.resumes = 0
         self.error: Exception | None = None
         """Why the operation did not complete. `ConnectionBroken` means that the executor has stopped."""
+        self.late = False
+        """Whether it has failed only because the database was locked or busy until its deadline."""
         self.done = trio.Event()
 
     def finish(self, error: Exception | None) -> None:
@@ -316,6 +318,7 @@ class Executor:
             self._nursery.start_soon(timer)
 
     def _late(self, job: Job[Any]) -> OperationFailed:
+        job.late = True
         why = (
             "another connection has kept the database locked for"
             if self._database_locked

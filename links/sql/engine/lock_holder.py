@@ -15,6 +15,7 @@ from links.errors import (
     ConnectionBroken,
     LeaseLost,
     LinkRefused,
+    NotApplied,
     OperationFailed,
     TransactionUsageError,
 )
@@ -30,13 +31,14 @@ from links.sql.engine.locks import (
     RowLockClaim,
     RowLockStore,
     Settled,
+    ended,
     lock_released,
     refused_dead_letters,
     together_or_in_parts,
     unconfirmed,
 )
 from links.sql.engine.runner import Runner
-from links.sql.engine.session import Disconnected, Operation, Session, SessionError
+from links.sql.engine.session import Disconnected, Operation, Session, SessionError, TimedOut
 from links.sql.engine.tables import ClaimFilter
 from links.sql.engine.timing import TIMING
 from settlement.sql import PutBack
@@ -119,7 +121,8 @@ class DedicatedHolder:
 
     @property
     def verdicts(self) -> Mapping[ClaimedRow, Verdict]:
-        return self._claim.verdicts
+        verdicts = self._claim.verdicts
+        return {row: verdicts[row] for row in ended(verdicts)}
 
     async def claim(self, limit: int, skip: ClaimFilter) -> Sequence[ClaimedRow]:
         if not self._is_usable():
@@ -160,10 +163,11 @@ class DedicatedHolder:
         then = None if self._runner.session.read_only else then
         settle = partial(self._claim.settle, actions, rest, keep=keep, then=then)
         try:
-            return await self._runner.run_own(settle, partial(self._claim.after_lock_wait, actions))
+            return await self._runner.run_own(settle, partial(self._claim.after_timeout, [*actions, *rest]))
         except Disconnected as error:
             self.close()
-            return Settled({row: self.verdicts.get(row, unconfirmed("settlement", error)) for row in actions}, rest)
+            verdicts = {row: unconfirmed("settlement", error) for row in actions} | {**self.verdicts}
+            return Settled(verdicts, rest, timed_out=isinstance(error, TimedOut))
 
     async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
         try:
@@ -257,7 +261,7 @@ class SharedHolder:
             await self.undo()
             verdicts = await together_or_in_parts(actions, self._attempt)
             await self._refund(refused_dead_letters(verdicts))
-        self._unlock(actions)
+        self._unlock(ended(verdicts))
         return Settled(verdicts)
 
     async def _attempt(self, actions: Actions) -> Verdict:
@@ -267,6 +271,8 @@ class SharedHolder:
         job = await self._execute(partial(self._store.apply, actions))
         if job.error is None:
             return None
+        if job.late:
+            return NotApplied(str(job.error))
         return unconfirmed("settlement", job.error) if job.uncertain else lock_released(actions, job.error)
 
     async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:

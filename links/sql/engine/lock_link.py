@@ -48,6 +48,7 @@ _AFTER_CONFLICT: Final = 0.01
 """How long a row is skipped at first if only a conflict prevented its settlement."""
 _CLAIMING: Final = "claiming on a dedicated connection"
 _DEAD_LETTERING, _SETTLING = "dead-lettering", "settling a redelivered row"
+_ENDED: Final = LeaseLost, SettlementUnknown
 _MAX_FAILURES: Final = 5
 """How many claims must fail in a row, on connections that work, before the link does."""
 _LARGE_CLAIMS: Final = 3
@@ -331,9 +332,11 @@ class Slot:
             self.holder.close()
             settled = Settled(self.holder.verdicts, [*self._rows.values()])
             reason = "the connection was closed because a settlement, release or rollback was interrupted"
+        elif settled.lost and self.holder.is_lost():
+            reason = "the connection was closed while another part of its batch was being settled"
         for received, row in held.items():
             verdict = request.verdicts[received] = settled.verdicts.get(row, request.verdicts[received])
-            if isinstance(verdict, (LeaseLost, TransactionEnded)):
+            if isinstance(verdict, (LeaseLost, TransactionEnded)) or (settled.timed_out and verdict is not None):
                 self._link.postpone(row.id, transient=settled.transient)
             if not isinstance(verdict, NotApplied):
                 self._end(received)
@@ -473,7 +476,7 @@ class LockLink(Link[R]):
             self._postponed.pop(row_id, None)
             if self._refusals.pop(row_id, None) is not None:
                 self._report_refusals()
-        elif isinstance(verdict, DeadLetterRefused) or (isinstance(verdict, LeaseLost) and self._failed_before(row_id)):
+        elif isinstance(verdict, DeadLetterRefused) or (isinstance(verdict, _ENDED) and self._failed_before(row_id)):
             operation = _DEAD_LETTERING if isinstance(verdict, DeadLetterRefused) else _SETTLING
             self._refusals[row_id] = operation, f"row {received.delivery.id}: {verdict}"
             self._report_refusals()

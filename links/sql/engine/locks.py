@@ -45,7 +45,7 @@ _ROLLED_BACK: Final = "the transaction was rolled back and the message will be r
 _NOT_RELOCKED: Final = (
     "the settlement failed and the row could not be locked again; another consumer may have claimed it"
 )
-_BLOCKED: Final = "another transaction has locked the row"
+_BLOCKED: Final = "another transaction has locked the row, or something that its settlement needs"
 _SAVEPOINT_PERIOD: Final = 60.0
 
 
@@ -88,6 +88,11 @@ def refused_dead_letters(verdicts: Mapping[ClaimedRow, Verdict]) -> list[Claimed
     return [row for row, verdict in verdicts.items() if isinstance(verdict, DeadLetterRefused)]
 
 
+def ended(verdicts: Mapping[ClaimedRow, Verdict]) -> list[ClaimedRow]:
+    """Return the rows whose settlement will not be retried."""
+    return [row for row, verdict in verdicts.items() if not isinstance(verdict, NotApplied)]
+
+
 def transaction_ended() -> TransactionEnded:
     """Return the verdict for a handler that ended its own transaction."""
     return TransactionEnded(
@@ -104,12 +109,14 @@ class Settled(NamedTuple):
         lost: The other rows of the claim that are no longer held.
         claimed: The rows of the next claim, or None if none was made.
         transient: Whether the failure was only a conflict, so that the rows can be claimed again soon.
+        timed_out: Whether the settlement took too long, so that its rows would probably hold up others again.
     """
 
     verdicts: Mapping[ClaimedRow, Verdict]
     lost: Sequence[ClaimedRow] = ()
     claimed: Sequence[ClaimedRow] | None = None
     transient: bool = False
+    timed_out: bool = False
 
 
 class RowLockStore(ABC, Generic[N, Q]):
@@ -290,7 +297,12 @@ async def together_or_in_parts(
 
 
 class LockClaim(ABC):
-    """The successive claims of one dedicated connection. Methods raise `Disconnected`, which ends the claim."""
+    """The successive claims of one dedicated connection. Methods raise `Disconnected`, which ends the claim.
+
+    A row is *blocked* if its settlement needs a lock that another transaction holds. The rest of its batch goes first.
+    Locks on the row itself are found beforehand. One that a trigger, foreign key or custom statement needs shows only
+    in the attempt, so the first attempt gives up after a second, and its retry looks for the blocked rows.
+    """
 
     def __init__(self, session: Session, queue: PreparedQueue[Any]) -> None:
         self._session, self._queue = session, queue
@@ -300,6 +312,10 @@ class LockClaim(ABC):
         self.verdicts: dict[ClaimedRow, Verdict] = {}
         """What is certain about the current settlement, in case it is interrupted."""
         self._known_blocked: set[ClaimedRow] = set()
+        self._impatient = False
+        """Whether the current settlement gives up after a short wait for a lock."""
+        self._gave_up: set[ClaimedRow] = set()
+        """The rows of the settlements that have done so."""
 
     @abstractmethod
     async def _acquire(self, skip: ClaimFilter) -> Sequence[ClaimedRow]: ...
@@ -318,13 +334,13 @@ class LockClaim(ABC):
     def abandon(self) -> None:  # noqa: B027 -- optional
         """Note that the connection has been closed. Called in trio."""
 
-    async def after_lock_wait(self, actions: Actions) -> None:  # noqa: B027 -- optional
-        """Note that a settlement has given up waiting for another transaction, which is no fault of its messages."""
+    async def after_timeout(self, rows: Sequence[ClaimedRow]) -> None:  # noqa: B027 -- optional
+        """Note that the claim of `rows` ends because a settlement took too long, which is no fault of theirs."""
 
     async def claim(self, limit: int, skip: ClaimFilter) -> Sequence[ClaimedRow]:
         """Claim up to `limit` rows. After an error, nothing is held."""
         self._limit, self._kept_since = limit, None
-        self.verdicts, self._known_blocked = {}, set()  # frees the previous rows
+        self.verdicts, self._known_blocked, self._gave_up = {}, set(), set()  # frees the previous rows
         await self._queue.refresh(self._session)
         return await retrying(self._session, partial(self._try_claim, skip), self._queue)
 
@@ -340,6 +356,7 @@ class LockClaim(ABC):
         self, actions: Actions, rest: Sequence[ClaimedRow], *, keep: bool, then: ClaimFilter | None
     ) -> Settled:
         """See `LockHolder.settle`."""
+        self._impatient = False
         if self._session.in_handler:
             verdict: Verdict
             transient = False
@@ -358,16 +375,64 @@ class LockClaim(ABC):
             if not self._session.in_transaction:  # otherwise the row is still held
                 await self._session.clean()
             return settled
-        if len(actions) + len(rest) > 1 and (blocked := await self._blocked(actions)):
-            return await self._settle_around(blocked, actions, rest)
+        if len(actions) + len(rest) > 1:
+            if self._gave_up:
+                self._gave_up.intersection_update([*actions, *rest])
+            self._impatient = self._may_wait_long() and any(
+                row not in self._gave_up and move_key(action) is None for row, action in actions.items()
+            )
+            if blocked := await self._blocked(actions):
+                return await self._settle_around(blocked, actions, rest)
         # A separate claim is needed to refresh the schema, take a guard or run a custom statement.
         queue = self._queue
         chained = queue.fresh and not queue.table.fifo and "claim" not in queue.spec.custom
         return await self._settle(actions, rest, then if chained else None)
 
+    def _may_wait_long(self) -> bool:
+        queue = self._queue
+        return bool(self._session.no_lock_waits and (queue.statements.schema.has_side_effects or queue.spec.custom))
+
+    async def _shorten_waits(self) -> None:
+        if self._impatient:
+            session = self._session
+            await session.batch(*(() if session.in_transaction else (session.begin,)), *session.short_lock_waits)
+
+    def _gives_up(self, actions: Actions, error: BaseException) -> bool:
+        """Return whether a failure is the short wait of an impatient settlement, whose rows must stay claimed."""
+        if gives_up := self._impatient and _is_lock_wait(error) and self.verdicts.keys().isdisjoint(actions):
+            self._gave_up.update(actions)
+        return gives_up
+
     async def _blocked(self, actions: Actions) -> list[ClaimedRow]:
+        """Return the rows that are known to be blocked. A dead letter limits its own waits."""
+        locked = await self._locked([*actions])
+        if not self._gave_up or self._session.transaction_failed:
+            return locked
+        doubtful = self._gave_up.difference(locked)
+        return locked + await self._would_wait(
+            {row: action for row, action in actions.items() if row in doubtful and move_key(action) is None}
+        )
+
+    async def _would_wait(self, actions: Actions) -> list[ClaimedRow]:
+        """Try actions without waiting, and the halves of those that fail, and roll each attempt back."""
+        session, deadline = self._session, time.monotonic() + TIMING.blocked_search
+        blocked, parts = list[ClaimedRow](), [actions] if actions else []
+        while parts and time.monotonic() < deadline:
+            part = parts.pop()
+            try:
+                async with session.atomic(discard=True):
+                    await session.batch(*session.no_lock_waits)
+                    await _apply(session, self._queue, part)
+            except (StatementFailed, LinkError) as error:
+                if len(part) > 1:
+                    parts += reversed(_halves(part))
+                elif _is_lock_wait(error):
+                    blocked += part
+        return blocked + [row for part in parts for row in part]
+
+    async def _locked(self, rows: Sequence[ClaimedRow]) -> list[ClaimedRow]:
         """Return the rows that other transactions have locked, and lock the others in the settlement's transaction."""
-        session, statements, rows = self._session, self._queue.statements, [*actions]
+        session, statements = self._session, self._queue.statements
         custom = self._queue.spec.custom.keys() - {"lock", "unlock"}
         if custom or session.transaction_failed or not statements.settle_lock:
             return []
@@ -385,12 +450,13 @@ class LockClaim(ABC):
                     break
         except StatementFailed:  # the settlement meets the same problem, and reports it
             return []
-        return rows
+        return [*rows]
 
     async def _settle_around(self, blocked: list[ClaimedRow], actions: Actions, rest: Sequence[ClaimedRow]) -> Settled:
-        """Wait for locked rows only if the claim has no others. Until then they stay claimed, to be retried."""
+        """Wait for blocked rows only if the claim has no others. Until then they stay claimed, to be retried."""
         self._known_blocked = self._known_blocked.intersection(rest).union(blocked)
         if self._known_blocked.issuperset([*actions, *rest]):
+            self._impatient = False
             return await self._settle_blocked(actions, rest)
         verdicts: dict[ClaimedRow, Verdict] = {row: NotApplied(_BLOCKED) for row in blocked}
         free = {row: action for row, action in actions.items() if row not in verdicts}
@@ -400,7 +466,7 @@ class LockClaim(ABC):
         return Settled({**settled.verdicts, **verdicts}, lost, transient=settled.transient)
 
     async def _settle_blocked(self, actions: Actions, rest: Sequence[ClaimedRow]) -> Settled:
-        """Settle rows of a claim, all of whose rows other transactions have locked."""
+        """Settle rows of a claim, all of whose rows are blocked."""
         return await self._settle(actions, rest, None)
 
     async def _commit(
@@ -459,9 +525,9 @@ class RowLockClaim(LockClaim):
         self._kept_since = None
         await self._session.rollback(*self._store.end())
 
-    async def _blocked(self, actions: Actions) -> list[ClaimedRow]:
+    async def _locked(self, rows: Sequence[ClaimedRow]) -> list[ClaimedRow]:
         statements = self._queue.statements
-        return [] if statements.settle_lock == statements.claim_lock else await super()._blocked(actions)
+        return [] if statements.settle_lock == statements.claim_lock else await super()._locked(rows)
 
     async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
         if last:  # a transaction cannot unlock only some of its rows
@@ -475,6 +541,7 @@ class RowLockClaim(LockClaim):
         if not _batchable(actions) or (fragile and time.monotonic() < self._store.savepoints_until):
             return await self._settle_in_parts(actions, rest)
         try:
+            await self._shorten_waits()
             writes = statements.settlements((row.id, action) for row, action in actions.items())
             if writes and statements.schema.suppresses_writes:
                 await _apply(session, self._queue, actions)
@@ -486,6 +553,8 @@ class RowLockClaim(LockClaim):
             return Settled(self.verdicts, claimed=await self._claimed(statements, results[-1], then))
         except StatementFailed as error:
             failure = error
+        if self._gives_up(actions, failure):
+            return await self._restart(dict.fromkeys(actions, failure), rest)
         if self._transaction_over(failure):
             return await self._abort(actions, rest, failure)
         if fragile and session.transaction_failed:
@@ -513,9 +582,12 @@ class RowLockClaim(LockClaim):
             part, failure = parts.pop(), None
             try:
                 async with self._session.atomic():
+                    await self._shorten_waits()
                     await _apply(self._session, self._queue, part)
             except (StatementFailed, LinkError) as error:
                 failure = error
+            if failure is not None and self._gives_up(actions, failure):
+                return await self._restart(dict.fromkeys(actions, failure), rest)
             if isinstance(failure, StatementFailed) and self._transaction_over(failure):
                 return await self._abort(actions, rest, failure)
             if failure is not None and len(part) > 1:
@@ -537,6 +609,8 @@ class RowLockClaim(LockClaim):
         else:
             self.verdicts.update((row, DeadLetterRefused(error)) for row, error in refused.items())
             return self._refused(held, lost)
+        if self._gives_up(actions, aborted):  # a deferred trigger was waiting
+            return await self._restart(dict.fromkeys(actions, aborted), rest)
         return await self._abort(actions, rest, aborted)
 
     def _refused(self, failures: Mapping[ClaimedRow, Exception], lost: Sequence[ClaimedRow]) -> Settled:
@@ -591,7 +665,7 @@ def _not_relocked(rows: Sequence[ClaimedRow], results: Sequence[Result]) -> list
 
 
 class AdvisoryClaim(LockClaim):
-    """A claim is a set of session locks, outside any transaction. A lock is released even if its settlement fails."""
+    """A claim is a set of session locks, outside any transaction. A lock is released if its settlement is rejected."""
 
     def __init__(self, session: Session, store: AdvisoryStore[Any, Any]) -> None:
         super().__init__(session, store.queue)
@@ -630,7 +704,7 @@ class AdvisoryClaim(LockClaim):
     async def _settle(self, actions: Actions, rest: Sequence[ClaimedRow], then: ClaimFilter | None) -> Settled:
         if self._session.transaction_failed:  # for example by a cancel request that arrived late
             await self._session.rollback()
-        await self._conclude(await together_or_in_parts(actions, self._attempt), actions)
+        await self._conclude(await together_or_in_parts(actions, self._attempt))
         chains = self._store.claims_after_settling and self._limit == 1
         if chains and then is not None and not any(self.verdicts.values()):
             with contextlib.suppress(SessionError, LinkError):  # the next separate claim reports it
@@ -645,29 +719,32 @@ class AdvisoryClaim(LockClaim):
 
     async def _settle_blocked(self, actions: Actions, rest: Sequence[ClaimedRow]) -> Settled:
         """Do not try the halves, each of which would wait as long."""
-        await self._conclude(dict.fromkeys(actions, await self._attempt(actions)), actions)
+        await self._conclude(dict.fromkeys(actions, await self._attempt(actions)))
         return Settled(self.verdicts)
 
-    async def after_lock_wait(self, actions: Actions) -> None:
+    async def after_timeout(self, rows: Sequence[ClaimedRow]) -> None:
+        over = {*ended(self.verdicts)}
+        await self._refund_waiting([row for row in rows if row.id in self._keys and row not in over])
+
+    async def _refund_waiting(self, waited: Sequence[ClaimedRow]) -> None:
         """Restore the attempts, or a lock that a trigger needs would end in a dead letter.
 
         A row that is itself locked keeps its attempt, but claims skip it until it is free.
         """
-        waited = {row: action for row, action in actions.items() if row.id in self._keys and row not in self.verdicts}
         if waited and self._queue.table.attempt:
             await self._session.rollback()
-            blocked = await super()._blocked(waited)
-            await self._store.try_refund([row for row in waited if row not in blocked], self._session)
+            locked = await self._locked(waited)
+            await self._store.try_refund([row for row in waited if row not in locked], self._session)
             await self._session.commit()
 
-    async def _conclude(self, verdicts: dict[ClaimedRow, Verdict], actions: Actions) -> None:
-        if waited := {row: actions[row] for row, verdict in verdicts.items() if verdict in self._lock_waits}:
-            with contextlib.suppress(StatementFailed):
-                await self.after_lock_wait(waited)
+    async def _conclude(self, verdicts: dict[ClaimedRow, Verdict]) -> None:
+        self.verdicts = verdicts | self.verdicts  # first, so that a timeout in what follows restores no attempt again
+        waited = [row for row in verdicts if self.verdicts[row] in self._lock_waits]
         self._lock_waits.clear()
-        self.verdicts = verdicts | self.verdicts
+        with contextlib.suppress(StatementFailed):
+            await self._refund_waiting(waited)
         await self._store.try_refund(refused_dead_letters(self.verdicts), self._session)
-        await self._unlock([row.id for row in verdicts])
+        await self._unlock([row.id for row in ended(verdicts)])
 
     async def _attempt(self, actions: Actions) -> Verdict:
         if self._lock_waits:
@@ -677,6 +754,7 @@ class AdvisoryClaim(LockClaim):
         session, kept = self._session, self._kept_since is not None
         checked = self._queue.statements.schema.suppresses_writes or (kept and self._store.ack_needs_row)
         try:
+            await self._shorten_waits()
             if _batchable(actions) and not checked and "lock" not in self._queue.spec.custom:
                 await self._commit_and_unlock(actions, kept=kept)
             else:
@@ -692,6 +770,8 @@ class AdvisoryClaim(LockClaim):
         await session.rollback()
         if actions.keys() <= self.verdicts.keys():
             return None
+        if self._gives_up(actions, failure):
+            return caused_by(NotApplied(str(failure)), failure)
         verdict = lock_released(actions, failure)
         if _is_lock_wait(failure) and not isinstance(verdict, DeadLetterRefused):
             self._lock_waits[verdict] = time.monotonic()

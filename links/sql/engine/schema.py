@@ -274,6 +274,11 @@ class TableSchema(Generic[C]):
         return self.triggers
 
     @property
+    def has_side_effects(self) -> bool:
+        """Whether a write to a row may need locks on other rows."""
+        return self.triggers
+
+    @property
     def write_hazard(self) -> str | None:
         """Why writing to this table could destroy other rows, if it could."""
         return None

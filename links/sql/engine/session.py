@@ -196,6 +196,8 @@ class Session(ABC):
     """Statements after which the open transaction waits at most a second for any lock."""
     usual_lock_waits: ClassVar[Sequence[Query]] = ()
     """Statements that undo `short_lock_waits`, unless the end of the transaction does."""
+    no_lock_waits: ClassVar[Sequence[Query]] = ()
+    """Statements after which a savepoint defers no trigger and hardly waits for locks. Needed if waits are long."""
 
     completed = 0
     """How many statements of the latest `batch` are known to have succeeded."""

@@ -28,7 +28,7 @@ from links.sql.engine.session import (
 from links.sql.engine.tables import ClaimFilter, PreparedQueue
 from links.sql.postgres import moves
 from links.sql.postgres.plans import PlanWatch
-from links.sql.postgres.session import PostgresSession, array, plain_sql, temporary_session
+from links.sql.postgres.session import DO_NOT_WAIT, PostgresSession, array, plain_sql, temporary_session
 from links.sql.postgres.statements import AdvisoryStatements, LeaseStatements, PostgresStatements, with_limit
 from links.sql.postgres.url import PostgresUrl
 from settlement.sql import SettlementAction
@@ -165,7 +165,8 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
             for index, action in enumerate(actions):
                 batches.setdefault(batch_key(action), []).append(index)
         writes = [self._settlement([actions[i] for i in each], [tokens[i] for i in each]) for each in batches.values()]
-        setup = [moves.DO_NOT_WAIT] if any(destination_of(actions[each[0]]) for each in batches.values()) else []
+        # The other settlements in the transaction must not wait for a locked dead-letter table.
+        setup = [DO_NOT_WAIT] if any(destination_of(actions[each[0]]) for each in batches.values()) else []
         await self._check_plans(session, skip)  # not earlier: the schema that `moves.fits` accepted could be replaced
         claim = [] if skip is None else self._claim(limit, skip)
         results = (await session.pipeline(*setup, *writes, *claim, binary=self.queue.statements.binary))[len(setup) :]

@@ -12,14 +12,11 @@ from typing import Any, Final, cast
 
 from links.sql.engine.codec import Token, dump_headers
 from links.sql.engine.moves import destination_of
-from links.sql.engine.session import NO_PARAMETERS, Query
 from links.sql.engine.tables import PreparedQueue
 from links.sql.postgres.catalog import FINGERPRINT, regclass
 from links.sql.postgres.statements import LeaseStatements, PostgresSchema
 from settlement.sql import RecordFailure, SettlementAction
 
-DO_NOT_WAIT: Final[Query] = "SELECT set_config('lock_timeout', '10ms', true)", NO_PARAMETERS
-"""Precedes a move, because the settlements in its transaction must not wait for a locked dead-letter table."""
 _NOT_REFERRED_TO: Final = "NOT EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgrelid = {oid} AND tgtype & 8 = 8)"
 """A foreign key puts a trigger for DELETE, which is 8 in tgtype, on the table that it refers to."""
 

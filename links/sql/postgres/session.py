@@ -39,6 +39,7 @@ from links.sql.engine.session import (
     Disconnected,
     Failure,
     Parameters,
+    Query,
     Result,
     Session,
     SessionError,
@@ -52,6 +53,7 @@ from links.sql.postgres.psycopg_internals import Ready, Wait, error_of, rows_of
 from links.sql.postgres.trio_connection import TrioConnection, dispatch_notifications, flush
 from links.sql.postgres.url import PostgresUrl
 
+DO_NOT_WAIT: Final[Query] = "SELECT set_config('lock_timeout', '10ms', true)", NO_PARAMETERS
 _OLDEST: Final = 120000
 """PostgreSQL 12 added MATERIALIZED."""
 _SETTINGS: Final = {"DateStyle": "ISO", "extra_float_digits": "3", "default_transaction_isolation": "read committed"}
@@ -163,6 +165,7 @@ class PostgresSession(Session):
     errors_abort_transaction = savepoints_release_locks = True
     begin = "BEGIN ISOLATION LEVEL READ COMMITTED"
     short_lock_waits = (("SELECT set_config('lock_timeout', '1s', true)", NO_PARAMETERS),)
+    no_lock_waits = DO_NOT_WAIT, ("SET CONSTRAINTS ALL IMMEDIATE", NO_PARAMETERS)
     connection: TrioConnection
     listens = False
     """Whether it is the listener, which has a session of its own even behind a pooler in session mode."""

@@ -192,6 +192,10 @@ class PostgresSchema(TableSchema[PostgresColumn]):
         return self.triggers or self.row_security
 
     @property
+    def has_side_effects(self) -> bool:
+        return self.triggers or self.referenced
+
+    @property
     def online_index(self) -> str:
         return "" if self.partitioned else "CONCURRENTLY "  # PostgreSQL does not support both together
 
