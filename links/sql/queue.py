@@ -14,6 +14,7 @@ import trio
 
 from links.abc import CHECKING, Link, Lost, Publisher, SettlementMode, Source, in_background
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused
+from links.sql.engine.advisory_locks import AdvisoryStore
 from links.sql.engine.codec import RowReader, load_object
 from links.sql.engine.custom import check_custom
 from links.sql.engine.database import Connections, Database, LinkContext
@@ -24,7 +25,6 @@ from links.sql.engine.lease import LeaseStore
 from links.sql.engine.lease_link import LeaseLink
 from links.sql.engine.lock_holder import DedicatedHolder, LockHolder, SharedHolder
 from links.sql.engine.lock_link import LockLink
-from links.sql.engine.locks import AdvisoryStore
 from links.sql.engine.outages import Losses, uncounted
 from links.sql.engine.polling import AUTOMATIC, PollSchedule
 from links.sql.engine.row_replay import publishable_row

@@ -13,11 +13,12 @@ from typing import Any, ClassVar, Final, Protocol, TypeAlias
 import trio
 
 from links.errors import ConnectionBroken, LinkRefused
+from links.sql.engine.advisory_locks import AdvisoryStore
 from links.sql.engine.catalog import Catalog
 from links.sql.engine.executor import Executor
 from links.sql.engine.lease import LeaseStore
-from links.sql.engine.locks import AdvisoryStore, RowLockStore
 from links.sql.engine.publish import Inserter
+from links.sql.engine.row_locks import RowLockStore
 from links.sql.engine.runner import HandlerConnection, Runner, connect
 from links.sql.engine.session import Result, Session, SessionError
 from links.sql.engine.statements import QueueSpec

@@ -11,32 +11,20 @@ from typing import Any, Final, Protocol, TypeVar
 import trio
 
 from links.abc import Verdict, cleaning_up
-from links.errors import (
-    ConnectionBroken,
-    LeaseLost,
-    LinkRefused,
-    NotApplied,
-    OperationFailed,
-    TransactionUsageError,
+from links.errors import ConnectionBroken, LeaseLost, LinkRefused, NotApplied, OperationFailed, TransactionUsageError
+from links.sql.engine.advisory_locks import (
+    AdvisoryClaim,
+    AdvisoryStore,
+    lock_released,
+    refused_dead_letters,
+    together_or_in_parts,
 )
 from links.sql.engine.codec import ClaimedRow
 from links.sql.engine.dialect import Dialect
 from links.sql.engine.executor import Call, Executor, Job
 from links.sql.engine.handler_tx import HandlerTransaction, LinkPool
-from links.sql.engine.locks import (
-    Actions,
-    AdvisoryClaim,
-    AdvisoryStore,
-    LockClaim,
-    RowLockClaim,
-    RowLockStore,
-    Settled,
-    ended,
-    lock_released,
-    refused_dead_letters,
-    together_or_in_parts,
-    unconfirmed,
-)
+from links.sql.engine.locks import Actions, LockClaim, Settled, ended, unconfirmed
+from links.sql.engine.row_locks import RowLockClaim, RowLockStore
 from links.sql.engine.runner import Runner
 from links.sql.engine.session import Disconnected, Operation, Session, SessionError, TimedOut
 from links.sql.engine.tables import ClaimFilter

@@ -9,9 +9,10 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Self
 
 from links.errors import LinkError
+from links.sql.engine.advisory_locks import AdvisoryStore
 from links.sql.engine.codec import ClaimedRow, Token
 from links.sql.engine.lease import LeaseStore
-from links.sql.engine.locks import AdvisoryStore, RowLockStore
+from links.sql.engine.row_locks import RowLockStore
 from links.sql.engine.session import (
     Failure,
     NoRowsAffected,

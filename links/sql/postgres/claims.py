@@ -8,11 +8,12 @@ from operator import length_hint
 from typing import Any, Final
 
 from links.errors import LinkError, OperationFailed
+from links.sql.engine.advisory_locks import ATTEMPT_SUPPRESSED, AdvisoryStore
 from links.sql.engine.codec import ClaimedRow, Token
 from links.sql.engine.custom import custom_lock
 from links.sql.engine.lease import LeaseStore, batch_key
-from links.sql.engine.locks import ATTEMPT_SUPPRESSED, AdvisoryStore, RowLockStore
 from links.sql.engine.moves import destination_of
+from links.sql.engine.row_locks import RowLockStore
 from links.sql.engine.session import (
     Disconnected,
     Failure,

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from links.errors import LinkRefused
+from links.sql.engine.advisory_locks import ATTEMPT_SUPPRESSED, AdvisoryStore
 from links.sql.engine.codec import ClaimedRow, Token
 from links.sql.engine.lease import LeaseStore
-from links.sql.engine.locks import ATTEMPT_SUPPRESSED, AdvisoryStore
 from links.sql.engine.session import Busy, NoRowsAffected, Parameters, Query, Result, StatementFailed
 from links.sql.engine.tables import ClaimFilter, PreparedQueue
 from links.sql.sqlite.catalog import canonical_name

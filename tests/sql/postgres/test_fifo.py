@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from links.errors import LinkRefused
-from links.sql.engine.locks import RowLockClaim
+from links.sql.engine.row_locks import RowLockClaim
 from links.sql.engine.timing import TIMING
 from links.sql.postgres.claims import PostgresLeases
 from links.sql.postgres.session import PostgresSession

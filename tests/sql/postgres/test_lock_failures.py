@@ -16,7 +16,7 @@ from actors import BatchSubscription, Runtime, Subscription, open_runtime
 from links.abc import Link, Received
 from links.errors import LeaseLost, LinkRefused, NotApplied, SettlementUnknown
 from links.sql import AdvisoryLock, RowLock, SqlBroker, SqlQueue, Table
-from links.sql.engine.locks import RowLockClaim
+from links.sql.engine.row_locks import RowLockClaim
 from links.sql.engine.session import StatementFailed
 from links.sql.engine.timing import TIMING
 from links.sql.postgres.claims import PostgresRowLocks
