@@ -119,7 +119,7 @@ class Received(Generic[R]):
         claim: An object shared by deliveries that one commit settles. A batch never mixes claims. After the first such
             delivery, `Link.receive` is called only with room for a whole batch. None if the delivery is settled
             independently.
-        interrupted: Whether a drain cancelled the handler on the message's last attempt, or on a later one.
+        interrupted: Whether a drain's grace period ended during the message's last attempt, or a later one.
         sent_with: Private state of the runtime, for a settlement that the broker has yet to confirm.
     """
 

@@ -15,6 +15,7 @@ its ledger entry. Only the methods of `InFlight` change a delivery's state:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, KeysView, Sequence
 from typing import Any, Protocol
 
@@ -69,6 +70,8 @@ class InFlight:
         self.default_status = default_status
         self.needs_confirmation = False
         """The value of `Link.proves`."""
+        self.last_attempt = math.inf
+        """The policy's `max_attempts`."""
         self._forget: Callable[[Received[Any]], None]
         self._will_handle_again: Callable[[Received[Any]], None]
         self.now = trio.lowlevel.current_clock().current_time
@@ -179,6 +182,11 @@ class InFlight:
                 self._states[received], received.started = None, False
                 self._will_handle_again(received)
         self._wake()  # a pause may be waiting for them
+
+    def interrupt(self) -> None:
+        """Note that a drain's grace period is over. That costs no message its last attempt, even in its settlement."""
+        for received in self._states:
+            received.interrupted = received.delivery.attempt >= self.last_attempt
 
     def hand_over(self, received: Received[Any], holder: Holder) -> bool:
         """Give a delivery to another holder. Return False if it has been revoked."""

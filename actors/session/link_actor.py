@@ -147,6 +147,7 @@ class LinkActor:
         default_status = FinalStatus.REFUSED if source.at_most_once else FinalStatus.UNSETTLED
         held = source.held if isinstance(source.held, int) else None  # an older transport may use this name itself
         self.in_flight = InFlight(limit, services.recorder, services.timer, default_status, held)
+        self.in_flight.last_attempt = subscription.policy.max_attempts or math.inf
         self._keeper = None
         if source.lease is not None:
             self._keeper = LeaseKeeper(
@@ -451,6 +452,7 @@ class LinkActor:
         await self._drain.requested.wait()
         self._end(Ending.DRAINED)
         await self._drain.grace_over.wait()
+        self.in_flight.interrupt()
         for worker in self._workers:
             worker.stop()
 

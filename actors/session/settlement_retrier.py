@@ -109,6 +109,8 @@ class SettlementRetrier:
     def _abandon_stale(self) -> None:
         """Abandon revoked deliveries, those that were set aside once closed, and all once the grace period is over."""
         over, in_flight = self._drain.grace_over.is_set(), self._in_flight
+        if over and self._retries:
+            in_flight.interrupt()  # the link actor may not have woken yet
         unwanted = in_flight.aside if self._closed else ()
         for received in [each for each in self._retries if over or each not in in_flight.open or each in unwanted]:
             del self._retries[received]

@@ -168,8 +168,6 @@ class Worker:
                 CONSEQUENCES[self._in_flight.default_status],
                 extra=self._log_fields(self._current),
             )
-            for received in self._current:
-                received.interrupted = received.delivery.attempt >= self._last_attempt
         self._cancel_scope()
 
     def _cancel_scope(self) -> None:

@@ -198,7 +198,8 @@ class History(ABC):
     def on_returned(self, message: Hashable, why: str, *, spent: bool = True) -> None:
         record = self.present[message]
         self.check(record.action is None and not record.returned, f"returned twice, or after it was settled: {record}")
-        spared = record.ending is INTERRUPTED and record.attempt >= (record.rules.max_attempts or math.inf)
+        overdue = record.by is not None and trio.current_time() >= record.by.until - 1e-6
+        spared = (record.ending is INTERRUPTED or overdue) and record.attempt >= (record.rules.max_attempts or math.inf)
         self.check(
             spent or spared or not record.calls or record.taken_back,
             f"handled, but not counted as an attempt: {record}",

@@ -178,6 +178,8 @@ class Run:
                             await self.block(client, runtime)
                     finally:
                         runtime.drain()
+                        drained_at = self.interrupted_at if self.action == "drain" else math.inf
+                        self.history.named("first").until = min(drained_at, trio.current_time()) + case.grace
         finally:
             self.history.ledgers["first"] = runtime.ledger("first")
 
