@@ -115,14 +115,14 @@ class AdvisoryStore(ABC, Generic[N, Q]):
     async def verify(self, session: N, row: ClaimedRow) -> None:
         """Raise `NoRowsAffected` if a row is known to have changed since it was claimed."""
 
-    async def apply(self, actions: Actions, session: N) -> None:
+    async def apply(self, actions: Actions, session: N, *, impatient: bool = False) -> None:
         """Apply actions in the open transaction, without releasing their locks. The caller rolls back errors."""
         if self.queue.catalog.cheap_fingerprint:
             await self.queue.refresh(session)
         writes = _writes(actions)
         for row in writes:
             await self.verify(session, row)
-        await apply_actions(session, self.queue, writes)
+        await apply_actions(session, self.queue, writes, impatient=impatient)
 
     async def refund(self, rows: Sequence[ClaimedRow], session: N) -> None:
         """Restore the attempts of rows that no handler has seen, or that could not be dead-lettered."""
@@ -188,7 +188,12 @@ class AdvisoryClaim(LockClaim):
 
     async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
         await self._session.rollback()
-        await self._store.try_refund([row for row, counts in rows.items() if not counts], self._session)
+        uncounted = [row for row, counts in rows.items() if not counts or row in self._gave_up]
+        if self._known_blocked:
+            with contextlib.suppress(SessionError):
+                await self._refund_waiting(uncounted)
+        else:
+            await self._store.try_refund(uncounted, self._session)
         await self._unlock([row.id for row in rows], everything=last)
 
     async def _settle(self, actions: Actions, rest: Sequence[ClaimedRow], then: ClaimFilter | None) -> Settled:
@@ -250,7 +255,7 @@ class AdvisoryClaim(LockClaim):
             else:
                 if not session.in_transaction:
                     await session.batch(session.begin)
-                await self._store.apply(actions, session)
+                await self._store.apply(actions, session, impatient=self._impatient)
                 await self._commit(actions, (), ())
         except (StatementFailed, LinkError) as error:
             failure = error

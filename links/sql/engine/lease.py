@@ -95,6 +95,8 @@ class LeaseStore(ABC, Generic[N, Q]):
     """How many dead letters share a transaction. It follows how long they take, which triggers and payloads decide."""
     moves_resume_at = -math.inf
     """Until this `time.monotonic`, moves to a table fail at once, since each would keep other settlements waiting."""
+    waits_resume_at = -math.inf
+    """Until then, `lock_waits` allows hardly any, so that the halves of a batch that met a lock fail quickly."""
 
     def __init__(self, queue: PreparedQueue[Q]) -> None:
         self.queue, self.duration = queue, lease_of(queue.spec.strategy)
@@ -123,6 +125,15 @@ class LeaseStore(ABC, Generic[N, Q]):
     @abstractmethod
     async def settle(self, session: N, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> Collection[int]:
         """Apply single-statement actions with the same `batch_key`. Returns the rows that were changed."""
+
+    def lock_waits(self, session: N) -> Sequence[Query]:
+        """Return what must start a settlement's transaction, so that no lock holds up the queue for long."""
+        return ()
+
+    def note_failure(self, error: StatementFailed) -> None:
+        """Note that a write has failed."""
+        if Failure.LOCK_TIMEOUT in error.failure and (now := time.monotonic()) >= self.waits_resume_at:
+            self.waits_resume_at = now + TIMING.blocked_search
 
     def finish_or_fail(self, token: Token) -> str | None:
         """Return a statement that finishes one row or else fails, so that a COMMIT can share its round trip."""
@@ -232,14 +243,14 @@ async def _apply(
         store.settlements.record([actions[index] for index in changed], time.monotonic() - started)
         return changed
     if isinstance(action, Custom):
-        async with session.atomic_after(store.lock_statement(tokens)) as (result,):
-            if locked := store.locked(result, tokens):
+        async with session.atomic_after(store.lock_statement(tokens), *store.lock_waits(session)) as results:
+            if locked := store.locked(results[0], tokens):
                 await settle_custom(session, store.queue, tokens[0], action)
         return locked
     by_token = dict(zip(tokens, actions, strict=True))
     try:
         if (table := destination_of(action)) is None or session.in_transaction:
-            done = {*await _LeasedDeadLettering(store, by_token).run(session)}
+            done = {*await _LeasedDeadLettering(store, by_token, store.lock_waits(session)).run(session)}
         else:
             done = {*await _move_unless_locked(session, store, by_token, table)}
     finally:
@@ -452,7 +463,7 @@ class _RowOperation(Operation):
                     return
             failure: StatementFailed = RowLocked()
         except StatementFailed as error:
-            failure = error
+            self._store.note_failure(failure := error)
         batch = [received for received in batch if received not in self.results]
         if len(batch) == 1 or isinstance(failure, RowLocked | EveryRowFails) or Failure.CONFLICT in failure.failure:
             self.results.update(dict.fromkeys(batch, failure))
@@ -536,12 +547,16 @@ class Settle(_RowOperation):
         quick = [each for each in self.deliveries if each not in slow] if slow else self.deliveries
         together = fresh and self._store.settlements.fit(map(self.actions.__getitem__, quick))
         if claim is not None and together and "claim" not in self._store.queue.spec.custom:
-            with contextlib.suppress(StatementFailed, LinkError):  # the steps below report it
+            try:
                 await self._store.queue.refresh(session)
                 if not slow or self._moves_in_one_statement(slow):
                     await self._settle_together(session, self.deliveries, claim)
                 elif quick:
                     await self._settle_together(session, quick, None)
+            except StatementFailed as error:  # the steps below report it
+                self._store.note_failure(error)
+            except LinkError:
+                pass
             self._writing = []
         if len(self.results) < len(self.deliveries):
             await self._complete_all(session, [*quick, *slow])

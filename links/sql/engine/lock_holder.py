@@ -171,7 +171,7 @@ class DedicatedHolder:
             raise TransactionUsageError(CONNECTION_CLOSED)
         try:
             if not session.in_handler:
-                await self._runner.run_own(session.enter_handler)
+                await self._runner.run_own(session.enter_handler, keep_locks=True)
         except SessionError as error:
             raise OperationFailed(f"cannot begin the handler transaction: {error}") from error.__cause__
         self._handler_connection = self._dialect.handler_connection(self._runner)

@@ -104,8 +104,13 @@ def batchable(actions: Actions) -> bool:
     return not any(isinstance(action, (MoveToTable, Custom, RecordFailure)) for action in actions.values())
 
 
-async def apply_actions(session: Session, queue: PreparedQueue[Any], actions: Actions) -> None:
-    """Apply actions in the open transaction. The caller rolls back errors."""
+async def apply_actions(
+    session: Session, queue: PreparedQueue[Any], actions: Actions, *, impatient: bool = False, trial: bool = False
+) -> None:
+    """Apply actions in the open transaction. The caller rolls back errors, and all of a `trial`.
+
+    With either option, the caller has limited the waits for locks.
+    """
     statements: Statements[Any] = queue.statements
     plain: list[tuple[Any, SettlementAction]] = []
     moves: dict[Hashable, dict[Token, SettlementAction]] = {}
@@ -120,7 +125,10 @@ async def apply_actions(session: Session, queue: PreparedQueue[Any], actions: Ac
         else:
             plain.append((row.id, action))
     for batch in moves.values():
-        await _dead_letter(session, queue, batch)
+        if impatient or trial:
+            await DeadLettering(queue, batch).run(session, quiet=trial)
+        else:
+            await _dead_letter(session, queue, batch)
     if writes := statements.settlements(plain):
         counts = [result.rowcount for result in await session.batch(*writes)]
         if counts != [len(parameters["ids"]) for _, parameters in writes]:
@@ -157,8 +165,8 @@ class LockClaim(ABC):
     """The successive claims of one dedicated connection. Methods raise `Disconnected`, which ends the claim.
 
     A row is *blocked* if its settlement needs a lock that another transaction holds. The rest of its batch goes first.
-    Locks on the row itself are found beforehand. One that a trigger, foreign key or custom statement needs shows only
-    in the attempt, so the first attempt gives up after a second, and its retry looks for the blocked rows.
+    Locks on the row itself are found beforehand. One that a trigger, foreign key, custom statement or dead letter needs
+    shows only in the attempt, so the first attempt gives up after a second, and its retry looks for the blocked rows.
     """
 
     def __init__(self, session: Session, queue: PreparedQueue[Any]) -> None:
@@ -192,7 +200,7 @@ class LockClaim(ABC):
         """Note that the connection has been closed. Called in trio."""
 
     async def after_timeout(self, rows: Sequence[ClaimedRow]) -> None:  # noqa: B027 -- optional
-        """Note that the claim of `rows` ends because a settlement took too long, which is no fault of theirs."""
+        """Note that the claim of `rows` ends because a settlement was cut short, which is no fault of theirs."""
 
     async def claim(self, limit: int, skip: ClaimFilter) -> Sequence[ClaimedRow]:
         """Claim up to `limit` rows. After an error, nothing is held."""
@@ -233,11 +241,10 @@ class LockClaim(ABC):
                 await self._session.clean()
             return settled
         if len(actions) + len(rest) > 1:
-            if self._gave_up:
+            if self._gave_up or self._known_blocked:
                 self._gave_up.intersection_update([*actions, *rest])
-            self._impatient = self._may_wait_long() and any(
-                row not in self._gave_up and move_key(action) is None for row, action in actions.items()
-            )
+                self._known_blocked.intersection_update([*actions, *rest])
+            self._impatient = self._may_wait_long(actions) and not self._gave_up.issuperset(actions)
             if blocked := await self._blocked(actions):
                 return await self._settle_around(blocked, actions, rest)
         # A separate claim is needed to refresh the schema, take a guard or run a custom statement.
@@ -245,9 +252,9 @@ class LockClaim(ABC):
         chained = queue.fresh and not queue.table.fifo and "claim" not in queue.spec.custom
         return await self._settle(actions, rest, then if chained else None)
 
-    def _may_wait_long(self) -> bool:
-        queue = self._queue
-        return bool(self._session.no_lock_waits and (queue.statements.schema.has_side_effects or queue.spec.custom))
+    def _may_wait_long(self, actions: Actions) -> bool:
+        schema = self._queue.statements.schema
+        return bool(self._session.no_lock_waits) and (schema.has_side_effects or not batchable(actions))
 
     async def _shorten_waits(self) -> None:
         if self._impatient:
@@ -261,30 +268,37 @@ class LockClaim(ABC):
         return gives_up
 
     async def _blocked(self, actions: Actions) -> list[ClaimedRow]:
-        """Return the rows that are known to be blocked. A dead letter limits its own waits."""
+        """Return the rows that must wait, and update `_known_blocked`."""
         locked = await self._locked([*actions])
-        if not self._gave_up or self._session.transaction_failed:
+        if not (locked or self._gave_up or self._known_blocked):
             return locked
-        doubtful = self._gave_up.difference(locked)
-        return locked + await self._would_wait(
-            {row: action for row, action in actions.items() if row in doubtful and move_key(action) is None}
-        )
+        doubtful = set[ClaimedRow]() if self._session.transaction_failed else self._gave_up.difference(locked)
+        self._known_blocked = self._known_blocked.difference(actions.keys() - doubtful).union(locked)
+        return locked + await self._would_wait({row: action for row, action in actions.items() if row in doubtful})
 
     async def _would_wait(self, actions: Actions) -> list[ClaimedRow]:
-        """Try actions without waiting, and the halves of those that fail, and roll each attempt back."""
-        session, deadline = self._session, time.monotonic() + TIMING.blocked_search
-        blocked, parts = list[ClaimedRow](), [actions] if actions else []
+        """Try actions without waiting, and the halves of those that fail, and roll each attempt back.
+
+        The rows that there is no time for wait too, and the next search starts with them.
+        """
+        session, known, deadline = self._session, self._known_blocked, time.monotonic() + TIMING.blocked_search
+        groups = ({row: each for row, each in actions.items() if (row in known) is was} for was in (True, False))
+        blocked, parts = list[ClaimedRow](), list[Actions](filter(None, groups))
         while parts and time.monotonic() < deadline:
             part = parts.pop()
             try:
                 async with session.atomic(discard=True):
-                    await session.batch(*session.no_lock_waits)
-                    await apply_actions(session, self._queue, part)
+                    await session.batch(*session.no_lock_waits, "SET CONSTRAINTS ALL IMMEDIATE")
+                    await apply_actions(session, self._queue, part, trial=True)
             except (StatementFailed, LinkError) as error:
                 if len(part) > 1:
                     parts += reversed(in_halves(part))
-                elif is_lock_wait(error):
+                    continue
+                if is_lock_wait(error):
                     blocked += part
+                    known.update(part)
+                    continue
+            known.difference_update(part)
         return blocked + [row for part in parts for row in part]
 
     async def _locked(self, rows: Sequence[ClaimedRow]) -> list[ClaimedRow]:
@@ -311,7 +325,6 @@ class LockClaim(ABC):
 
     async def _settle_around(self, blocked: list[ClaimedRow], actions: Actions, rest: Sequence[ClaimedRow]) -> Settled:
         """Wait for blocked rows only if the claim has no others. Until then they stay claimed, to be retried."""
-        self._known_blocked = self._known_blocked.intersection(rest).union(blocked)
         if self._known_blocked.issuperset([*actions, *rest]):
             self._impatient = False
             return await self._settle_blocked(actions, rest)

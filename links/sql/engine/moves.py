@@ -117,10 +117,10 @@ class DeadLettering:
         if (await session.execute(*statement)).rowcount != len(tokens):
             raise NoRowsAffected(SUPPRESSED)
 
-    async def run(self, session: Session) -> Sequence[Token]:
+    async def run(self, session: Session, *, quiet: bool = False) -> Sequence[Token]:
         """Dead-letter the rows that are still held, and return them. Joins an open transaction.
 
-        After `StatementFailed` nothing is written.
+        After `StatementFailed` nothing is written. Pass `quiet` if the caller will roll back, to log nothing.
         """
         nested, without_record = session.in_transaction, None
         done: Sequence[Token] = ()
@@ -147,7 +147,7 @@ class DeadLettering:
                 raise failure
         if without_record is not None and done:
             self._warnings.append(self._no_record(done[0].id, without_record))
-        for line in self._warnings:
+        for line in () if quiet else self._warnings:
             self._queue.warn("%s: %s", self._queue.spec, line)
         return done
 

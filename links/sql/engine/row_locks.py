@@ -169,7 +169,7 @@ class RowLockClaim(LockClaim):
             try:
                 async with self._session.atomic():
                     await self._shorten_waits()
-                    await apply_actions(self._session, self._queue, part)
+                    await apply_actions(self._session, self._queue, part, impatient=self._impatient)
             except (StatementFailed, LinkError) as error:
                 failure = error
             if failure is not None and self._gives_up(actions, failure):

@@ -98,16 +98,20 @@ class Runner:
         """Give the library's running statement more time, because it is making progress."""
         self._limit.deadline = min(trio.current_time() + TIMING.statement, self._limit_end)
 
-    async def run_own(self, work: Work[T], on_timeout: Work[None] | None = None) -> T:
+    async def run_own(self, work: Work[T], on_timeout: Work[None] | None = None, *, keep_locks: bool = False) -> T:
         """Run the library's own statements. If they time out, close the connection and raise `TimedOut`.
 
-        `on_timeout` runs briefly before that, if the connection is still open. Cancellation: as for `run`.
+        Cancellation: as for `run`. After that or a timeout, `on_timeout` is shielded for up to `TIMING.cancellation`,
+        if the connection is still open.
         """
         with self._limited():
-            return await self.run(work)
-        if on_timeout is not None and not self.session.closed:
-            with trio.move_on_after(TIMING.cancellation), contextlib.suppress(SessionError):
-                await self.run(on_timeout)
+            try:
+                return await self.run(work, keep_locks=keep_locks)
+            except trio.Cancelled:
+                if on_timeout is not None and not self.session.closed:
+                    with cleaning_up(TIMING.cancellation), contextlib.suppress(SessionError):
+                        await self.run(on_timeout)  # noqa: ASYNC102 -- shielded, with a deadline
+                raise
         self.close()
         raise TimedOut(too_slow())
 
@@ -116,7 +120,7 @@ class Runner:
 
         Cancellation: the running statement is interrupted, which takes at most `TIMING.cancellation`. It may or may not
         have taken effect, and the connection may have been closed. With `abandon`, a thread is not waited for. With
-        `keep_locks`, for a handler's statement, the connection is closed only if the server does not stop that.
+        `keep_locks`, for work in a handler's task, the connection is closed only if that work does not end soon.
         """
         return await work()
 
@@ -196,11 +200,16 @@ class ThreadRunner(Runner):
             finished.set()
 
         async with self._mutex:
+            entering = keep_locks and not self.session.in_handler
             self._in_thread(partial(self._call, work), done)
             try:
                 await finished.wait()
             except trio.Cancelled:
-                await self._stop(finished, abandon=abandon, keep_locks=keep_locks)  # noqa: ASYNC102 -- shielded
+                if entering:  # the statements that begin a handler transaction wait for no lock
+                    with cleaning_up(TIMING.silence):
+                        await finished.wait()  # noqa: ASYNC102 -- shielded, with a deadline
+                if not (entering and finished.is_set()):
+                    await self._stop(finished, abandon=abandon, keep_locks=keep_locks)  # noqa: ASYNC102 -- the same
                 raise
         return cast("T", outcomes[0].unwrap())
 

@@ -197,7 +197,7 @@ class Session(ABC):
     usual_lock_waits: ClassVar[Sequence[Query]] = ()
     """Statements that undo `short_lock_waits`, unless the end of the transaction does."""
     no_lock_waits: ClassVar[Sequence[Query]] = ()
-    """Statements after which a savepoint defers no trigger and hardly waits for locks. Needed if waits are long."""
+    """Statements after which the open transaction hardly waits for locks. Needed only if it usually waits long."""
 
     completed = 0
     """How many statements of the latest `batch` are known to have succeeded."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import math
+import time
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from operator import length_hint
 from typing import Any, Final
@@ -27,13 +29,15 @@ from links.sql.engine.session import (
     caused_by,
 )
 from links.sql.engine.tables import ClaimFilter, PreparedQueue
+from links.sql.engine.timing import TIMING
 from links.sql.postgres import moves
 from links.sql.postgres.plans import PlanWatch
-from links.sql.postgres.session import DO_NOT_WAIT, PostgresSession, array, plain_sql, temporary_session
+from links.sql.postgres.session import PostgresSession, array, plain_sql, temporary_session
 from links.sql.postgres.statements import AdvisoryStatements, LeaseStatements, PostgresStatements, with_limit
 from links.sql.postgres.url import PostgresUrl
 from settlement.sql import SettlementAction
 
+_LOCK_TIMEOUT: Final = "SELECT set_config('lock_timeout', %(limit)s, true)"
 _RESULT_BYTES: Final = 16 * 2**20
 """How much payload one lease statement should return. libpq keeps a copy of it all until the last row is read."""
 _LOOKAHEAD: Final = 15
@@ -140,7 +144,19 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         self, session: PostgresSession, actions: Sequence[SettlementAction], tokens: Sequence[Token]
     ) -> Collection[int]:
         await self._check_plans(session)
-        return _changed(await session.execute(*self._settlement(actions, tokens)))
+        settlement = self._settlement(actions, tokens)
+        if setup := self.lock_waits(session):
+            return _changed((await session.pipeline_and_commit(*setup, settlement))[-1])
+        return _changed(await session.execute(*settlement))
+
+    def lock_waits(self, session: PostgresSession) -> Sequence[Query]:
+        """The built-in statements skip locked rows, but a trigger, foreign key or custom statement would wait."""
+        queue = self.queue
+        if not (queue.statements.schema.has_side_effects or queue.spec.custom) or session.in_transaction:
+            return ()
+        if time.monotonic() < self.waits_resume_at:
+            return session.no_lock_waits
+        return [(_LOCK_TIMEOUT, {"limit": str(math.ceil(1000 * min(TIMING.settlement_turn, self.duration / 6)))})]
 
     def finish_or_fail(self, token: Token) -> str | None:
         sql = self.queue.statements.finish_or_fail
@@ -167,10 +183,12 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
                 batches.setdefault(batch_key(action), []).append(index)
         writes = [self._settlement([actions[i] for i in each], [tokens[i] for i in each]) for each in batches.values()]
         # The other settlements in the transaction must not wait for a locked dead-letter table.
-        setup = [DO_NOT_WAIT] if any(destination_of(actions[each[0]]) for each in batches.values()) else []
+        moving = any(destination_of(actions[each[0]]) for each in batches.values())
+        setup = session.no_lock_waits if moving else self.lock_waits(session)
         await self._check_plans(session, skip)  # not earlier: the schema that `moves.fits` accepted could be replaced
         claim = [] if skip is None else self._claim(limit, skip)
-        results = (await session.pipeline(*setup, *writes, *claim, binary=self.queue.statements.binary))[len(setup) :]
+        send = session.pipeline_and_commit if setup and not moving else session.pipeline
+        results = (await send(*setup, *writes, *claim, binary=self.queue.statements.binary))[len(setup) :]
         changed = [each[i] for each, result in zip(batches.values(), results, strict=False) for i in _changed(result)]
         with contextlib.suppress(StatementFailed):  # the settlement is committed; unverified leases just expire
             return changed, await self._claimed(session, results[len(writes) :]) if claim else None

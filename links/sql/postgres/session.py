@@ -39,7 +39,6 @@ from links.sql.engine.session import (
     Disconnected,
     Failure,
     Parameters,
-    Query,
     Result,
     Session,
     SessionError,
@@ -53,7 +52,6 @@ from links.sql.postgres.psycopg_internals import Ready, Wait, error_of, rows_of
 from links.sql.postgres.trio_connection import TrioConnection, dispatch_notifications, flush
 from links.sql.postgres.url import PostgresUrl
 
-DO_NOT_WAIT: Final[Query] = "SELECT set_config('lock_timeout', '10ms', true)", NO_PARAMETERS
 _OLDEST: Final = 120000
 """PostgreSQL 12 added MATERIALIZED."""
 _SETTINGS: Final = {"DateStyle": "ISO", "extra_float_digits": "3", "default_transaction_isolation": "read committed"}
@@ -165,7 +163,7 @@ class PostgresSession(Session):
     errors_abort_transaction = savepoints_release_locks = True
     begin = "BEGIN ISOLATION LEVEL READ COMMITTED"
     short_lock_waits = (("SELECT set_config('lock_timeout', '1s', true)", NO_PARAMETERS),)
-    no_lock_waits = DO_NOT_WAIT, ("SET CONSTRAINTS ALL IMMEDIATE", NO_PARAMETERS)
+    no_lock_waits = (("SELECT set_config('lock_timeout', '10ms', true)", NO_PARAMETERS),)
     connection: TrioConnection
     listens = False
     """Whether it is the listener, which has a session of its own even behind a pooler in session mode."""
@@ -382,6 +380,16 @@ class PostgresSession(Session):
                 self.close()
             raise self._translate(error) from error
 
+    async def pipeline_and_commit(self, *statements: tuple[str, Parameters], binary: bool = False) -> list[Result]:
+        """Like `pipeline`, with a COMMIT. If a deferred trigger fails without one, psycopg loses the connection."""
+        begin, commit = (self.begin, NO_PARAMETERS), ("COMMIT", NO_PARAMETERS)
+        try:
+            return (await self.pipeline(begin, *statements, commit, binary=binary))[1:-1]
+        except StatementFailed as error:
+            failure = error
+        await self.rollback()
+        raise failure
+
     async def _send_all(
         self, statements: Sequence[tuple[str, Parameters]], *, binary: bool
     ) -> list[psycopg.AsyncCursor[Any]]:
@@ -546,8 +554,8 @@ class PostgresSession(Session):
             return False
         if keep and self.transaction_failed:
             raise StatementFailed(
-                "a statement failed in the handler transaction, so the handler's writes were rolled back; wrap "
-                "statements that may fail in connection.transaction()"
+                "a statement failed or was cancelled in the handler transaction, so the handler's writes were rolled "
+                "back; wrap statements that may fail in connection.transaction()"
             )
         try:
             await release()

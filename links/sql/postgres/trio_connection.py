@@ -205,6 +205,8 @@ class TrioConnection(AsyncConnection[TupleRow]):
         scope.
         """
         if self.pgconn.pipeline_status != PipelineStatus.OFF:  # the outstanding results are unknown
+            with cleaning_up(TIMING.cancellation), contextlib.suppress(errors.Error):
+                await self._send_cancel()  # a server that waits for a lock does not notice a closed connection
             self._give_up("a pipeline was cancelled")
             return
         if self.transaction_status != TransactionStatus.ACTIVE:

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
-from contextlib import closing
-
 import pytest
 import trio
 import trio.testing
@@ -12,9 +9,9 @@ import trio.testing
 from actors import BatchSubscription, open_runtime
 from links.sql.engine.lock_holder import DedicatedHolder
 from links.sql.engine.timing import TIMING
-from settlement import Ack, DeadLetter, Policy, Retry, RetryAfter
+from settlement import Ack, Policy, Retry, RetryAfter
 from tests.support.sql_databases import sessions, terminate
-from tests.support.sql_variants import backends, cases, shorten_retry_delays
+from tests.support.sql_variants import backends, cases
 from tests.support.sqlite_fixtures import until
 
 LOCK, UNLOCK = "SELECT pg_try_advisory_lock(hashtext(:key))", "SELECT pg_advisory_unlock(hashtext(:key))"
@@ -138,98 +135,6 @@ async def test_waiting_for_a_lock_that_a_trigger_needs_uses_no_attempt(backend, 
     assert set(handled) == {(b"bad", 1), (b"x", 1)}
     assert (backend.rows("dead"), backend.run("SELECT n FROM totals")) == ([], [(size,)])
     assert runtime.ledger("jobs").acked == size + 1
-
-
-def make_settlements_need_gates(backend, cause):
-    """Return the custom statements with which the ack of a "bad" row writes to `gates`."""
-    backend.run("CREATE TABLE gates (job bigint PRIMARY KEY, n int)")
-    backend.run("INSERT INTO gates SELECT id, 0 FROM jobs WHERE payload = 'bad'")
-    count = "UPDATE gates SET n = n + 1 WHERE job = "
-    if cause == "custom statement":
-        return {"ack": f"WITH counted AS ({count}:id) DELETE FROM jobs WHERE id = :id"}  # noqa: S608 -- literals
-    if cause == "foreign key":
-        backend.run("ALTER TABLE gates ADD parent bigint REFERENCES jobs (id) ON DELETE SET NULL")
-        backend.run("UPDATE gates SET parent = job")
-        return {}
-    backend.create_trigger("AFTER DELETE", f"{count}OLD.id")
-    if cause == "deferred trigger":
-        backend.run("DROP TRIGGER veto ON jobs")
-        trigger = "CREATE CONSTRAINT TRIGGER veto AFTER DELETE ON jobs INITIALLY DEFERRED"
-        backend.run(f"{trigger} FOR EACH ROW EXECUTE FUNCTION veto()")
-    return {}
-
-
-@backends("postgres advisory", "postgres row lock")
-@pytest.mark.parametrize(
-    ("cause", "dead"),
-    [
-        *((cause, 0) for cause in ("trigger", "deferred trigger", "foreign key", "custom statement")),
-        *(pytest.param(cause, 1, marks=pytest.mark.long) for cause in ("trigger", "deferred trigger")),
-    ],
-)
-async def test_a_lock_that_some_settlements_need_holds_up_no_others(backend, cause, dead, monkeypatch) -> None:
-    handled = []
-
-    async def handler(batch):
-        handled.extend(each.id for each in batch)
-        return [DeadLetter() if each.body == b"dead" else Ack() for each in batch]
-
-    shorten_retry_delays(monkeypatch)
-    backend.add(*[b"x", b"bad", b"x", b"x", b"x"] * 4, *[b"dead"] * dead)
-    queue = backend.broker().queue(
-        backend.table(), claim=backend.claim, custom=make_settlements_need_gates(backend, cause)
-    )
-    policy = Policy(max_attempts=1, dead_letter="dead") if dead else Policy()
-    jobs = BatchSubscription(queue, handler, size=30, name="jobs", policy=policy)
-    with backend.other_transaction() as execute:
-        execute("SELECT FROM gates FOR UPDATE")
-        async with open_runtime(jobs) as runtime:
-            await runtime.wait_for("jobs", acked=16, dead_lettered=dead, within=20)
-            assert backend.payloads() == [b"bad"] * 4
-            assert runtime.health().degraded
-            execute("COMMIT")
-            await runtime.wait_for("jobs", acked=20, within=20)
-            await until(lambda: not runtime.health().degraded)
-    assert (len(handled), backend.rows()) == (20 + dead, [])
-    assert backend.run("SELECT DISTINCT n FROM gates") == [(0 if cause == "foreign key" else 1,)]
-
-
-@backends("postgres advisory", "postgres row lock")
-@pytest.mark.costly
-async def test_a_row_whose_settlements_time_out_is_reported_and_lets_the_queue_go_on(backend, monkeypatch) -> None:
-    backend.add(b"bad", *[b"x"] * 5)
-    make_settlements_need_gates(backend, "trigger")
-    with backend.other_transaction() as execute:
-        execute("SELECT FROM gates FOR UPDATE")
-        async with open_runtime(BatchSubscription(backend.queue(), acknowledge, size=1, name="jobs")) as runtime:
-            monkeypatch.setattr(TIMING, "statement", 1.0)
-            await runtime.wait_for("jobs", acked=5, within=20)
-            await until(lambda: "settling a redelivered row" in str(runtime.health()), within=20)
-            execute("COMMIT")
-            await runtime.wait_for("jobs", acked=6, within=20)
-            await until(lambda: not runtime.health().degraded)
-
-
-@backends("sqlite")
-@pytest.mark.parametrize("size", [1, 3])
-async def test_a_locked_database_delays_a_settlement_without_a_redelivery(backend, size, monkeypatch) -> None:
-    handled = []
-
-    async def handler(batch):
-        if not handled:
-            other.execute("BEGIN IMMEDIATE")
-        handled.extend(batch)
-
-    shorten_retry_delays(monkeypatch)
-    backend.add(*[b"x"] * size)
-    with closing(sqlite3.connect(backend.tables.path, isolation_level=None)) as other:
-        async with open_runtime(BatchSubscription(backend.queue(), handler, size=size, name="jobs")) as runtime:
-            monkeypatch.setattr(TIMING, "locked_database", 0.1)
-            monkeypatch.setattr(TIMING, "stall_report", 0.1)
-            await until(lambda: "kept the database locked" in str(runtime.health()))
-            other.execute("COMMIT")
-            await runtime.wait_for("jobs", acked=size, within=20)
-    assert len(handled) == size
 
 
 @backends("mariadb advisory", "mysql advisory")

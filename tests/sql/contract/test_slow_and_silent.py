@@ -119,6 +119,8 @@ async def test_slow_settlements_become_smaller_and_claim_nothing(backend: Backen
 async def test_rows_that_wait_for_a_slow_settlement_are_renewed(backend: Backend) -> None:
     gate = backend.choose(postgres="PERFORM pg_advisory_xact_lock(4711)", mysql="DO GET_LOCK(DATABASE(), 60)")
     backend.create_trigger("BEFORE DELETE", gate)
+    if backend.postgres:
+        backend.run("ALTER FUNCTION veto SET lock_timeout = 0")
     backend.add(b"bad", *[b"a"] * 299)
     expiries = []
 

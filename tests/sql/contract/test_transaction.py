@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import trio
+import trio.testing
 
 from actors import BatchSubscription, Subscription, open_runtime
 from links.errors import (
@@ -16,6 +17,7 @@ from links.errors import (
 )
 from links.sql import transaction
 from links.sql.engine.timing import TIMING
+from links.sql.mysql.session import MysqlSession
 from settlement import Ack, DeadLetter, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
 from tests.support.sql_variants import (
     Backend,
@@ -217,6 +219,26 @@ async def test_a_drain_during_a_statement_restores_the_last_attempt(backend: Bac
         await started.wait()
     assert (runtime.ledger("jobs").unsettled, backend.row()["attempt"]) == (1, 1)
     assert "lost the lock" not in caplog.text
+
+
+@backends("mariadb", "mysql")
+async def test_a_cancellation_while_the_transaction_begins_keeps_the_claim(backend: Backend, monkeypatch) -> None:
+    scope, token, enter = trio.CancelScope(), trio.lowlevel.current_trio_token(), MysqlSession.enter_handler
+
+    async def enter_cancelled(session, *first):
+        trio.from_thread.run_sync(scope.cancel, trio_token=token)
+        trio.from_thread.run(trio.testing.wait_all_tasks_blocked, trio_token=token)
+        return await enter(session, *first)
+
+    async def handler(delivery: Delivery[bytes]) -> Outcome:
+        with scope:
+            await write(backend, delivery)
+        return Drop()
+
+    monkeypatch.setattr(MysqlSession, "enter_handler", enter_cancelled)
+    async with open_runtime(Subscription(backend.queue(), handler)) as runtime:
+        await runtime.wait_for("jobs", dropped=1, within=20)
+    assert (scope.cancelled_caught, runtime.ledger("jobs").received, notes(backend)) == (True, 1, [])
 
 
 @backends("postgres", "mariadb", "mysql")

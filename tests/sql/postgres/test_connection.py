@@ -253,6 +253,27 @@ async def test_a_statement_that_cannot_be_cancelled_closes_the_connection(
     assert "cancelled statement did not stop in time" in caplog.text
 
 
+async def test_a_cancelled_pipeline_stops_on_the_server(database: str) -> None:
+    running = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()"
+
+    async def sleep_in_pipeline() -> None:
+        async with connection.pipeline():
+            await connection.execute(b"SELECT pg_sleep(600)")
+
+    async def until_running(count: int) -> None:
+        with trio.fail_after(20):
+            while await fetch_value(other, running) != count:  # noqa: ASYNC110 -- the server cannot tell
+                await trio.sleep(0.01)
+
+    async with opened(database) as connection, opened(database) as other:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(sleep_in_pipeline)
+            await until_running(1)
+            nursery.cancel_scope.cancel()
+        await until_running(0)
+        assert connection.closed
+
+
 async def test_fifty_tasks_share_a_connection(database: str) -> None:
     async with opened(database) as connection:
 

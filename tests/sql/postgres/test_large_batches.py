@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 SIZE, ROWS = 200, 1400
 JOBS, OTHER = attrs.evolve(Table.standard("jobs"), group="grp"), Table.standard("other")
 GATE = """
-CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS
+CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0 AS
     'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END';
 CREATE TRIGGER gate BEFORE DELETE ON jobs FOR EACH STATEMENT EXECUTE FUNCTION gate()"""
 SESSIONS = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND "

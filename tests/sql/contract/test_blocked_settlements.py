@@ -1,0 +1,144 @@
+"""A settlement that needs another transaction's lock holds up no other message, and costs its own nothing."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from actors import BatchSubscription, open_runtime
+from links.sql.engine.timing import TIMING
+from settlement import Ack, DeadLetter, Policy
+from tests.support.sql_variants import backends, cases, shorten_retry_delays
+from tests.support.sqlite_fixtures import until
+
+LOCK_GATES = "SELECT 1 FROM gates FOR UPDATE"
+
+
+async def acknowledge(batch):
+    pass
+
+
+def make_settlements_need_gates(backend, cause):
+    """Return the custom statements with which the ack of a "bad" row writes to `gates`."""
+    backend.run("CREATE TABLE gates (job bigint PRIMARY KEY, n int)")
+    backend.run("INSERT INTO gates SELECT id, 0 FROM jobs WHERE payload = 'bad'")
+    count = "UPDATE gates SET n = n + 1 WHERE job = "
+    if cause == "custom statement":
+        return {"ack": f"WITH counted AS ({count}:id) DELETE FROM jobs WHERE id = :id"}  # noqa: S608 -- literals
+    if cause == "foreign key":
+        backend.run("ALTER TABLE gates ADD parent bigint REFERENCES jobs (id) ON DELETE SET NULL")
+        backend.run("UPDATE gates SET parent = job")
+        return {}
+    backend.create_trigger("AFTER DELETE", f"{count}OLD.id")
+    if cause == "deferred trigger":
+        backend.run("DROP TRIGGER veto ON jobs")
+        trigger = "CREATE CONSTRAINT TRIGGER veto AFTER DELETE ON jobs INITIALLY DEFERRED"
+        backend.run(f"{trigger} FOR EACH ROW EXECUTE FUNCTION veto()")
+    return {}
+
+
+@backends("postgres")
+@pytest.mark.parametrize(
+    ("cause", "dead"),
+    [
+        *((cause, None) for cause in ("trigger", "deferred trigger", "foreign key", "custom statement")),
+        ("deferred trigger", b"bad"),
+        pytest.param("trigger", b"bad", marks=pytest.mark.long),
+        *(pytest.param(cause, b"y", marks=pytest.mark.long) for cause in ("trigger", "deferred trigger")),
+    ],
+)
+async def test_the_rest_of_a_batch_goes_first(backend, cause, dead, monkeypatch) -> None:
+    handled = []
+
+    async def handler(batch):
+        handled.extend(each.body for each in batch)
+        return [DeadLetter() if each.body == dead else Ack() for each in batch]
+
+    shorten_retry_delays(monkeypatch)
+    backend.add(*[b"x", b"bad", b"x", b"y", b"x"] * 4)
+    custom = make_settlements_need_gates(backend, cause)
+    queue = backend.broker().queue(backend.table(), claim=backend.claim, custom=custom)
+    policy = Policy(max_attempts=1, dead_letter="dead") if dead else Policy()
+    with backend.other_transaction() as execute:
+        execute(LOCK_GATES)
+        async with open_runtime(BatchSubscription(queue, handler, size=30, policy=policy)) as runtime:
+            await until(lambda: backend.payloads() == [b"bad"] * 4 and runtime.health().degraded, within=20)
+            execute("COMMIT")
+            await until(lambda: not (backend.rows() or runtime.health().degraded), within=20)
+    ledger = runtime.ledger("jobs")
+    assert (ledger.acked, ledger.dead_lettered) == ((16, 4) if dead else (20, 0))
+    assert (handled.count(b"x"), handled.count(b"y")) == (12, 4)
+    assert dead == b"bad" or handled.count(b"bad") == 4
+    assert backend.run("SELECT DISTINCT n FROM gates") == [(0 if cause == "foreign key" else 1,)]
+
+
+@backends("postgres advisory", "postgres row lock")
+async def test_a_search_for_blocked_rows_continues_where_it_ran_out_of_time(backend, monkeypatch) -> None:
+    shorten_retry_delays(monkeypatch)
+    monkeypatch.setattr("actors.session.settlement_retrier.MOST", 0.1)
+    monkeypatch.setattr(TIMING, "blocked_search", 0.3)  # each blocked part takes 10 ms
+    backend.add(*[b"bad", b"x"] * 32)
+    make_settlements_need_gates(backend, "trigger")
+    with backend.other_transaction() as execute:
+        execute(LOCK_GATES)
+        async with open_runtime(BatchSubscription(backend.queue(), acknowledge, size=64, name="jobs")) as runtime:
+            await runtime.wait_for("jobs", acked=32, within=20)
+            execute("COMMIT")
+    assert (runtime.ledger("jobs").received, backend.rows()) == (64, [])
+
+
+@cases("size", ("postgres", 1), ("postgres", 5), ("mariadb lease", 1), ("mariadb advisory", 1))
+async def test_a_drain_during_the_wait_restores_the_last_attempt(backend, size) -> None:
+    handled = []
+
+    async def handler(batch):
+        handled.extend(batch)
+
+    backend.add(*[b"bad"] * size)
+    make_settlements_need_gates(backend, "trigger")
+    jobs = BatchSubscription(backend.queue(), handler, size=size, policy=Policy(max_attempts=1, dead_letter="dead"))
+    with backend.other_transaction() as execute:
+        execute(LOCK_GATES)
+        async with open_runtime(jobs, grace=0.1, close_timeout=2.5 if backend.postgres else 10):
+            await until(lambda: handled)
+        assert [row["attempt"] for row in backend.rows()] == [1] * size
+
+
+@backends("postgres advisory", "postgres row lock")
+@pytest.mark.costly
+async def test_a_row_whose_settlements_time_out_is_reported_and_lets_the_queue_go_on(backend, monkeypatch) -> None:
+    backend.add(b"bad", *[b"x"] * 5)
+    make_settlements_need_gates(backend, "trigger")
+    with backend.other_transaction() as execute:
+        execute(LOCK_GATES)
+        async with open_runtime(BatchSubscription(backend.queue(), acknowledge, size=1, name="jobs")) as runtime:
+            monkeypatch.setattr(TIMING, "statement", 1.0)
+            await runtime.wait_for("jobs", acked=5, within=20)
+            await until(lambda: "settling a redelivered row" in str(runtime.health()), within=20)
+            execute("COMMIT")
+            await runtime.wait_for("jobs", acked=6, within=20)
+            await until(lambda: not runtime.health().degraded)
+
+
+@backends("sqlite")
+@pytest.mark.parametrize("size", [1, 3])
+async def test_a_locked_database_delays_a_settlement_without_a_redelivery(backend, size, monkeypatch) -> None:
+    handled = []
+
+    async def handler(batch):
+        if not handled:
+            other.execute("BEGIN IMMEDIATE")
+        handled.extend(batch)
+
+    shorten_retry_delays(monkeypatch)
+    backend.add(*[b"x"] * size)
+    with closing(sqlite3.connect(backend.tables.path, isolation_level=None)) as other:
+        async with open_runtime(BatchSubscription(backend.queue(), handler, size=size, name="jobs")) as runtime:
+            monkeypatch.setattr(TIMING, "locked_database", 0.1)
+            monkeypatch.setattr(TIMING, "stall_report", 0.1)
+            await until(lambda: "kept the database locked" in str(runtime.health()))
+            other.execute("COMMIT")
+            await runtime.wait_for("jobs", acked=size, within=20)
+    assert len(handled) == size
