@@ -60,6 +60,7 @@ SOURCES = {
     "SQL servers: Connection being opened": timing("reconnect"),
     "SQL servers: Vanished client": timing("vanished"),
     "PostgreSQL: Connecting": constant("links.sql.postgres.dial:_CONNECT_TIMEOUT"),
+    "PostgreSQL: Lock wait": timing("settlement_turn"),
     "MySQL: Connecting": constant("links.sql.mysql.session:_CONNECT_TIMEOUT"),
     "MySQL: Lock wait": lambda: int(pkgutil.resolve_name("links.sql.mysql.session:_SETTINGS")["lock_wait_timeout"]),
     "AMQP: Connecting": constant("links.amqp.base_broker:CONNECT_TIMEOUT"),
