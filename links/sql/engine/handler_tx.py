@@ -24,10 +24,19 @@ from links.errors import (
 )
 from links.sql.engine.dialect import Dialect
 from links.sql.engine.lease import RESULT_UNKNOWN
-from links.sql.engine.locks import WRITES_DISCARDED, lock_lost, transaction_ended, unconfirmed
+from links.sql.engine.locks import WRITES_DISCARDED, is_lock_wait, lock_lost, transaction_ended, unconfirmed
 from links.sql.engine.polling import SettleDeadline
 from links.sql.engine.pool import PooledTransaction, TransactionPool, held, let_go
-from links.sql.engine.session import Disconnected, Failure, Session, SessionError, Statement, StatementFailed, caused_by
+from links.sql.engine.session import (
+    Disconnected,
+    Failure,
+    Session,
+    SessionError,
+    Statement,
+    StatementFailed,
+    TimedOut,
+    caused_by,
+)
 from links.sql.table import Table
 from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
@@ -197,6 +206,8 @@ class HandlerTransaction(PooledTransaction):
         self._refused_since: float | None = None
         self.judged = False
         """Whether it was `interrupted`, and that has been forgiven or not."""
+        self.waited = False
+        """Whether its settlement has given up on a lock or on the server, which is no fault of the message."""
         self.holds_row = False
         """Whether the latest renewal found the delivery's row locked, and so left the stored lease as it was."""
 
@@ -232,7 +243,7 @@ class HandlerTransaction(PooledTransaction):
         try:
             verdict = await runner.run_own(partial(self._commit, runner.session, ack, *first, keep=keep, quick=quick))
         except Disconnected as error:
-            verdict = lock_lost(_ROLLED_BACK, error)
+            verdict, self.waited = lock_lost(_ROLLED_BACK, error), isinstance(error, TimedOut)
             if self._committing:
                 verdict = None if runner.session.committed else unconfirmed("COMMIT", error)
         if not isinstance(verdict, NotApplied):
@@ -288,6 +299,7 @@ class HandlerTransaction(PooledTransaction):
             return caused_by(LeaseLost(f"{failure}; {_ROLLED_BACK}"), failure)
         self._refused_since = self._refused_since or time.monotonic()
         if time.monotonic() > self._refused_since + session.refused_ack_timeout:
+            self.waited = is_lock_wait(failure)
             return caused_by(LeaseLost(f"{failure}; {WRITES_DISCARDED}"), failure)
         await session.batch(f"ROLLBACK TO {_SAVEPOINT}", f"RELEASE {_SAVEPOINT}")
         await session.enter_handler()

@@ -150,11 +150,13 @@ class OrderedClaim(Claim):
         try:
             return self.add(await self._store.claim_heads(session, heads, self._filter()))
         except StatementFailed as error:
-            if not error.failure & (Failure.BAD_ROW | Failure.SCHEMA_CHANGED):
+            if not error.failure & (self._store.queue.row_failures | Failure.SCHEMA_CHANGED):
                 raise
             failure = error
-        await self._rule_out_other_causes(session, failure)
+        await self._store.queue.rule_out_other_causes(session, failure)
         for row_id, key in heads.items():
-            with self.skip.isolating(row_id):
+            if self.skip.waited:  # the next search finds the others again
+                break
+            with self.skip.isolating(row_id, self._store.queue.row_failures):
                 self.add(await self._store.claim_heads(session, {row_id: key}, self._filter()))
         return None

@@ -349,7 +349,7 @@ class Claim(Operation):
                 for row_id in candidates:
                     if len(self.rows) == self.limit or skip.exhausted:
                         return
-                    with skip.isolating(row_id):
+                    with skip.isolating(row_id, self._store.queue.row_failures):
                         await self._lease(session, 1, row_id)
                 skip.complete = len(candidates) < size
                 if len(self.rows) + len(skip.failed) == before:  # other transactions have locked them all
@@ -360,16 +360,11 @@ class Claim(Operation):
                 skip.complete = await self._lease(session, wanted) < wanted
                 continue
             except StatementFailed as error:
-                if not error.failure & (Failure.BAD_ROW | Failure.SCHEMA_CHANGED):
+                if not error.failure & (self._store.queue.row_failures | Failure.SCHEMA_CHANGED):
                     raise
                 failure = error
-            await self._rule_out_other_causes(session, failure)
+            await self._store.queue.rule_out_other_causes(session, failure)
             singly = True
-
-    async def _rule_out_other_causes(self, session: Session, failure: StatementFailed) -> None:
-        """Before a row is blamed, check the server, the schema and the cached plans."""
-        await self._store.queue.check_cause(session, failure)
-        await self._store.queue.reload(session)
 
     def _filter(self) -> ClaimFilter:
         """Also skip the rows leased so far, in case their leases have already expired."""
@@ -458,18 +453,29 @@ class _RowOperation(Operation):
                 if pause:
                     await session.sleep(pause)
                 self._writing = batch
-                changed = await retrying(session, partial(self._write, session, batch), self._store.queue)
+                write = partial(self._write, session, batch)
+                changed = await retrying(session, write, self._store.queue, divisible=True)
                 if not (batch := await self._record(session, batch, changed)):
                     return
             failure: StatementFailed = RowLocked()
         except StatementFailed as error:
             self._store.note_failure(failure := error)
         batch = [received for received in batch if received not in self.results]
-        if len(batch) == 1 or isinstance(failure, RowLocked | EveryRowFails) or Failure.CONFLICT in failure.failure:
+        if len(batch) == 1 or await self._concerns_all(session, failure):
             self.results.update(dict.fromkeys(batch, failure))
         else:
             for half in halves(batch):
                 await self._complete(session, half)
+
+    async def _concerns_all(self, session: Session, failure: StatementFailed) -> bool:
+        """Return whether the halves of a batch would fail in the same way."""
+        if Failure.CONFLICT not in failure.failure:
+            return isinstance(failure, RowLocked | EveryRowFails)
+        if self._store.queue.trigger_may_have_waited(failure):
+            with contextlib.suppress(StatementFailed):
+                await self._store.queue.check_table_lock(session, failure)
+                return False
+        return True
 
     async def _record(self, session: Session, batch: Deliveries, changed: Collection[int]) -> Deliveries:
         """Record what a write achieved, and return the deliveries that it skipped although they are still held."""

@@ -120,6 +120,8 @@ class LeaseTransactions:
         self._in_block: dict[ClaimHandle, HandlerTransaction] = {}
         self.deliveries = weakref.WeakSet[Received[Any]]()
         """Those whose handlers have had a transaction."""
+        self.refund: Callable[[Received[Any]], None]
+        """Releases a row and restores its attempt. The link sets it."""
 
     async def enter_block(self, delivery: Delivery[Any], handle: ClaimHandle) -> Any:
         received = self._rows.held.get(handle.row_id)
@@ -215,6 +217,8 @@ class LeaseTransactions:
                 self._losses.forget(each.received.token.id)
             if verdicts[each] is not None:  # the lease may still be ours
                 self._rows.abandon([each.received])
+                if current.waited:
+                    self.refund(each.received)
             elif each in joined:
                 self._rows.remove(each.received)
         return {each.received: verdict for each, verdict in verdicts.items() if each in joined or verdict is not None}
@@ -250,7 +254,7 @@ class LeaseLink(Link[R]):
         self._name, self._close_timeout = context.spec.subscription, max(context.close_timeout, _MIN_CLOSE_TIMEOUT)
         self._rows = LeasedRows(store.duration)
         self._transactions = LeaseTransactions(pool, store, self._rows, losses)
-        self.settle_alone = self._transactions.deliveries
+        self.settle_alone, self._transactions.refund = self._transactions.deliveries, self._refund
         # `degraded` is assigned after construction.
         self._skipped = SkippedRows(context.spec, context.schedule, lambda what, why: self.degraded(what, why))  # noqa: PLW0108
         self._turns = KeyTurns() if context.spec.table.ordered else None
@@ -259,7 +263,8 @@ class LeaseLink(Link[R]):
         self._unwanted: set[Job[Any]] = set()
         """The jobs whose callers have stopped waiting."""
         self._refused = weakref.WeakSet[Received[Any]]()
-        """The dead letters that have given up their slots, so that settling them makes no room for another row."""
+        """The dead letters that have given up their slots, so that settling them makes no room for another row.
+        Releasing them uses no attempt, so `_refund` adds others just before that."""
         self._extension_degraded = True
         """True at first, because the previous link may have reported a problem."""
         self._backlog = self._read_only = self._stopped = False
@@ -659,6 +664,10 @@ class LeaseLink(Link[R]):
             for received, result in job.operation.results.items():
                 if isinstance(result, StatementFailed):
                     raise OperationFailed(f"{doing}, row {received.delivery.id}: {result}") from result.__cause__
+
+    def _refund(self, received: Received[Any]) -> None:
+        self._refused.add(received)
+        self._release([received])
 
     def _release(self, deliveries: list[Received[Any]], pause: float = 0.0) -> Job[Release] | None:
         """Release rows in the background."""

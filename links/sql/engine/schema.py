@@ -274,9 +274,14 @@ class TableSchema(Generic[C]):
         return self.triggers
 
     @property
-    def has_side_effects(self) -> bool:
-        """Whether a write to a row may need locks on other rows."""
+    def triggers_may_wait(self) -> bool:
+        """Whether changing an existing row runs code that may need locks on other rows."""
         return self.triggers
+
+    @property
+    def has_side_effects(self) -> bool:
+        """The same, including the foreign keys that deleting it affects."""
+        return self.triggers_may_wait
 
     @property
     def write_hazard(self) -> str | None:

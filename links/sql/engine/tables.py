@@ -64,9 +64,16 @@ async def check_cause(session: Session, error: StatementFailed, probe: Query) ->
 
 
 async def retrying(
-    session: Session, operation: Callable[[], Awaitable[T]], queue: PreparedQueue[Any] | None = None
+    session: Session,
+    operation: Callable[[], Awaitable[T]],
+    queue: PreparedQueue[Any] | None = None,
+    *,
+    divisible: bool = False,
 ) -> T:
-    """Run a transaction, and repeat it after a deadlock or similar conflict, or after the queue's schema changed."""
+    """Run a transaction, and repeat it after a deadlock or similar conflict, or after the queue's schema changed.
+
+    If it is `divisible`, a trigger's lock timeout is left to the caller, who can try the other rows first.
+    """
     for tries in range(1, _TRIES):
         try:
             return await operation()
@@ -74,6 +81,8 @@ async def retrying(
             failure = error
         if queue is not None and Failure.SCHEMA_CHANGED in failure.failure and tries < _SCHEMA_TRIES:
             await queue.reload(session)
+        elif divisible and queue is not None and queue.trigger_may_have_waited(failure):
+            raise failure
         elif Failure.CONFLICT in failure.failure and not session.in_transaction:  # else it concerns the outer one
             await session.sleep(_CONFLICT_PAUSE * tries)
         else:
@@ -106,6 +115,8 @@ class ClaimFilter:
     def __init__(self, held: Collection[Any], skipped: Collection[Any]) -> None:
         self.held, self.skipped = held, skipped
         self.failed: dict[Any, BaseException] = {}
+        self.waited = False
+        """Whether one of them has failed after waiting for a lock."""
         self.complete = False
         """Whether the claim has seen every row that is due."""
         self.missed_head: Sequence[Any] | None = None
@@ -126,18 +137,19 @@ class ClaimFilter:
 
     @property
     def exhausted(self) -> bool:
-        """Whether the claim should end with what it has, because many rows have failed or no more are wanted."""
-        return len(self.failed) >= self.MAX_FAILURES or self.stopped()
+        """Whether the claim should end with what it has, because rows keep failing or no more are wanted."""
+        return self.waited or len(self.failed) >= self.MAX_FAILURES or self.stopped()
 
     @contextmanager
-    def isolating(self, row_id: Any) -> Generator[None, None, None]:
-        """Record and suppress an error in the block if this row may be its cause."""
+    def isolating(self, row_id: Any, causes: Failure = Failure.BAD_ROW) -> Generator[None, None, None]:
+        """Record and suppress an error in the block if it is one of those that this row may cause."""
         try:
             yield
         except StatementFailed as error:
-            if Failure.BAD_ROW not in error.failure:
+            if not error.failure & causes:
                 raise
             self.failed[row_id] = error
+            self.waited |= Failure.LOCK_TIMEOUT in error.failure
 
 
 class PreparedQueue(Generic[Q]):
@@ -247,6 +259,27 @@ class PreparedQueue(Generic[Q]):
         self.checked_at = -math.inf
         async with session.atomic() if session.in_transaction else nullcontext():
             await self.refresh(session)
+
+    @property
+    def row_failures(self) -> Failure:
+        """The failures of a claim that one row may cause. A claim skips locked rows, but a trigger waits for others."""
+        return Failure.BAD_ROW | Failure.LOCK_TIMEOUT if self.statements.schema.triggers_may_wait else Failure.BAD_ROW
+
+    def trigger_may_have_waited(self, error: StatementFailed) -> bool:
+        """Return whether an error is a lock timeout that may concern only some rows."""
+        return Failure.LOCK_TIMEOUT in error.failure & self.row_failures
+
+    async def rule_out_other_causes(self, session: Session, error: StatementFailed) -> None:
+        """Before a row is blamed for a claim's failure, check the table, the server, the schema and cached plans."""
+        await self.check_table_lock(session, error)
+        await self.check_cause(session, error)
+        await self.reload(session)
+
+    async def check_table_lock(self, session: Session, error: StatementFailed) -> None:
+        """After a lock timeout, wait as usual if the whole table is locked. Cancellation: nothing is written."""
+        if Failure.LOCK_TIMEOUT in error.failure and self.statements.refund and not session.in_transaction:
+            async with session.atomic(discard=True):
+                await session.execute(self.statements.refund, self.statements.sample_parameters())
 
     async def check_cause(self, session: Session, error: StatementFailed) -> None:
         """Call `check_cause` with an update of this table."""

@@ -281,7 +281,8 @@ class MysqlAdvisoryLocks(AdvisoryStore[MysqlSession, AdvisoryStatements]):
         statements, name = self.queue.statements, literal(candidate.lock)
         parameters = {"id": candidate.id, "key": candidate.lock.encode().hex().upper(), "group": self.queue.group}
         keys[candidate.id] = candidate.lock  # so that it is released after an error
-        with skip.isolating(candidate.id):
+        unlocked = time.monotonic() < self._skips_locked_until  # otherwise the row itself may be locked
+        with skip.isolating(candidate.id, self.queue.row_failures if unlocked else Failure.BAD_ROW):
             take = [(sql, parameters) for sql in (statements.take, statements.read) if sql]
             # A variable is cheaper than a result set.
             _, *counted, found = await session.batch(f"SET @won = GET_LOCK({name}, 0)", *take)
@@ -294,6 +295,7 @@ class MysqlAdvisoryLocks(AdvisoryStore[MysqlSession, AdvisoryStatements]):
         self.forget([keys.pop(candidate.id, None)])
         if isinstance(error := skip.failed.get(candidate.id), StatementFailed):
             del skip.failed[candidate.id]  # unless the row is the cause
+            await self.queue.check_table_lock(session, error)
             await self.queue.check_cause(session, error)
             skip.failed[candidate.id] = error
         return []

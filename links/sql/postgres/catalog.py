@@ -45,6 +45,7 @@ _TABLE = """
 SELECT c.oid, c.reltype::regtype::text,
     c.relhasrules OR EXISTS (SELECT FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid AND NOT t.tgisinternal),
     EXISTS (SELECT FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid AND NOT t.tgisinternal AND t.tgtype & 18 = 16),
+    EXISTS (SELECT FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid AND NOT t.tgisinternal AND t.tgtype & 24 > 0),
     EXISTS (SELECT FROM pg_catalog.pg_trigger t WHERE t.tgrelid = c.oid AND t.tgisinternal AND t.tgtype & 8 = 8),
     c.relrowsecurity, c.relkind = 'r' AND EXISTS (SELECT FROM pg_catalog.pg_inherits i WHERE i.inhparent = c.oid),
     c.relpersistence = 'u', c.relkind = 'p', c.relhasrules, (
@@ -183,7 +184,8 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
         if any(map(self.name_problem, split_name(table))):
             return None
         for oid, row_type, *facts in (await session.execute(_TABLE, {"name": regclass(table)})).rows:
-            triggers, after_update, referenced, secured, children, unlogged, partitioned, rules, unique, *at = facts
+            triggers, after_update, on_change, referenced, secured, *more = facts
+            children, unlogged, partitioned, rules, unique, *at = more
             columns = map(_column, (await session.execute(_COLUMNS, {"oid": oid})).rows)
             return PostgresSchema(
                 name=table,
@@ -198,6 +200,7 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
                 oid=oid,
                 row_type=row_type.replace("%", "%%"),
                 after_update_triggers=after_update,
+                change_triggers=on_change,
                 referenced=referenced,
                 row_security=secured,
                 children=children,

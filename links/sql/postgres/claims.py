@@ -18,7 +18,6 @@ from links.sql.engine.moves import destination_of
 from links.sql.engine.row_locks import RowLockStore
 from links.sql.engine.session import (
     Disconnected,
-    Failure,
     NoRowsAffected,
     Parameters,
     Query,
@@ -110,7 +109,8 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         self, session: PostgresSession, limit: int, skip: ClaimFilter, only: Any = None
     ) -> list[ClaimedRow] | None:
         await self._check_plans(session, skip)
-        results = await session.pipeline(*self._claim(limit, skip, only), binary=self.queue.statements.binary)
+        claim = self._claim(limit, skip, only)
+        results = await session.pipeline_after(self._claim_waits(), *claim, binary=self.queue.statements.binary)
         self._plans.busy = len(results[-1].rows) == (1 if self.queue.table.fifo else limit)
         return await self._claimed(session, results)
 
@@ -121,9 +121,8 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         await self._check_plans(session)
         statements = self.queue.statements
         parameters = {"group": self.queue.group, "lease": self._lease, "ids": array([*heads])}
-        _, claim = await session.pipeline(
-            (statements.guard_keys, parameters), (statements.claim_heads, parameters), binary=statements.binary
-        )
+        queries = (statements.guard_keys, parameters), (statements.claim_heads, parameters)
+        _, claim = await session.pipeline_after(self._claim_waits(), *queries, binary=statements.binary)
         return await self._claimed(session, [claim]) or []
 
     def probe(self, limit: int, skip: ClaimFilter) -> tuple[str, dict[str, Any]]:
@@ -144,18 +143,20 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         self, session: PostgresSession, actions: Sequence[SettlementAction], tokens: Sequence[Token]
     ) -> Collection[int]:
         await self._check_plans(session)
-        settlement = self._settlement(actions, tokens)
-        if setup := self.lock_waits(session):
-            return _changed((await session.pipeline_and_commit(*setup, settlement))[-1])
-        return _changed(await session.execute(*settlement))
+        (result,) = await session.pipeline_after(self.lock_waits(session), self._settlement(actions, tokens))
+        return _changed(result)
 
     def lock_waits(self, session: PostgresSession) -> Sequence[Query]:
         """The built-in statements skip locked rows, but a trigger, foreign key or custom statement would wait."""
         queue = self.queue
         if not (queue.statements.schema.has_side_effects or queue.spec.custom) or session.in_transaction:
             return ()
-        if time.monotonic() < self.waits_resume_at:
-            return session.no_lock_waits
+        return session.no_lock_waits if time.monotonic() < self.waits_resume_at else self._short_waits()
+
+    def _claim_waits(self) -> Sequence[Query]:
+        return self._short_waits() if self.queue.statements.schema.triggers_may_wait else ()
+
+    def _short_waits(self) -> Sequence[Query]:
         return [(_LOCK_TIMEOUT, {"limit": str(math.ceil(1000 * min(TIMING.settlement_turn, self.duration / 6)))})]
 
     def finish_or_fail(self, token: Token) -> str | None:
@@ -183,19 +184,22 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
                 batches.setdefault(batch_key(action), []).append(index)
         writes = [self._settlement([actions[i] for i in each], [tokens[i] for i in each]) for each in batches.values()]
         # The other settlements in the transaction must not wait for a locked dead-letter table.
-        moving = any(destination_of(actions[each[0]]) for each in batches.values())
-        setup = session.no_lock_waits if moving else self.lock_waits(session)
+        hurry = session.no_lock_waits if any(destination_of(actions[each[0]]) for each in batches.values()) else ()
         await self._check_plans(session, skip)  # not earlier: the schema that `moves.fits` accepted could be replaced
         claim = [] if skip is None else self._claim(limit, skip)
-        send = session.pipeline_and_commit if setup and not moving else session.pipeline
-        results = (await send(*setup, *writes, *claim, binary=self.queue.statements.binary))[len(setup) :]
+        setup, binary = () if hurry else self.lock_waits(session), self.queue.statements.binary
+        results = (await session.pipeline_after(setup, *hurry, *writes, *claim, binary=binary))[len(hurry) :]
         changed = [each[i] for each, result in zip(batches.values(), results, strict=False) for i in _changed(result)]
         with contextlib.suppress(StatementFailed):  # the settlement is committed; unverified leases just expire
             return changed, await self._claimed(session, results[len(writes) :]) if claim else None
         return changed, None
 
     async def extend(self, session: PostgresSession, tokens: Sequence[Token]) -> dict[int, Token]:
-        result = await session.execute(self.queue.statements.extend, _token_arrays(tokens) | {"lease": self._lease})
+        statements = self.queue.statements
+        setup = self.lock_waits(session) if statements.schema.triggers_may_wait else ()
+        (result,) = await session.pipeline_after(
+            setup, (statements.extend, _token_arrays(tokens) | {"lease": self._lease})
+        )
         return {index: tokens[index]._replace(until=until) for index, until in _changed(result).items()}
 
     async def refund(self, session: PostgresSession, tokens: Sequence[Token]) -> Collection[int]:
@@ -257,6 +261,9 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
         async with temporary_session(self._url, exclusive=True):
             pass
 
+    def _waits(self, session: PostgresSession) -> Sequence[Query]:
+        return session.short_lock_waits if self.queue.statements.schema.triggers_may_wait else ()
+
     def _parameters(self, limit: int, skip: ClaimFilter) -> dict[str, Any]:
         return {"group": self.queue.group, "skip": [*skip.skipped, *skip.failed], "limit": limit}
 
@@ -273,9 +280,9 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
             if only is None:
                 sql, parameters = self._plans.dead_rows.apply(sql, parameters, skip)
             if skip.large and statements.binary:  # as for row locks
-                result = await session.execute(sql, parameters, binary=True)
+                (result,) = await session.pipeline_after(self._waits(session), (sql, parameters), binary=True)
             else:
-                (result,) = await session.batch((sql, parameters))
+                *_, result = await session.batch(*self._waits(session), (sql, parameters))
             self._plans.busy = only is not None or result.value >= wanted + _LOOKAHEAD
             unused: list[int] = []
             missed = False
@@ -300,22 +307,23 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
                 missed |= await claim(sql, limit)
                 failure = None
             except StatementFailed as error:
-                if Failure.BAD_ROW not in error.failure:
+                if not error.failure & self.queue.row_failures:
                     raise
                 failure = error
             if failure is not None:
                 await self.unlock_all(session, ())
-                await self.queue.check_cause(session, failure)
-                await self.queue.reload(session)
+                await self.queue.rule_out_other_causes(session, failure)
                 statements = self.queue.statements
                 for (row_id,) in (
                     await session.execute(statements.candidates, self._parameters(skip.MAX_FAILURES, skip))
                 ).rows:
-                    with skip.isolating(row_id):
+                    with skip.isolating(row_id, self.queue.row_failures):
                         await claim(statements.claim_one, 1, row_id)
                     if rows:
                         break
                     await self.unlock_all(session, ())
+                    if skip.waited:
+                        break
                 return rows
             if rows or skip.complete or skip.exhausted:
                 break
@@ -379,10 +387,9 @@ class PostgresCustomLocks(PostgresAdvisoryLocks):
         self, session: PostgresSession, keys: dict[Any, Any], row_id: Any, skip: ClaimFilter
     ) -> list[ClaimedRow]:
         statements = self.queue.statements
-        with skip.isolating(row_id):
-            for counted, *values in (
-                await session.execute(statements.take, {"id": row_id, "group": self.queue.group})
-            ).rows:
+        with skip.isolating(row_id, self.queue.row_failures):
+            take = statements.take, {"id": row_id, "group": self.queue.group}
+            for counted, *values in (await session.pipeline_after(self._waits(session), take))[0].rows:
                 if not counted:
                     raise NoRowsAffected(ATTEMPT_SUPPRESSED)
                 return [statements.row(values)]

@@ -39,6 +39,7 @@ from links.sql.engine.session import (
     Disconnected,
     Failure,
     Parameters,
+    Query,
     Result,
     Session,
     SessionError,
@@ -380,11 +381,16 @@ class PostgresSession(Session):
                 self.close()
             raise self._translate(error) from error
 
-    async def pipeline_and_commit(self, *statements: tuple[str, Parameters], binary: bool = False) -> list[Result]:
-        """Like `pipeline`, with a COMMIT. If a deferred trigger fails without one, psycopg loses the connection."""
+    async def pipeline_after(self, setup: Sequence[Query], *statements: Query, binary: bool = False) -> list[Result]:
+        """Like `pipeline`, after any `setup`, whose results are left out.
+
+        That gets an explicit COMMIT. If it made a deferred trigger fail without one, psycopg would lose the connection.
+        """
+        if not setup:
+            return await self.pipeline(*statements, binary=binary)
         begin, commit = (self.begin, NO_PARAMETERS), ("COMMIT", NO_PARAMETERS)
         try:
-            return (await self.pipeline(begin, *statements, commit, binary=binary))[1:-1]
+            return (await self.pipeline(begin, *setup, *statements, commit, binary=binary))[1 + len(setup) : -1]
         except StatementFailed as error:
             failure = error
         await self.rollback()

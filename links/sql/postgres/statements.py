@@ -168,6 +168,7 @@ class PostgresSchema(TableSchema[PostgresColumn]):
         row_type: The SQL name of its composite type, which a built-in type cannot shadow.
         rules: Whether it has rules.
         after_update_triggers: Whether a trigger can change a row after RETURNING has reported it.
+        change_triggers: Whether a trigger runs on UPDATE or DELETE.
         referenced: Whether a foreign key refers to it.
         row_security: Whether policies can hide rows from a write.
         children: Whether other tables inherit from it. Partitions do not count.
@@ -178,6 +179,7 @@ class PostgresSchema(TableSchema[PostgresColumn]):
     row_type: str
     rules: bool
     after_update_triggers: bool
+    change_triggers: bool
     referenced: bool
     row_security: bool
     children: bool
@@ -192,8 +194,12 @@ class PostgresSchema(TableSchema[PostgresColumn]):
         return self.triggers or self.row_security
 
     @property
+    def triggers_may_wait(self) -> bool:
+        return self.change_triggers or self.rules
+
+    @property
     def has_side_effects(self) -> bool:
-        return self.triggers or self.referenced
+        return self.triggers_may_wait or self.referenced
 
     @property
     def online_index(self) -> str:

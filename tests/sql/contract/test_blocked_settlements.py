@@ -1,4 +1,4 @@
-"""A settlement that needs another transaction's lock holds up no other message, and costs its own nothing."""
+"""A settlement, claim or renewal that needs another transaction's lock holds up no other message."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ import sqlite3
 from contextlib import closing
 
 import pytest
+import trio
 
-from actors import BatchSubscription, open_runtime
+from actors import BatchSubscription, Subscription, open_runtime
+from links.sql import transaction
 from links.sql.engine.timing import TIMING
 from settlement import Ack, DeadLetter, Policy
-from tests.support.sql_variants import backends, cases, shorten_retry_delays
+from tests.support.sql_variants import backends, cases, linked, receive, shorten_retry_delays
 from tests.support.sqlite_fixtures import until
 
 LOCK_GATES = "SELECT 1 FROM gates FOR UPDATE"
@@ -74,6 +76,20 @@ async def test_the_rest_of_a_batch_goes_first(backend, cause, dead, monkeypatch)
     assert backend.run("SELECT DISTINCT n FROM gates") == [(0 if cause == "foreign key" else 1,)]
 
 
+@backends("mariadb", "mysql")
+async def test_the_rest_of_a_batch_goes_first_where_every_wait_is_short(backend, monkeypatch) -> None:
+    shorten_retry_delays(monkeypatch)
+    backend.add(b"x", b"bad", b"x", b"x")
+    make_settlements_need_gates(backend, "trigger")
+    with backend.other_transaction() as execute:
+        execute(LOCK_GATES)
+        async with open_runtime(BatchSubscription(backend.queue(), acknowledge, size=4, name="jobs")) as runtime:
+            await runtime.wait_for("jobs", acked=3, within=30)
+            execute("COMMIT")
+            await runtime.wait_for("jobs", acked=4, within=20)
+    assert (backend.rows(), backend.run("SELECT n FROM gates")) == ([], [(1,)])
+
+
 @backends("postgres advisory", "postgres row lock")
 async def test_a_search_for_blocked_rows_continues_where_it_ran_out_of_time(backend, monkeypatch) -> None:
     shorten_retry_delays(monkeypatch)
@@ -120,6 +136,64 @@ async def test_a_row_whose_settlements_time_out_is_reported_and_lets_the_queue_g
             execute("COMMIT")
             await runtime.wait_for("jobs", acked=6, within=20)
             await until(lambda: not runtime.health().degraded)
+
+
+@backends("postgres lease", "mariadb lease", "mysql lease")
+@pytest.mark.costly
+async def test_an_ack_that_gives_up_in_a_handler_transaction_uses_no_attempt(backend, monkeypatch) -> None:
+    attempts = []
+
+    async def handler(delivery):
+        attempts.append(delivery.attempt)
+        async with transaction(delivery) as connection:
+            await connection.execute("INSERT INTO notes VALUES (1)")
+
+    shorten_retry_delays(monkeypatch)
+    backend.add(b"bad")
+    backend.run("CREATE TABLE notes (n int)")
+    make_settlements_need_gates(backend, "trigger")
+    policy = Policy(max_attempts=1, dead_letter="dead")
+    with backend.other_transaction() as execute:
+        execute(LOCK_GATES)
+        async with open_runtime(Subscription(backend.queue(), handler, policy=policy)) as runtime:
+            monkeypatch.setattr(TIMING, "statement" if backend.postgres else "refused_ack", 1.0)
+            await until(lambda: len(attempts) > 1, within=20)
+            execute("COMMIT")
+            await runtime.wait_for("jobs", acked=1, within=20)
+    assert ({*attempts}, backend.run("SELECT n FROM notes")) == ({1}, [(1,)])
+
+
+def make_updates_need_gates(backend):
+    backend.run("CREATE TABLE gates AS SELECT 0 AS n")
+    backend.create_trigger("AFTER UPDATE", "UPDATE gates SET n = n + 1")
+
+
+@cases("size", *((name, size) for name in ("postgres", "mariadb", "mysql") for size in (1, 5)))
+async def test_a_row_whose_claim_waits_is_skipped(backend, size) -> None:
+    backend.add(b"x", b"bad", b"x", b"x")
+    make_updates_need_gates(backend)
+    with backend.other_transaction() as execute:
+        execute(LOCK_GATES)
+        async with open_runtime(BatchSubscription(backend.queue(), acknowledge, size=size, name="jobs")) as runtime:
+            await until(lambda: b"x" not in backend.payloads(), within=20)
+            if not backend.row_lock:  # such a claim updates nothing
+                assert (runtime.health().degraded, backend.row()["attempt"]) == (True, 1)
+            execute("COMMIT")
+            await until(lambda: not (backend.rows() or runtime.health().degraded), within=20)
+    assert runtime.ledger("jobs").received == 4
+
+
+@backends("postgres lease", "mariadb lease", "mysql lease")
+async def test_a_row_whose_renewal_waits_costs_no_other_its_lease(backend) -> None:
+    backend.add(b"x", b"bad", b"x")
+    make_updates_need_gates(backend)
+    async with linked(backend.queue(), limit=3) as link:
+        held = await receive(link, 3)
+        before = [each.expires for each in held]
+        with backend.other_transaction() as execute, trio.fail_after(20):
+            execute(LOCK_GATES)
+            assert await link.extend(held) == []
+        assert [each.expires > old for each, old in zip(held, before, strict=True)] == [True, False, True]
 
 
 @backends("sqlite")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import psycopg
@@ -58,7 +59,7 @@ async def test_many_unclaimable_rows_are_skipped_without_a_busy_loop(
 
     async def counted(connection: TrioConnection, *arguments: Any, **options: Any) -> Any:
         nonlocal statements
-        statements += 1
+        statements += not re.match(rb"BEGIN|COMMIT|SELECT set_config", arguments[0])  # these share a round trip
         return await execute(connection, *arguments, **options)
 
     monkeypatch.setattr(TrioConnection, "execute", counted)
