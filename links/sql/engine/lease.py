@@ -633,6 +633,14 @@ class Extend(_RowOperation):
                 self.results[received], self.tokens[received] = None, received.token
                 self.self_locked.add(received)
 
+    async def _concerns_all(self, session: Session, failure: StatementFailed) -> bool:
+        """After a trigger's wait, the link divides the batch, so that each part's new expiry is known at once."""
+        if not self._store.queue.trigger_may_have_waited(failure):
+            return await super()._concerns_all(session, failure)
+        with contextlib.suppress(StatementFailed):
+            await self._store.queue.check_table_lock(session, failure)
+        return True
+
     async def _write(self, session: Session, batch: Deliveries) -> Collection[int]:
         store = self._store
         tokens: list[Token] = [received.token for received in batch]

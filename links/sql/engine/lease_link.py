@@ -47,7 +47,7 @@ from links.sql.engine.moves import is_refused_dead_letter
 from links.sql.engine.outages import Losses
 from links.sql.engine.polling import SettleDeadline, SkippedRows
 from links.sql.engine.session import Disconnected, Operation, StatementFailed, caused_by, is_read_only
-from links.sql.engine.tables import ClaimFilter
+from links.sql.engine.tables import ClaimFilter, halves
 from links.sql.engine.timing import TIMING, backoff
 from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
@@ -62,6 +62,7 @@ _OVERLAP_FROM: Final = 200
 """With fewer rows in a settlement, a second connection gains little."""
 _LONG_SETTLEMENT: Final = "settling a large batch"
 _CLAIMING: Final = "claiming in time"
+_WAITING_TO_EXTEND: Final = "waiting to extend leases"
 
 
 def _lease_end(deliveries: Iterable[Received[Any]]) -> float:
@@ -265,7 +266,7 @@ class LeaseLink(Link[R]):
         self._refused = weakref.WeakSet[Received[Any]]()
         """The dead letters that have given up their slots, so that settling them makes no room for another row.
         Releasing them uses no attempt, so `_refund` adds others just before that."""
-        self._extension_degraded = True
+        self._extension_degraded = self._extension_waits = True
         """True at first, because the previous link may have reported a problem."""
         self._backlog = self._read_only = self._stopped = False
         self._failing: list[NotApplied] = []
@@ -586,21 +587,56 @@ class LeaseLink(Link[R]):
     async def extend(self, held: Sequence[Received[R]]) -> Sequence[Received[R]]:
         """Renew the leases that are not being settled, and return the deliveries whose leases are lost.
 
+        If a trigger waits for a lock, the halves of the batch are renewed separately. The rows that it waits for are
+        tried again until the next renewal is due.
+
         Cancellation: an extension that has started still updates the tokens.
         """
+        parts, lost, waiting = deque([[*held]]), list[Received[R]](), list[Received[R]]()
+        next_renewal, first, still_waiting = trio.current_time() + self._store.duration / 3, True, False
+        try:
+            while parts:
+                part = parts.popleft()
+                gone, blocked = await self._extend(part if first else [each for each in part if each in self._rows])
+                first = False
+                lost += gone
+                if len(blocked) > 1:
+                    parts.extend(halves([*blocked]))
+                else:
+                    waiting += blocked
+                if error := next(iter(blocked.values()), None):
+                    self._extension_waits = True
+                    self.degraded(_WAITING_TO_EXTEND, f"table {self._store.queue.table.name!r}: {error}")
+                if waiting and not parts and not lost and trio.current_time() < next_renewal:
+                    await trio.sleep(min(TIMING.settlement_turn, self._store.duration / 12))
+                    parts, waiting = deque([waiting]), []
+            still_waiting = bool(waiting)
+        finally:
+            if self._extension_waits and not still_waiting:
+                self._extension_waits = False
+                self.degraded(_WAITING_TO_EXTEND, None)
+        return lost
+
+    async def _extend(self, held: Sequence[Received[R]]) -> tuple[list[Received[R]], dict[Received[R], Exception]]:
+        """Return the deliveries whose leases are lost, and those for which a trigger may have waited."""
         busy, doing = self._rows.settling | self._rows.extending, f"lease extension for {self._name!r}"
         deliveries = [each for each in held if each not in busy and self._transactions.needs_extension(each)]
         if not deliveries:
             await trio.lowlevel.checkpoint()
             if self._executor.error is not None:
                 raise ConnectionBroken(f"{doing} failed: {self._executor.error}")
-            return []
+            return [], {}
         self._rows.extending.update(deliveries)
         in_transaction = [*filter(self._transactions.is_open, deliveries)]
         job = self._job(Extend(self._store, deliveries, in_transaction), self._on_extended)
         await self._executor.execute(job)
         job.check(doing)
-        return [each for each in deliveries if isinstance(job.operation.results[each], LeaseLost | SettlementUnknown)]
+        failures = {each: error for each in deliveries if (error := job.operation.results[each]) is not None}
+        lost = [each for each, error in failures.items() if isinstance(error, LeaseLost | SettlementUnknown)]
+        return lost, {each: error for each, error in failures.items() if self._trigger_waited(error)}
+
+    def _trigger_waited(self, error: Exception) -> bool:
+        return isinstance(error, StatementFailed) and self._store.queue.trigger_may_have_waited(error)
 
     def _on_extended(self, job: Job[Extend]) -> None:
         extend, rows = job.operation, self._rows
@@ -614,7 +650,7 @@ class LeaseLink(Link[R]):
                 received.expires = (job.started_at or 0.0) + self._store.duration
             elif isinstance(result, LeaseLost | SettlementUnknown):
                 rows.remove(received)
-            else:
+            elif not self._trigger_waited(result):
                 failed.append((received, result))
         if len(failed) == len(extend.deliveries):
             _, error = failed[0]  # an unsuitable table ends the link at its next claim, not here
@@ -654,11 +690,16 @@ class LeaseLink(Link[R]):
         handle_of(received.delivery).callbacks = None
 
     async def give_back(self, unsettled: Sequence[Received[R]]) -> None:
-        """Release rows. After an error or a cancellation, `aclose` releases those that remain."""
+        """Release rows. After an error, `aclose` releases those that remain. Cancellation: they are released later."""
         for received in unsettled:
             self._transactions.discard(received)
-        await self._rows.until_extended(unsettled)
-        if job := self._release([each for each in unsettled if each in self._rows and each not in self._rows.settling]):
+        rows = self._rows
+        try:
+            await rows.until_extended(unsettled)
+        finally:  # even if cancelled, or this link would never claim them again
+            rows.abandon(ours := [each for each in unsettled if each in rows and each not in rows.settling])
+            job = self._release([each for each in ours if each not in rows.extending])  # `_on_extended` does those
+        if job:
             await job.done.wait()
             job.check(doing := f"releasing rows for {self._name!r}")
             for received, result in job.operation.results.items():

@@ -16,6 +16,7 @@ from links.sql.engine.codec import UnreadableHeaders, name_of
 from links.sql.engine.dialect import Wake
 from links.sql.engine.lease import RESULT_UNKNOWN
 from links.sql.engine.locked_head import LockedHead
+from links.sql.engine.locks import is_lock_wait
 from links.sql.engine.look_ahead import LookAhead
 from links.sql.engine.statements import QueueSpec
 from links.sql.engine.tables import ClaimFilter
@@ -272,7 +273,8 @@ class SkippedRows:
             if len(self._rows) >= _MAX_TRACKED:
                 return False
             self._log(row_id, reason)
-        pause = backoff(previous.pause if previous else 0.0, TIMING.skip_first, TIMING.skip_longest)
+        first = TIMING.skip_blocked if is_lock_wait(reason) else TIMING.skip_first
+        pause = backoff(previous.pause if previous else 0.0, first, TIMING.skip_longest)
         if isinstance(reason, UnreadableHeaders):
             pause = max(pause, len(self._rows) / _REREADS_PER_SECOND)
         skipped = self._rows[row_id] = _Skipped(trio.current_time() + pause, pause, reason)

@@ -60,10 +60,12 @@ class Timing:
     """How long a failing ack keeps its handler's writes if its locks would stop anyone from fixing the cause."""
     skip_first = 1.0
     """How long a row that cannot be claimed is skipped. The time doubles after each failure."""
+    skip_blocked = 10.0
+    """The same if a trigger has waited for a lock, because each try holds up the queue."""
     unsettled_first = 1.0
-    """The same, for a locked row that could not be settled."""
+    """How long a locked row that could not be settled is skipped at first."""
     skip_longest = 60.0
-    """The limit of both."""
+    """The limit of all three."""
     watch = 0.05
     """How long a lock is held before its connection is monitored. For a quick handler, monitoring would cost most."""
     locked_row: Sequence[float] = (0.001, 0.004, 0.016)

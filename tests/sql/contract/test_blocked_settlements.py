@@ -7,6 +7,7 @@ from contextlib import closing
 
 import pytest
 import trio
+import trio.testing
 
 from actors import BatchSubscription, Subscription, open_runtime
 from links.sql import transaction
@@ -169,7 +170,8 @@ def make_updates_need_gates(backend):
 
 
 @cases("size", *((name, size) for name in ("postgres", "mariadb", "mysql") for size in (1, 5)))
-async def test_a_row_whose_claim_waits_is_skipped(backend, size) -> None:
+async def test_a_row_whose_claim_waits_is_skipped(backend, size, monkeypatch) -> None:
+    monkeypatch.setattr(TIMING, "skip_blocked", 2.0)
     backend.add(b"x", b"bad", b"x", b"x")
     make_updates_need_gates(backend)
     with backend.other_transaction() as execute:
@@ -184,16 +186,39 @@ async def test_a_row_whose_claim_waits_is_skipped(backend, size) -> None:
 
 
 @backends("postgres lease", "mariadb lease", "mysql lease")
-async def test_a_row_whose_renewal_waits_costs_no_other_its_lease(backend) -> None:
+async def test_a_row_whose_renewal_waits_is_renewed_last(backend) -> None:
+    def renewed():
+        return [each.expires > old for each, old in zip(held, before, strict=True)]
+
     backend.add(b"x", b"bad", b"x")
     make_updates_need_gates(backend)
     async with linked(backend.queue(), limit=3) as link:
         held = await receive(link, 3)
         before = [each.expires for each in held]
-        with backend.other_transaction() as execute, trio.fail_after(20):
-            execute(LOCK_GATES)
-            assert await link.extend(held) == []
-        assert [each.expires > old for each, old in zip(held, before, strict=True)] == [True, False, True]
+        async with trio.open_nursery() as nursery:
+            with backend.other_transaction() as execute:
+                execute(LOCK_GATES)
+                nursery.start_soon(link.extend, held)
+                await until(lambda: renewed() == [True, False, True], within=20)
+            await until(lambda: all(renewed()), within=20)
+
+
+@backends("postgres lease", "mariadb lease", "mysql lease")
+async def test_rows_that_are_given_back_during_a_slow_renewal_are_claimed_again(backend) -> None:
+    backend.add(b"bad")
+    make_updates_need_gates(backend)
+    async with linked(backend.queue()) as link:
+        held = await receive(link)
+        async with trio.open_nursery() as nursery:
+            with backend.other_transaction() as execute:
+                execute(LOCK_GATES)
+                nursery.start_soon(link.extend, held)
+                await trio.testing.wait_all_tasks_blocked()
+                with trio.move_on_after(0.01):
+                    await link.give_back(held)
+        with trio.fail_after(20):
+            (again,) = await link.receive(1)
+    assert again.delivery.attempt == 1
 
 
 @backends("sqlite")
