@@ -301,9 +301,9 @@ class LockClaim(ABC):
             known.difference_update(part)
         return blocked + [row for part in parts for row in part]
 
-    async def _locked(self, rows: Sequence[ClaimedRow]) -> list[ClaimedRow]:
+    async def _locked(self, claimed: Sequence[ClaimedRow]) -> list[ClaimedRow]:
         """Return the rows that other transactions have locked, and lock the others in the settlement's transaction."""
-        session, statements = self._session, self._queue.statements
+        session, statements, rows = self._session, self._queue.statements, [*claimed]
         custom = self._queue.spec.custom.keys() - {"lock", "unlock"}
         if custom or session.transaction_failed or not statements.settle_lock:
             return []
@@ -321,7 +321,7 @@ class LockClaim(ABC):
                     break
         except StatementFailed:  # the settlement meets the same problem, and reports it
             return []
-        return [*rows]
+        return rows
 
     async def _settle_around(self, blocked: list[ClaimedRow], actions: Actions, rest: Sequence[ClaimedRow]) -> Settled:
         """Wait for blocked rows only if the claim has no others. Until then they stay claimed, to be retried."""

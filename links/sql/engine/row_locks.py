@@ -111,9 +111,9 @@ class RowLockClaim(LockClaim):
         self._kept_since = None
         await self._session.rollback(*self._store.end())
 
-    async def _locked(self, rows: Sequence[ClaimedRow]) -> list[ClaimedRow]:
+    async def _locked(self, claimed: Sequence[ClaimedRow]) -> list[ClaimedRow]:
         statements = self._queue.statements
-        return [] if statements.settle_lock == statements.claim_lock else await super()._locked(rows)
+        return [] if statements.settle_lock == statements.claim_lock else await super()._locked(claimed)
 
     async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
         if last:  # a transaction cannot unlock only some of its rows

@@ -394,6 +394,7 @@ class PostgresSession(Session):
         except StatementFailed as error:
             failure = error
         await self.rollback()
+        self.forget_prepared()  # psycopg counts a statement as prepared even if the failed pipeline has skipped it
         raise failure
 
     async def _send_all(
