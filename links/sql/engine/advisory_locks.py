@@ -217,7 +217,7 @@ class AdvisoryClaim(LockClaim):
         await self._conclude(dict.fromkeys(actions, await self._attempt(actions)))
         return Settled(self.verdicts)
 
-    async def after_timeout(self, rows: Sequence[ClaimedRow]) -> None:
+    async def after_interruption(self, rows: Sequence[ClaimedRow]) -> None:
         over = {*ended(self.verdicts)}
         await self._refund_waiting([row for row in rows if row.id in self._keys and row not in over])
 

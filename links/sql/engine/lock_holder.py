@@ -151,7 +151,7 @@ class DedicatedHolder:
         then = None if self._runner.session.read_only else then
         settle = partial(self._claim.settle, actions, rest, keep=keep, then=then)
         try:
-            return await self._runner.run_own(settle, partial(self._claim.after_timeout, [*actions, *rest]))
+            return await self._runner.run_own(settle, partial(self._claim.after_interruption, [*actions, *rest]))
         except Disconnected as error:
             self.close()
             verdicts = {row: unconfirmed("settlement", error) for row in actions} | {**self.verdicts}

@@ -199,7 +199,7 @@ class LockClaim(ABC):
     def abandon(self) -> None:  # noqa: B027 -- optional
         """Note that the connection has been closed. Called in trio."""
 
-    async def after_timeout(self, rows: Sequence[ClaimedRow]) -> None:  # noqa: B027 -- optional
+    async def after_interruption(self, rows: Sequence[ClaimedRow]) -> None:  # noqa: B027 -- optional
         """Note that the claim of `rows` ends because a settlement was cut short, which is no fault of theirs."""
 
     async def claim(self, limit: int, skip: ClaimFilter) -> Sequence[ClaimedRow]:

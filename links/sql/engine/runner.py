@@ -98,19 +98,19 @@ class Runner:
         """Give the library's running statement more time, because it is making progress."""
         self._limit.deadline = min(trio.current_time() + TIMING.statement, self._limit_end)
 
-    async def run_own(self, work: Work[T], on_timeout: Work[None] | None = None, *, keep_locks: bool = False) -> T:
+    async def run_own(self, work: Work[T], if_stopped: Work[None] | None = None, *, keep_locks: bool = False) -> T:
         """Run the library's own statements. If they time out, close the connection and raise `TimedOut`.
 
-        Cancellation: as for `run`. After that or a timeout, `on_timeout` is shielded for up to `TIMING.cancellation`,
+        Cancellation: as for `run`. After that or a timeout, `if_stopped` is shielded for up to `TIMING.cancellation`,
         if the connection is still open.
         """
         with self._limited():
             try:
                 return await self.run(work, keep_locks=keep_locks)
             except trio.Cancelled:
-                if on_timeout is not None and not self.session.closed:
+                if if_stopped is not None and not self.session.closed:
                     with cleaning_up(TIMING.cancellation), contextlib.suppress(SessionError):
-                        await self.run(on_timeout)  # noqa: ASYNC102 -- shielded, with a deadline
+                        await self.run(if_stopped)  # noqa: ASYNC102 -- shielded, with a deadline
                 raise
         self.close()
         raise TimedOut(too_slow())
