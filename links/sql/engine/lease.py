@@ -77,8 +77,8 @@ class DestinationLocked(StatementFailed):
 
     def __init__(self, table: str) -> None:
         super().__init__(
-            f"moving rows to the dead-letter table {table!r} timed out on another transaction's lock, so the row stays "
-            "in the queue for now; end that transaction",
+            f"moving rows to the dead-letter table {table!r} timed out on another transaction's lock, on that table or "
+            "on a row that a trigger needs, so the row stays in the queue for now; end that transaction",
             Failure.TRANSIENT,
         )
 
@@ -668,17 +668,16 @@ class Extend(_RowOperation):
 
 
 class Release(_RowOperation):
-    """End leases without a settlement. The attempt stays counted only if `Received.counts` says so.
-
-    That of a `refused` dead letter is restored too, or restarts would make it look like a message that crashes.
-    """
+    """End leases without a settlement. An attempt stays counted if `Received.counts`, unless it is `uncounted`."""
 
     share = 2
     """Behind a slow settlement, the leases could expire first, which would cost each row an attempt."""
 
-    def __init__(self, store: LeaseStore[Any, Any], deliveries: Deliveries, refused: Collection[Received[Any]]) -> None:
+    def __init__(
+        self, store: LeaseStore[Any, Any], deliveries: Deliveries, uncounted: Collection[Received[Any]]
+    ) -> None:
         super().__init__(store, deliveries)
-        self._counted = {each for each in deliveries if each.counts and each not in refused}
+        self._counted = {each for each in deliveries if each.counts and each not in uncounted}
 
     def _batch_key(self, received: Received[Any]) -> Hashable:
         return received in self._counted

@@ -60,9 +60,11 @@ _MIN_CLOSE_TIMEOUT: Final = 0.01
 """With less, a running settlement could never report its result."""
 _OVERLAP_FROM: Final = 200
 """With fewer rows in a settlement, a second connection gains little."""
+_RELEASE_PAUSES: Final = 0.05, 1.0
+"""The first and the longest pause before a release that has met a lock is repeated."""
 _LONG_SETTLEMENT: Final = "settling a large batch"
 _CLAIMING: Final = "claiming in time"
-_WAITING_TO_EXTEND: Final = "waiting to extend leases"
+_EXTENDING: Final = "extending leases"
 
 
 def _lease_end(deliveries: Iterable[Received[Any]]) -> float:
@@ -70,10 +72,10 @@ def _lease_end(deliveries: Iterable[Received[Any]]) -> float:
 
 
 class LeasedRows:
-    """The rows that a link has leased."""
+    """The rows that a link has leased. `report` gets the reason why some cannot be renewed, and later None."""
 
-    def __init__(self, duration: float) -> None:
-        self._duration = duration
+    def __init__(self, duration: float, report: Callable[[str | None], None]) -> None:
+        self._duration, self._report = duration, report
         self.held: dict[Any, Received[Any]] = {}
         """By id, the rows that are in flight or claimed ahead. This link never claims them again, by any clock."""
         self.abandoned: dict[Received[Any], None] = {}
@@ -84,6 +86,8 @@ class LeasedRows:
         self.extending: set[Received[Any]] = set()
         self.extended = trio.Event()
         """Set and replaced whenever an extension ends."""
+        self._unrenewed: dict[Received[Any], Exception] = {}
+        """The held rows whose latest extension has failed."""
 
     def __contains__(self, received: Received[Any]) -> bool:
         return self.held.get(received.token.id) is received
@@ -102,8 +106,29 @@ class LeasedRows:
         """Note that a lease has ended. A later claim of the same row is not affected."""
         if self.held.get(row_id := received.token.id) is received:
             del self.held[row_id]
+            if self._unrenewed and self._unrenewed.pop(received, None) and not self._unrenewed:
+                self._report(None)
         else:
             self.abandoned.pop(received, None)
+
+    def unreleased(self, deliveries: Iterable[Received[Any]]) -> list[Received[Any]]:
+        """Return those that are abandoned, and whose leases still hide them."""
+        now = trio.current_time()
+        return [each for each in deliveries if each in self.abandoned and (each.expires or 0.0) > now]
+
+    def note_extension(self, renewed: Iterable[Received[Any]], failures: Mapping[Received[Any], Exception]) -> None:
+        """Report the rows that could not be renewed, until each has been renewed or has ended."""
+        self._unrenewed.update((each, error) for each, error in failures.items() if each in self)
+        if not self._unrenewed:
+            return
+        for received in renewed:
+            self._unrenewed.pop(received, None)
+        first = next(iter(self._unrenewed), None)
+        self._report(
+            first
+            and f"failed for {len(self._unrenewed)} row(s), which may be redelivered when their leases expire; first "
+            f"was row {first.delivery.id}: {self._unrenewed[first]}"
+        )
 
     async def until_extended(self, deliveries: Collection[Received[Any]]) -> None:
         """Wait until none of these has a token that is about to change. Cancellation: no effect."""
@@ -253,7 +278,7 @@ class LeaseLink(Link[R]):
         self._context, self._store = context, store
         self._executor, self._schedule = context.connections.queues, context.schedule
         self._name, self._close_timeout = context.spec.subscription, max(context.close_timeout, _MIN_CLOSE_TIMEOUT)
-        self._rows = LeasedRows(store.duration)
+        self._rows = LeasedRows(store.duration, lambda why: self.degraded(_EXTENDING, why))
         self._transactions = LeaseTransactions(pool, store, self._rows, losses)
         self.settle_alone, self._transactions.refund = self._transactions.deliveries, self._refund
         # `degraded` is assigned after construction.
@@ -264,11 +289,10 @@ class LeaseLink(Link[R]):
         self._unwanted: set[Job[Any]] = set()
         """The jobs whose callers have stopped waiting."""
         self._refused = weakref.WeakSet[Received[Any]]()
-        """The dead letters that have given up their slots, so that settling them makes no room for another row.
-        Releasing them uses no attempt, so `_refund` adds others just before that."""
-        self._extension_degraded = self._extension_waits = True
-        """True at first, because the previous link may have reported a problem."""
-        self._backlog = self._read_only = self._stopped = False
+        """The dead letters that have given up their slots, so that settling them makes no room for another row."""
+        self._uncounted = weakref.WeakSet[Received[Any]]()
+        """The rows whose release restores the attempt, although their handlers have run."""
+        self._backlog = self._read_only = self._stopped = self._closing = False
         self._failing: list[NotApplied] = []
         """The first failure of each settlement that is still running."""
         self._slow_claims = 0
@@ -558,6 +582,7 @@ class LeaseLink(Link[R]):
         if refused or isinstance(failure, DestinationLocked):
             verdict.frees_slot = True
             self._refused.add(received)
+            self._uncounted.add(received)  # or restarts would make it look like a message that crashes
         return verdict
 
     def _on_settled(self, job: Job[Settle]) -> None:
@@ -593,31 +618,22 @@ class LeaseLink(Link[R]):
         Cancellation: an extension that has started still updates the tokens.
         """
         parts, lost, waiting = deque([[*held]]), list[Received[R]](), list[Received[R]]()
-        next_renewal, first, still_waiting = trio.current_time() + self._store.duration / 3, True, False
-        try:
-            while parts:
-                part = parts.popleft()
-                gone, blocked = await self._extend(part if first else [each for each in part if each in self._rows])
-                first = False
-                lost += gone
-                if len(blocked) > 1:
-                    parts.extend(halves([*blocked]))
-                else:
-                    waiting += blocked
-                if error := next(iter(blocked.values()), None):
-                    self._extension_waits = True
-                    self.degraded(_WAITING_TO_EXTEND, f"table {self._store.queue.table.name!r}: {error}")
-                if waiting and not parts and not lost and trio.current_time() < next_renewal:
-                    await trio.sleep(min(TIMING.settlement_turn, self._store.duration / 12))
-                    parts, waiting = deque([waiting]), []
-            still_waiting = bool(waiting)
-        finally:
-            if self._extension_waits and not still_waiting:
-                self._extension_waits = False
-                self.degraded(_WAITING_TO_EXTEND, None)
+        next_renewal, first = trio.current_time() + self._store.duration / 3, True
+        while parts:
+            part = parts.popleft()
+            gone, blocked = await self._extend(part if first else [each for each in part if each in self._rows])
+            first = False
+            lost += gone
+            if len(blocked) > 1:
+                parts.extend(halves(blocked))
+            else:
+                waiting += blocked
+            if waiting and not parts and not lost and trio.current_time() < next_renewal:
+                await trio.sleep(min(TIMING.settlement_turn, self._store.duration / 12))
+                parts, waiting = deque([waiting]), []
         return lost
 
-    async def _extend(self, held: Sequence[Received[R]]) -> tuple[list[Received[R]], dict[Received[R], Exception]]:
+    async def _extend(self, held: Sequence[Received[R]]) -> tuple[list[Received[R]], list[Received[R]]]:
         """Return the deliveries whose leases are lost, and those for which a trigger may have waited."""
         busy, doing = self._rows.settling | self._rows.extending, f"lease extension for {self._name!r}"
         deliveries = [each for each in held if each not in busy and self._transactions.needs_extension(each)]
@@ -625,7 +641,7 @@ class LeaseLink(Link[R]):
             await trio.lowlevel.checkpoint()
             if self._executor.error is not None:
                 raise ConnectionBroken(f"{doing} failed: {self._executor.error}")
-            return [], {}
+            return [], []
         self._rows.extending.update(deliveries)
         in_transaction = [*filter(self._transactions.is_open, deliveries)]
         job = self._job(Extend(self._store, deliveries, in_transaction), self._on_extended)
@@ -633,14 +649,14 @@ class LeaseLink(Link[R]):
         job.check(doing)
         failures = {each: error for each in deliveries if (error := job.operation.results[each]) is not None}
         lost = [each for each, error in failures.items() if isinstance(error, LeaseLost | SettlementUnknown)]
-        return lost, {each: error for each, error in failures.items() if self._trigger_waited(error)}
+        return lost, [each for each, error in failures.items() if self._trigger_waited(error)]
 
-    def _trigger_waited(self, error: Exception) -> bool:
+    def _trigger_waited(self, error: Exception | None) -> bool:
         return isinstance(error, StatementFailed) and self._store.queue.trigger_may_have_waited(error)
 
     def _on_extended(self, job: Job[Extend]) -> None:
         extend, rows = job.operation, self._rows
-        failed: list[tuple[Received[Any], Exception]] = []
+        failed: dict[Received[Any], Exception] = {}
         for received in extend.deliveries:
             result = extend.results.get(received, job.error)
             if result is None:
@@ -650,19 +666,13 @@ class LeaseLink(Link[R]):
                 received.expires = (job.started_at or 0.0) + self._store.duration
             elif isinstance(result, LeaseLost | SettlementUnknown):
                 rows.remove(received)
-            elif not self._trigger_waited(result):
-                failed.append((received, result))
-        if len(failed) == len(extend.deliveries):
-            _, error = failed[0]  # an unsuitable table ends the link at its next claim, not here
+            else:
+                failed[received] = result
+        if len(failed) == len(extend.deliveries) and not any(map(self._trigger_waited, failed.values())):
+            error = failed[extend.deliveries[0]]  # an unsuitable table ends the link at its next claim, not here
             job.error = caused_by(OperationFailed(str(error)), error) if isinstance(error, LinkRefused) else error
-        elif failed or self._extension_degraded:
-            self._extension_degraded, problem = bool(failed), None
-            for received, error in failed[:1]:
-                problem = (
-                    f"failed for {len(failed)} row(s), which may be redelivered when their leases expire; first was "
-                    f"row {received.delivery.id}: {error}"
-                )
-            self.degraded("extending leases", problem)
+        else:
+            rows.note_extension((each for each in extend.deliveries if each not in failed), failed)
         rows.extending.difference_update(extend.deliveries)
         self._release([each for each in extend.deliveries if each in rows.abandoned])
         rows.extended.set()
@@ -690,7 +700,10 @@ class LeaseLink(Link[R]):
         handle_of(received.delivery).callbacks = None
 
     async def give_back(self, unsettled: Sequence[Received[R]]) -> None:
-        """Release rows. After an error, `aclose` releases those that remain. Cancellation: they are released later."""
+        """Release rows. Those whose trigger waits for a lock follow in the background.
+
+        After an error, `aclose` releases those that remain. Cancellation: they are released later.
+        """
         for received in unsettled:
             self._transactions.discard(received)
         rows = self._rows
@@ -703,11 +716,11 @@ class LeaseLink(Link[R]):
             await job.done.wait()
             job.check(doing := f"releasing rows for {self._name!r}")
             for received, result in job.operation.results.items():
-                if isinstance(result, StatementFailed):
+                if isinstance(result, StatementFailed) and not self._trigger_waited(result):
                     raise OperationFailed(f"{doing}, row {received.delivery.id}: {result}") from result.__cause__
 
     def _refund(self, received: Received[Any]) -> None:
-        self._refused.add(received)
+        self._uncounted.add(received)
         self._release([received])
 
     def _release(self, deliveries: list[Received[Any]], pause: float = 0.0) -> Job[Release] | None:
@@ -715,7 +728,7 @@ class LeaseLink(Link[R]):
         if not deliveries:
             return None
         self._rows.abandon(deliveries)
-        job = self._job(Release(self._store, deliveries, self._refused), partial(self._on_released, pause))
+        job = self._job(Release(self._store, deliveries, self._uncounted), partial(self._on_released, pause))
         self._executor.submit(job)
         return job
 
@@ -723,7 +736,7 @@ class LeaseLink(Link[R]):
         locked: list[Received[Any]] = []
         for received in job.operation.deliveries:
             result = job.operation.results.get(received, job.error)
-            if isinstance(result, RowLocked):
+            if isinstance(result, RowLocked) or self._trigger_waited(result):
                 locked.append(received)
             elif result is None or isinstance(result, LeaseLost | SettlementUnknown):
                 self._rows.remove(received)
@@ -732,25 +745,27 @@ class LeaseLink(Link[R]):
                     spec = self._context.spec
                     self._context.connections.announce(spec.table.name, spec.group)
         if locked:  # giving up would delay the rows until their leases expire, and cost each an attempt
-            pause = backoff(pause, 0.05, 1.0)
+            pause = backoff(pause, *_RELEASE_PAUSES)
             self._executor.call_later(pause, partial(self._retry_release, locked, pause))
 
     def _retry_release(self, deliveries: list[Received[Any]], pause: float) -> None:
-        now = trio.current_time()
-        self._release(
-            [each for each in deliveries if each in self._rows.abandoned and (each.expires or 0.0) > now], pause
-        )
+        if not self._closing:
+            self._release(self._rows.unreleased(deliveries), pause)
 
     async def aclose(self) -> None:
         """Release all rows, and log any that remain. Cancellation: shielded for one close timeout."""
         self.stop()
         self._transactions.close()
-        rows = self._rows
+        rows, pause, self._closing = self._rows, 0.0, True
         with trio.move_on_after(self._close_timeout, shield=True):
             while self._jobs:
                 await next(iter(self._jobs)).done.wait()
-            if job := self._release([*rows.held.values(), *rows.abandoned]):
+            left = [*rows.held.values(), *rows.abandoned]
+            while job := self._release(left):
                 await job.done.wait()
+                results = job.operation.results
+                if left := rows.unreleased(each for each in left if self._trigger_waited(results.get(each))):
+                    await trio.sleep(pause := backoff(pause, *_RELEASE_PAUSES))
         if remaining := len(rows.held) + len(rows.abandoned):
             self._store.queue.warn(
                 "%s: could not release %d row(s) before closing; they will be redelivered when their leases expire, "

@@ -194,16 +194,19 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
             return changed, await self._claimed(session, results[len(writes) :]) if claim else None
         return changed, None
 
+    async def _update(self, session: PostgresSession, sql: str, parameters: Parameters) -> dict[int, Any]:
+        """Change leases. Only a trigger could make that wait for another row."""
+        setup = self.lock_waits(session) if self.queue.statements.schema.triggers_may_wait else ()
+        (result,) = await session.pipeline_after(setup, (sql, parameters))
+        return _changed(result)
+
     async def extend(self, session: PostgresSession, tokens: Sequence[Token]) -> dict[int, Token]:
-        statements = self.queue.statements
-        setup = self.lock_waits(session) if statements.schema.triggers_may_wait else ()
-        (result,) = await session.pipeline_after(
-            setup, (statements.extend, _token_arrays(tokens) | {"lease": self._lease})
-        )
-        return {index: tokens[index]._replace(until=until) for index, until in _changed(result).items()}
+        parameters = _token_arrays(tokens) | {"lease": self._lease}
+        renewed = await self._update(session, self.queue.statements.extend, parameters)
+        return {index: tokens[index]._replace(until=until) for index, until in renewed.items()}
 
     async def refund(self, session: PostgresSession, tokens: Sequence[Token]) -> Collection[int]:
-        return _changed(await session.execute(self.queue.statements.refund, _token_arrays(tokens)))
+        return await self._update(session, self.queue.statements.refund, _token_arrays(tokens))
 
     def lock_statement(self, tokens: Sequence[Token]) -> Query:
         return self.queue.statements.lock, _token_arrays(tokens)

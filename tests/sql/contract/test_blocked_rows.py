@@ -208,6 +208,22 @@ async def test_a_blocked_extension_does_not_affect_other_leases(backend: Backend
         assert await settle(link, received) == [None] * 3
 
 
+@backends("lease")
+async def test_a_blocked_extension_is_reported_only_until_its_row_is_settled(backend: Backend) -> None:
+    """Quick handlers need no further extension, so none would withdraw the report."""
+    backend.add(b"good", b"bad")
+    async with linked(backend.queue()) as link:
+        reports = record_degraded(link)
+        good, bad = received = await receive(link, 2)
+        backend.create_trigger("BEFORE UPDATE", "raise")
+        await link.extend(received)
+        await link.extend([good])
+        await settle(link, [good])
+        assert "row 2" in str(reports["extending leases"])
+        await settle(link, [bad])
+        assert reports["extending leases"] is None
+
+
 @cases("suppress", ("postgres lease", "RETURN NULL"), ("sqlite lease", "SELECT RAISE(IGNORE)"))
 async def test_a_suppressed_publish_is_rejected_and_rolled_back(backend: Backend, suppress: str) -> None:
     backend.run("CREATE TABLE audit (id integer)")

@@ -1,4 +1,4 @@
-"""A settlement, claim or renewal that needs another transaction's lock holds up no other message."""
+"""A settlement, claim, renewal or release that needs another transaction's lock holds up no other message."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ import trio.testing
 
 from actors import BatchSubscription, Subscription, open_runtime
 from links.sql import transaction
+from links.sql.engine.lease import LeaseStore
 from links.sql.engine.timing import TIMING
 from settlement import Ack, DeadLetter, Policy
-from tests.support.sql_variants import backends, cases, linked, receive, shorten_retry_delays
+from tests.support.sql_variants import backends, cases, linked, receive, record_calls, shorten_retry_delays
 from tests.support.sqlite_fixtures import until
 
 LOCK_GATES = "SELECT 1 FROM gates FOR UPDATE"
@@ -219,6 +220,51 @@ async def test_rows_that_are_given_back_during_a_slow_renewal_are_claimed_again(
         with trio.fail_after(20):
             (again,) = await link.receive(1)
     assert again.delivery.attempt == 1
+
+
+@backends("postgres lease", "mariadb lease", "mysql lease")
+@pytest.mark.parametrize("max_attempts", [1, 5])
+async def test_a_drain_releases_a_row_that_waits_after_the_others(backend, max_attempts, monkeypatch) -> None:
+    handled = []
+
+    async def handler(batch):
+        handled.extend(batch)
+        await trio.sleep_forever()
+
+    async def unlock():
+        await until(lambda: leased() == [b"bad"], within=20)
+        await until(lambda: len(waits) > 4, within=20)  # the release has given up more than once
+        execute("COMMIT")
+
+    def leased():
+        return [row["payload"] for row in backend.rows() if row["locked_until"]]
+
+    backend.add(b"x", b"bad")
+    make_updates_need_gates(backend)
+    waits = record_calls(monkeypatch, LeaseStore, "note_failure")
+    policy = Policy(max_attempts=max_attempts, dead_letter="dead")
+    jobs = BatchSubscription(backend.queue(), handler, size=2, policy=policy)
+    with backend.other_transaction() as execute:
+        async with trio.open_nursery() as nursery, open_runtime(jobs, grace=0, close_timeout=60):
+            await until(lambda: handled)
+            execute(LOCK_GATES)
+            nursery.start_soon(unlock)
+    assert (leased(), [row["attempt"] for row in backend.rows()]) == ([], [min(max_attempts, 2)] * 2)
+
+
+@backends("postgres lease", "mariadb lease", "mysql lease")
+async def test_a_release_that_waits_is_repeated_and_lets_claims_go_on(backend) -> None:
+    backend.add(b"bad", b"x")
+    make_updates_need_gates(backend)
+    async with linked(backend.queue(), limit=2) as link:
+        held = await receive(link, 2)
+        with trio.fail_after(20):
+            with backend.other_transaction() as execute:
+                execute(LOCK_GATES)
+                await link.give_back(held)
+                again = await receive(link)
+            again += await receive(link)
+    assert [(each.delivery.body, each.delivery.attempt) for each in again] == [(b"x", 1), (b"bad", 1)]
 
 
 @backends("sqlite")

@@ -303,6 +303,29 @@ async def test_a_row_that_cannot_be_leased_holds_up_its_key_and_is_reported(site
     assert seen == [b"b/0", b"b/1", b"bad", b"a/1"]
 
 
+@on_servers
+async def test_a_row_whose_trigger_waits_for_a_lock_holds_up_only_its_key(site, monkeypatch):
+    monkeypatch.setattr(TIMING, "skip_blocked", 2.0)
+    table = attrs.evolve(WORK, payload="payload")
+    await publish(site, OutgoingMessage(b"bad", key="a"), "a/1", "b/0", "b/1", table=table)
+    site.run("CREATE TABLE gates AS SELECT 0 AS n")
+    site.backend.create_trigger("AFTER UPDATE", "UPDATE gates SET n = n + 1", "work")
+    seen = []
+
+    async def handle(delivery):
+        seen.append((delivery.body, delivery.attempt))
+
+    queue = site.broker().queue(table, poll_interval=0.02)
+    with site.backend.other_transaction() as execute:
+        execute("SELECT 1 FROM gates FOR UPDATE")
+        async with open_runtime(Subscription(queue, handle, concurrency=4, policy=POLICY)) as runtime:
+            await runtime.wait_for("work", acked=2, within=30)
+            assert "row 1 skipped" in str(runtime.health())
+            execute("COMMIT")
+            await runtime.wait_for("work", acked=4, within=30)
+    assert seen == [(b"b/0", 1), (b"b/1", 1), (b"bad", 1), (b"a/1", 1)]
+
+
 @everywhere
 async def test_a_message_that_a_handler_inserts_follows_the_others_of_its_key(site):
     await publish(site, "a/0", "a/1")
