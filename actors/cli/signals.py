@@ -10,7 +10,8 @@ import os
 import signal
 import socket
 import threading
-from collections.abc import Callable, Generator, Sequence
+import time
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Final
@@ -19,6 +20,8 @@ import trio
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 _OUTPUT_TIMEOUT: Final = 1.0
+_REPEAT: Final = 0.1
+"""The seconds within which a repeat of the first signal belongs to the same request."""
 
 
 @contextmanager
@@ -36,10 +39,10 @@ def escalating(
 
     def watch() -> None:
         count = 0
-        while received := reader.recv(1):
+        for number in _requests(reader):
             call: Callable[[], object] = int  # trio's own use of the descriptor is to be woken for any signal
-            if received[0] in _SIGNALS:
-                count, code = count + 1, 128 + received[0]
+            if number in _SIGNALS:
+                count, code = count + 1, 128 + number
                 _briefly(partial(report, count))
                 if count > len(steps):
                     os._exit(code)
@@ -67,6 +70,22 @@ def escalating(
         for number in _SIGNALS:
             stack.callback(signal.signal, number, signal.signal(number, reclaim))
         yield
+
+
+def _requests(reader: socket.socket) -> Iterator[int]:
+    """Yield the numbers of the signals, without immediate repeats of the first request to stop.
+
+    Wrappers such as GNU `timeout` signal both the process and its group. The wait for such a repeat comes before the
+    request has any effect, so a signal that is sent in response to that always counts.
+    """
+    first = True
+    while waiting := reader.recv(1, socket.MSG_PEEK):
+        if first and waiting[0] in _SIGNALS:
+            first = False
+            time.sleep(_REPEAT)
+            yield from waiting + reader.recv(256).replace(waiting, b"")
+        else:
+            yield from reader.recv(1)
 
 
 def _briefly(write: Callable[[], object]) -> None:

@@ -340,6 +340,15 @@ def test_the_ledger_in_json_has_the_python_names_and_the_released_ones(tmp_path)
     assert counts["dead_lettered"] == counts["dead-lettered"] == 1
 
 
+@pytest.mark.servers
+def test_a_signal_that_is_repeated_at_once_only_drains(tmp_path):
+    once = "signal.raise_signal(signal.SIGTERM)"
+    patient = "import actors.cli.signals; actors.cli.signals._REPEAT = 1"  # allow for slow machines
+    (tmp_path / "shop.py").write_text(FAILING.format(configure=patient).replace(once, f"{once}; {once}"))
+    result = python(tmp_path, "-m", "actors.cli", "run", "shop:app")
+    assert (result.returncode, "second signal" in result.stderr) == (0, False)
+
+
 STUCK = """
 import multiprocessing, signal, sqlite3, threading, trio
 from actors import Subscription, in_thread
