@@ -28,7 +28,7 @@ PYTHON
 }
 
 # venv_extra NAME EXTRA installs locks/EXTRA.txt into .venv/NAME. On failure it prints the reason and returns 1.
-# When run as root on Debian, it installs a C compiler if there is none.
+# Qpid Proton has no wheel for Linux. For that, when run as root on Debian, it installs a C compiler if there is none.
 
 venv_extra() {
     local name=$1 extra=$2 root venv lock stamp
@@ -37,7 +37,7 @@ venv_extra() {
     lock=$root/locks/$extra.txt
     stamp="$(cat "$venv/stamp") $(sha256sum <"$lock")"
     [ "$(cat "$venv/stamp.$extra" 2>/dev/null)" = "$stamp" ] && return
-    if ! venv_compiler; then
+    if grep -q '^python-qpid-proton==' "$lock" && ! venv_compiler; then
         echo "locks/$extra.txt needs a C compiler and Python's headers; on Debian and Ubuntu: apt-get install gcc python3-dev" >&2
         return 1
     fi
