@@ -31,7 +31,7 @@ def from_json(model: object, *, lax: bool = False) -> Callable[[object], Any]:
             container or union such as `list[Order]`.
         lax: Whether to convert values of another JSON type by the library's lax rules, such as `"2"` or `2.0` to an
             `int`. pydantic does that by default, and with this option even for a model that is declared strict. Rows
-            are always converted.
+            are converted without it, unless a pydantic model is declared strict.
 
     Returns:
         A function that converts a body, or the row of a table in row mode. For an invalid message it raises

@@ -5,6 +5,7 @@ import uuid
 from contextlib import contextmanager
 from urllib.parse import urlsplit
 
+import attrs
 import pytest
 
 from actors import Subscription, open_runtime
@@ -15,6 +16,8 @@ from tests.support.manual_pages import Page
 from tests.support.outbox_fixtures import BOTH, answering, made
 
 ORDERS = Table.standard("orders")
+KEPT = attrs.evolve(ORDERS, processed_at="done")
+KEYED = Table.standard("orders", unique_key=True)
 POLICY = Policy(max_attempts=5, dead_letter="dead_orders", on_error=Backoff(), record_failure=True)
 
 
@@ -47,7 +50,23 @@ async def delete(broker):
     assert (await DeadLetters(subscribe(broker)).delete(Filter())).done == 1
 
 
+async def replace_and_cancel(broker):
+    async with broker.connect():
+        publisher = broker.publisher(KEYED)
+        await publisher.replace("key", b"d")
+        await publisher.replace("key", b"e")
+        assert await publisher.cancel("key")
+
+
+async def purge(broker):
+    async with open_runtime(Subscription(broker.queue(KEPT), answering(Ack(), Ack()))) as runtime:
+        await runtime.wait_for("orders", acked=2, within=30)
+        assert await broker.purge(KEPT, older_than=0) == 2
+
+
 TASKS = {
+    "Replace and cancel by unique key": replace_and_cancel,
+    "Purge finished rows": purge,
     "Publish": publish,
     "Consume": consume,
     "Count and list": read,
@@ -72,7 +91,7 @@ def user(tables, grants):
 @pytest.mark.parametrize("dialect", BOTH[1:])
 async def test_the_stated_privileges_are_enough(dialect, task, tmp_path, request):
     tables = made(dialect, tmp_path, request)
-    await tables.broker().create(ORDERS)
+    await tables.broker().create({replace_and_cancel: KEYED, purge: KEPT}.get(TASKS[task], ORDERS))
     tables.run("INSERT INTO orders (body) VALUES ('a'), ('b')", "INSERT INTO dead_orders (id, body) VALUES (9, 'c')")
     cells = re.search(rf"(?m)^\| {task} \|(.*)\|(.*)\|$", Page("queue-table-reference").text).groups()
     grants = [
