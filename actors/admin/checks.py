@@ -20,6 +20,7 @@ from actors.supervision.stored_delay_relay import relay_subscriptions
 from links.abc import CHECKING, Broker, Publisher, Source, log, resources_of, using
 from links.errors import LinkBroken, LinkError, LinkRefused
 from settlement.groups import leaves
+from settlement.outcomes import RetryAfter
 
 
 @runtime_checkable
@@ -27,6 +28,13 @@ class _ChecksAccess(Protocol):
     """A publisher that can test its destination and its permission without publishing."""
 
     async def check_access(self) -> None: ...
+
+
+@runtime_checkable
+class _ChecksUncounted(Protocol):
+    """A `QueueAdmin` whose source needs a further permission to retry a message without using an attempt."""
+
+    async def check_uncounted(self, subscription: str) -> None: ...
 
 
 @attrs.frozen
@@ -121,13 +129,25 @@ def _review_policy(subscription: AnySubscription) -> None:
         log.warning("exceptions are retried at once, so a short outage uses up all attempts; set on_error=Backoff()")
 
 
+def _retries_uncounted(subscription: AnySubscription) -> bool:
+    """Return whether the settings ask for retries that use no attempt. What a handler returns cannot be known."""
+    policy = subscription.policy
+    actions = policy.on_error, policy.on_undecodable, *policy.failures.values()
+    return subscription.breaker is not None or any(
+        isinstance(each, RetryAfter) and not each.counted for each in actions
+    )
+
+
 async def _start(subscription: AnySubscription, stack: AsyncExitStack) -> bool:
     """Connect, and attach unless that would have side effects. Return whether a link was attached."""
     source, name, policy = subscription.source, subscription.name, subscription.policy
     size = subscription.size if isinstance(subscription, BatchSubscription) else 1
     limit, admin = in_flight_limit(subscription), source.broker.admin(source)
     await stack.enter_async_context(reaching(source, policy.dead_letter))
-    if not await admin.inspect(name, policy):
+    can_attach = await admin.inspect(name, policy)
+    if isinstance(admin, _ChecksUncounted) and _retries_uncounted(subscription):
+        await admin.check_uncounted(name)
+    if not can_attach:
         return False
     link = attach(source, name, lambda _received, _status: None, CLOSE_TIMEOUT, policy, limit=limit, size=size)
     await stack.enter_async_context(link)

@@ -103,10 +103,15 @@ class AmqpAdmin(QueueAdmin):
                 "%s: queue %r belongs to address %r, so Artemis discards its retry copies; name it %r",
                 *(subscription, queue.name, queue.address, f"{queue.address}::{queue.name}"),
             )
-        problems = [await self._dead_letter_problem(policy), await self._copy_problem(info, subscription, policy)]
+        need = self._source.copy_need(info, policy)
+        problems = [await self._dead_letter_problem(policy), await self._copy_problem(subscription, need)]
         if refusals := [LinkRefused(each) for each in problems if each]:
             raise ExceptionGroup(f"subscription {subscription!r} cannot publish", refusals)
         return info is None or not info.auto_delete
+
+    async def check_uncounted(self, subscription: str) -> None:
+        """Warn if a retry that uses no attempt needs a copy that cannot be published. Cancellation: nothing is sent."""
+        await self._copy_problem(subscription, self._source.uncounted_copy_need())
 
     async def _dead_letter_problem(self, policy: Policy) -> str | None:
         """Test a dead-letter queue that is given by name. `check` itself tests a publisher."""
@@ -121,9 +126,9 @@ class AmqpAdmin(QueueAdmin):
             )
         return None
 
-    async def _copy_problem(self, info: QueueInfo | None, subscription: str, policy: Policy) -> str | None:
+    async def _copy_problem(self, subscription: str, need: CopyNeed | None) -> str | None:
         """Test the link for retry copies. A refusal is only a warning if they depend on the handler or the messages."""
-        if (need := self._source.copy_need(info, policy)) is None:
+        if need is None:
             return None
         try:
             await self._broker.connection.sender(self._source.address)

@@ -43,6 +43,7 @@ class CopyNeed(Enum):
     CERTAIN = "a message is retried"
     ON_DELAY = "a handler returns RetryAfter"
     UNCOUNTED = "a message arrives without a delivery count"
+    FREE_RETRY = "a breaker or RetryAfter(counted=False) returns a message"
 
 
 def retries(policy: Policy) -> bool:

@@ -342,6 +342,10 @@ class AmqpSource(Source[bytes]):
         counted = self._counted_by_broker and counts(peer, None if info is None else info.kind)
         return copy_need(peer, policy, self._delays, default_delays=self._delays is DEFAULT_DELAYS, counted=counted)
 
+    def uncounted_copy_need(self) -> CopyNeed | None:
+        """Like `copy_need`, for retries that use no attempt."""
+        return None if isinstance(self._delays, Native) or isinstance(self._address, Topic) else CopyNeed.FREE_RETRY
+
     def _add_context(self, subscription: str, error: LinkRefused) -> LinkRefused:
         return LinkRefused(f"subscription {subscription!r}: {self.name!r} on {self.broker.name}: {error}")
 

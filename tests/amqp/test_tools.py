@@ -10,7 +10,7 @@ from actors import Subscription, open_runtime
 from actors.admin import DeadLetters, check, depth
 from links.amqp import AT_MOST_ONCE, AmqpBroker, Raw, Topic
 from links.errors import ConnectionBroken, LinkRefused
-from settlement import Backoff, Copies, DeadLetter, Hold, Policy, Retry, Scheduled, Stored
+from settlement import Backoff, Breaker, Copies, DeadLetter, Hold, Policy, Retry, RetryAfter, Scheduled, Stored
 from tests.servers import activemq, shared
 from tests.support.amqp_fixtures import WAIT_TIMEOUT, Handler
 from tests.support.availability import skip_if_unavailable
@@ -31,8 +31,9 @@ def down():
         yield [f"amqp://guest:secret@127.0.0.1:{each.getsockname()[1]}" for each in (first, second)]
 
 
-def subscribe(source, dead_letter=None, **policy):
-    return Subscription(source, Handler(), policy=Policy(**{"max_attempts": 3, **policy}, dead_letter=dead_letter))
+def subscribe(source, dead_letter=None, breaker_on=None, **options):
+    policy = Policy(**{"max_attempts": 3, **options}, dead_letter=dead_letter)
+    return Subscription(source, Handler(), policy=policy, breaker=breaker_on and Breaker(on=breaker_on))
 
 
 async def errors(*subscriptions):
@@ -132,6 +133,8 @@ async def test_check_tests_the_dead_letters_of_an_auto_delete_queue_without_dele
     ("options", "policy", "expected"),
     [
         ({"delays": Hold(1)}, {"on_error": Backoff()}, []),
+        ({"delays": Hold(1)}, {"on_error": RetryAfter(1, counted=False)}, ["warning"]),
+        ({"delays": Hold(1)}, {"breaker_on": (ConnectionError,)}, ["warning"]),
         ({"delays": Hold(1), "count": "copies"}, {}, ["error"]),
         ({"delays": Hold(1), "count": "copies"}, {"max_attempts": None}, []),
         ({"delays": Copies()}, {}, ["error"]),
