@@ -8,27 +8,23 @@ link keeps until `receive` asks for them. Large rows are freed before the next o
 from __future__ import annotations
 
 import math
-import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, NoReturn, TypeVar, cast
+from typing import Any, Final, NoReturn, TypeVar
 
 import trio
 
 from links.abc import LINK, Link, Received, Settlement, Verdict
 from links.errors import ConnectionBroken, LeaseLost, LinkRefused, NotApplied, OperationFailed, SettlementUnknown
-from links.sql.engine.codec import Token, any_large
+from links.sql.engine.codec import any_large
 from links.sql.engine.database import LinkContext
 from links.sql.engine.executor import Job
 from links.sql.engine.handler_tx import (
     ClaimHandle,
-    HandlerTransaction,
     LinkPool,
-    block_already_open,
     handle_of,
-    not_in_flight,
     run_callbacks,
 )
 from links.sql.engine.key_turns import KeyTurns, OrderedClaim
@@ -41,16 +37,15 @@ from links.sql.engine.lease import (
     Release,
     RowLocked,
     Settle,
-    settle_in_transaction,
 )
+from links.sql.engine.lease_transactions import LeaseTransactions
+from links.sql.engine.leased_rows import LeasedRows
 from links.sql.engine.moves import is_refused_dead_letter
 from links.sql.engine.outages import Losses
 from links.sql.engine.polling import SettleDeadline, SkippedRows
 from links.sql.engine.session import Disconnected, Operation, StatementFailed, caused_by, is_read_only
 from links.sql.engine.tables import ClaimFilter, halves
 from links.sql.engine.timing import TIMING, backoff
-from settlement.delivery import Delivery
-from settlement.ledger import FinalStatus
 from settlement.sql import Finish, SettlementAction
 
 R = TypeVar("R")
@@ -69,204 +64,6 @@ _EXTENDING: Final = "extending leases"
 
 def _lease_end(deliveries: Iterable[Received[Any]]) -> float:
     return min([each.expires or math.inf for each in deliveries], default=math.inf)
-
-
-class LeasedRows:
-    """The rows that a link has leased. `report` gets the reason why some cannot be renewed, and later None."""
-
-    def __init__(self, duration: float, report: Callable[[str | None], None]) -> None:
-        self._duration, self._report = duration, report
-        self.held: dict[Any, Received[Any]] = {}
-        """By id, the rows that are in flight or claimed ahead. This link never claims them again, by any clock."""
-        self.abandoned: dict[Received[Any], None] = {}
-        """Rows that nobody works on and that have not been released yet."""
-        self._pruned_at = -math.inf
-        """When the rows whose leases had long expired were last removed from `abandoned`."""
-        self.settling: set[Received[Any]] = set()
-        self.extending: set[Received[Any]] = set()
-        self.extended = trio.Event()
-        """Set and replaced whenever an extension ends."""
-        self._unrenewed: dict[Received[Any], Exception] = {}
-        """The held rows whose latest extension has failed."""
-
-    def __contains__(self, received: Received[Any]) -> bool:
-        return self.held.get(received.token.id) is received
-
-    def abandon(self, deliveries: Iterable[Received[Any]]) -> None:
-        """Note that nobody works on these any more."""
-        long_ago = trio.current_time() - self._duration
-        if long_ago >= self._pruned_at:  # not in every call, since a large batch may be lost one row at a time
-            self._pruned_at = long_ago + self._duration
-            self.abandoned = {each: None for each in self.abandoned if (each.expires or math.inf) >= long_ago}
-        for received in deliveries:
-            self.remove(received)
-            self.abandoned[received] = None
-
-    def remove(self, received: Received[Any]) -> None:
-        """Note that a lease has ended. A later claim of the same row is not affected."""
-        if self.held.get(row_id := received.token.id) is received:
-            del self.held[row_id]
-            if self._unrenewed and self._unrenewed.pop(received, None) and not self._unrenewed:
-                self._report(None)
-        else:
-            self.abandoned.pop(received, None)
-
-    def unreleased(self, deliveries: Iterable[Received[Any]]) -> list[Received[Any]]:
-        """Return those that are abandoned, and whose leases still hide them."""
-        now = trio.current_time()
-        return [each for each in deliveries if each in self.abandoned and (each.expires or 0.0) > now]
-
-    def note_extension(self, renewed: Iterable[Received[Any]], failures: Mapping[Received[Any], Exception]) -> None:
-        """Report the rows that could not be renewed, until each has been renewed or has ended."""
-        self._unrenewed.update((each, error) for each, error in failures.items() if each in self)
-        if not self._unrenewed:
-            return
-        for received in renewed:
-            self._unrenewed.pop(received, None)
-        first = next(iter(self._unrenewed), None)
-        self._report(
-            first
-            and f"failed for {len(self._unrenewed)} row(s), which may be redelivered when their leases expire; first "
-            f"was row {first.delivery.id}: {self._unrenewed[first]}"
-        )
-
-    async def until_extended(self, deliveries: Collection[Received[Any]]) -> None:
-        """Wait until none of these has a token that is about to change. Cancellation: no effect."""
-        while not self.extending.isdisjoint(deliveries):
-            await self.extended.wait()
-
-
-class LeaseTransactions:
-    """The `TransactionOwner` of a lease link."""
-
-    def __init__(self, pool: LinkPool, store: LeaseStore[Any, Any], rows: LeasedRows, losses: Losses) -> None:
-        self._pool, self._store, self._rows, self._losses = pool, store, rows, losses
-        self.dialect, self.table = pool.dialect, store.queue.table
-        self.active: dict[ClaimHandle, HandlerTransaction] = {}
-        self._in_block: dict[ClaimHandle, HandlerTransaction] = {}
-        self.deliveries = weakref.WeakSet[Received[Any]]()
-        """Those whose handlers have had a transaction."""
-        self.refund: Callable[[Received[Any]], None]
-        """Releases a row and restores its attempt. The link sets it."""
-
-    async def enter_block(self, delivery: Delivery[Any], handle: ClaimHandle) -> Any:
-        received = self._rows.held.get(handle.row_id)
-        if received is None or handle_of(received.delivery) is not handle or received in self._rows.settling:
-            raise not_in_flight(delivery)
-        if handle in self._in_block:
-            raise block_already_open(delivery)
-        current = self._in_block[handle] = self.active.setdefault(handle, HandlerTransaction(self._pool))
-        self.deliveries.add(received)
-        try:
-            if self._pool.dialect.single_writer:  # the settlement would wait for an extension that waits for our lock
-                await self._rows.until_extended([received])
-            connection = await current.enter()
-            if self.active.get(handle) is not current:
-                raise not_in_flight(delivery)
-        except BaseException:
-            if self.active.get(handle) is not current:  # settled or forgotten meanwhile
-                current.abort()
-            elif not current.is_open:
-                del self.active[handle]
-            self.exit_block(handle)
-            raise
-        return connection
-
-    def exit_block(self, handle: ClaimHandle) -> None:
-        if (current := self._in_block.pop(handle, None)) is not None:
-            current.exit()
-            if current.interrupted and not current.judged:
-                current.judged, handle.forgiven = True, self._losses.forgive(handle.row_id, time.monotonic())
-            if self.active.get(handle) is not current:
-                current.abort()
-
-    def is_settling(self, handle: ClaimHandle) -> bool:
-        return any(handle_of(each.delivery) is handle for each in self._rows.settling)
-
-    def needs_extension(self, received: Received[Any]) -> bool:
-        """Return False if the handler's transaction locks the database, so that nobody else can claim the row."""
-        current = self.active.get(handle_of(received.delivery)) if self._pool.dialect.single_writer else None
-        if current is not None and current.is_open:
-            received.expires = trio.current_time() + self._store.duration
-        return current is None
-
-    def is_open(self, received: Received[Any]) -> bool:
-        """Return whether a delivery's handler has begun a transaction that has not ended."""
-        return (current := self.active.get(handle_of(received.delivery))) is not None and current.is_open
-
-    def extended(self, received: Received[Any], token: Token, *, self_locked: bool) -> None:
-        """Note the result of `Extend` for a delivery."""
-        if current := self.active.get(handle_of(received.delivery)):
-            current.holds_row = self_locked
-        received.token = token
-
-    async def end(self, settlements: Sequence[Settlement], deadline: SettleDeadline) -> dict[Received[Any], Verdict]:
-        """Commit the transactions that were acked, and roll back the others.
-
-        Returns the verdicts of the deliveries that need no further settlement. Cancellation: shielded within
-        `deadline`.
-        """
-        ending = {each: found for each in settlements if (found := self.active.get(handle_of(each.received.delivery)))}
-        # These settlements are part of their handlers' transactions.
-        joined = {each for each, current in ending.items() if each.plan.line is FinalStatus.ACKED and current.is_open}
-        verdicts: dict[Settlement, Verdict] = {}
-
-        async def end(each: Settlement, current: HandlerTransaction) -> None:
-            token, schema = each.received.token, self._store.queue.statements.schema
-            settle = partial(settle_in_transaction, self._store, token, cast("Any", each.plan.verb))
-            if each not in joined and current.holds_row:
-                # The stored lease may have expired. After a rollback, another consumer could claim the row first.
-                relock = schema.exists(self._store.queue.table.id) + schema.skip_locked, {"id": token.id}
-                verdict = await current.settle(settle, relock, keep=False)
-                if verdict is None or isinstance(verdict, SettlementUnknown):
-                    joined.add(each)
-                    verdicts[each] = verdict
-                    return
-            if each in joined:
-                quick = self._store.finish_or_fail(token) if type(each.plan.verb) is Finish else None
-                verdicts[each] = await current.settle(settle, quick=quick)
-            else:
-                verdicts[each] = await current.undo()
-
-        for each in ending:
-            self.exit_block(handle_of(each.received.delivery))
-        if ending:
-            await deadline.run(*(partial(end, *each) for each in ending.items()), patient=True)
-        late = "the link was closed before the handler transaction reached COMMIT; its writes were rolled back"
-        for each, current in ending.items():
-            if each not in verdicts:
-                verdicts[each] = current.abandon() or (LeaseLost(late) if each in joined else None)
-            if isinstance(verdicts[each], NotApplied):
-                continue
-            self.active.pop(handle_of(each.received.delivery), None)
-            if not current.judged:
-                self._losses.forget(each.received.token.id)
-            if verdicts[each] is not None:  # the lease may still be ours
-                self._rows.abandon([each.received])
-                if current.waited:
-                    self.refund(each.received)
-            elif each in joined:
-                self._rows.remove(each.received)
-        return {each.received: verdict for each, verdict in verdicts.items() if each in joined or verdict is not None}
-
-    def undo(self, received: Received[Any]) -> None:
-        """Abort a delivery's transaction, unless its lock must protect the row until the settlement."""
-        if (current := self.active.get(handle_of(received.delivery))) and not current.holds_row:
-            self.discard(received)
-
-    def discard(self, received: Received[Any]) -> None:
-        """Abort a delivery's transaction, as soon as its handler has left the block."""
-        handle = handle_of(received.delivery)
-        if (current := self.active.pop(handle, None)) is not None and handle not in self._in_block:
-            current.abort()
-
-    def close(self) -> None:
-        """Abort all transactions."""
-        for current in {*self.active.values(), *self._in_block.values()}:
-            current.abort()
-        self.active.clear()
-        self._in_block.clear()
-        self._pool.close()
 
 
 class LeaseLink(Link[R]):

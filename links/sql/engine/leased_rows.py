@@ -1,0 +1,80 @@
+"""What a lease link knows about the rows that it has claimed."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any
+
+import trio
+
+from links.abc import Received
+
+
+class LeasedRows:
+    """The rows that a link has leased. `report` gets the reason why some cannot be renewed, and later None."""
+
+    def __init__(self, duration: float, report: Callable[[str | None], None]) -> None:
+        self._duration, self._report = duration, report
+        self.held: dict[Any, Received[Any]] = {}
+        """By id, the rows that are in flight or claimed ahead. This link never claims them again, by any clock."""
+        self.abandoned: dict[Received[Any], None] = {}
+        """Rows that nobody works on and that have not been released yet."""
+        self._pruned_at = -math.inf
+        """When the rows whose leases had long expired were last removed from `abandoned`."""
+        self.settling: set[Received[Any]] = set()
+        self.extending: set[Received[Any]] = set()
+        self.extended = trio.Event()
+        """Set and replaced whenever an extension ends."""
+        self._unrenewed: dict[Received[Any], Exception] = {}
+        """The held rows whose latest extension has failed."""
+
+    def __contains__(self, received: Received[Any]) -> bool:
+        return self.held.get(received.token.id) is received
+
+    def abandon(self, deliveries: Iterable[Received[Any]]) -> None:
+        """Note that nobody works on these any more."""
+        long_ago = trio.current_time() - self._duration
+        if long_ago >= self._pruned_at:  # not in every call, since a large batch may be lost one row at a time
+            self._pruned_at = long_ago + self._duration
+            self.abandoned = {each: None for each in self.abandoned if (each.expires or math.inf) >= long_ago}
+        for received in deliveries:
+            self.remove(received)
+            self.abandoned[received] = None
+
+    def remove(self, received: Received[Any]) -> None:
+        """Note that a lease has ended. A later claim of the same row is not affected."""
+        if self.held.get(row_id := received.token.id) is received:
+            del self.held[row_id]
+            if received in self._unrenewed:
+                del self._unrenewed[received]
+                self._report(self._problem())
+        else:
+            self.abandoned.pop(received, None)
+
+    def unreleased(self, deliveries: Iterable[Received[Any]]) -> list[Received[Any]]:
+        """Return those that are abandoned, and whose leases still hide them."""
+        now = trio.current_time()
+        return [each for each in deliveries if each in self.abandoned and (each.expires or 0.0) > now]
+
+    def note_extension(self, renewed: Iterable[Received[Any]], failures: Mapping[Received[Any], Exception]) -> None:
+        """Report the rows that could not be renewed, until each has been renewed or has ended."""
+        self._unrenewed.update((each, error) for each, error in failures.items() if each in self)
+        if self._unrenewed:
+            for received in renewed:
+                self._unrenewed.pop(received, None)
+            self._report(self._problem())
+
+    def _problem(self) -> str | None:
+        if not self._unrenewed:
+            return None
+        first, error = next(iter(self._unrenewed.items()))
+        return (
+            f"failed for {len(self._unrenewed)} row(s), which may be redelivered when their leases expire; first was "
+            f"row {first.delivery.id}: {error}"
+        )
+
+    async def until_extended(self, deliveries: Collection[Received[Any]]) -> None:
+        """Wait until none of these has a token that is about to change. Cancellation: no effect."""
+        while not self.extending.isdisjoint(deliveries):
+            await self.extended.wait()
