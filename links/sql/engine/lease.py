@@ -130,6 +130,10 @@ class LeaseStore(ABC, Generic[N, Q]):
         """Return what must start a settlement's transaction, so that no lock holds up the queue for long."""
         return ()
 
+    def divide_blocked(self, batch: Deliveries) -> Sequence[Deliveries]:
+        """Split a renewal or a release in which a trigger has waited for a lock."""
+        return halves(batch)
+
     def note_failure(self, error: StatementFailed) -> None:
         """Note that a write has failed."""
         if Failure.LOCK_TIMEOUT in error.failure and (now := time.monotonic()) >= self.waits_resume_at:
@@ -370,7 +374,8 @@ class Claim(Operation):
         """Also skip the rows leased so far, in case their leases have already expired."""
         if not self.rows:
             return self.skip
-        return ClaimFilter(self.skip.held, {*self.skip.skipped, *self.skip.failed, *(row.id for row in self.rows)})
+        skipped = {*self.skip.skipped, *self.skip.failed, *(row.id for row in self.rows)}
+        return ClaimFilter(self.skip.held, skipped, hurried=self.skip.hurried)
 
     async def _lease(self, session: Session, limit: int, only: Any = None) -> int:
         """Run one claim statement, and return how many rows it found."""
@@ -464,8 +469,11 @@ class _RowOperation(Operation):
         if len(batch) == 1 or await self._concerns_all(session, failure):
             self.results.update(dict.fromkeys(batch, failure))
         else:
-            for half in halves(batch):
-                await self._complete(session, half)
+            for part in self._divide(batch, failure):
+                await self._complete(session, part)
+
+    def _divide(self, batch: Deliveries, failure: StatementFailed) -> Sequence[Deliveries]:
+        return halves(batch)
 
     async def _concerns_all(self, session: Session, failure: StatementFailed) -> bool:
         """Return whether the halves of a batch would fail in the same way."""
@@ -681,6 +689,9 @@ class Release(_RowOperation):
 
     def _batch_key(self, received: Received[Any]) -> Hashable:
         return received in self._counted
+
+    def _divide(self, batch: Deliveries, failure: StatementFailed) -> Sequence[Deliveries]:
+        return (self._store.divide_blocked if self._store.queue.trigger_may_have_waited(failure) else halves)(batch)
 
     async def _write(self, session: Session, batch: Deliveries) -> Collection[int]:
         tokens = [received.token for received in batch]

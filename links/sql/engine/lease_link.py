@@ -11,6 +11,7 @@ import math
 import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NoReturn, TypeVar
 
@@ -44,7 +45,7 @@ from links.sql.engine.moves import is_refused_dead_letter
 from links.sql.engine.outages import Losses
 from links.sql.engine.polling import SettleDeadline, SkippedRows
 from links.sql.engine.session import Disconnected, Operation, StatementFailed, caused_by, is_read_only
-from links.sql.engine.tables import ClaimFilter, halves
+from links.sql.engine.tables import ClaimFilter
 from links.sql.engine.timing import TIMING, backoff
 from settlement.sql import Finish, SettlementAction
 
@@ -55,8 +56,8 @@ _MIN_CLOSE_TIMEOUT: Final = 0.01
 """With less, a running settlement could never report its result."""
 _OVERLAP_FROM: Final = 200
 """With fewer rows in a settlement, a second connection gains little."""
-_RELEASE_PAUSES: Final = 0.05, 1.0
-"""The first and the longest pause before a release that has met a lock is repeated."""
+_RELEASE_PAUSE: Final = 0.05
+"""The first pause before a release that has met a lock is repeated."""
 _LONG_SETTLEMENT: Final = "settling a large batch"
 _CLAIMING: Final = "claiming in time"
 _EXTENDING: Final = "extending leases"
@@ -89,7 +90,9 @@ class LeaseLink(Link[R]):
         """The dead letters that have given up their slots, so that settling them makes no room for another row."""
         self._uncounted = weakref.WeakSet[Received[Any]]()
         """The rows whose release restores the attempt, although their handlers have run."""
-        self._backlog = self._read_only = self._stopped = self._closing = False
+        self._release_later: dict[Received[Any], None] = {}
+        """The rows whose release has met a lock. Their timer outlives the link, which a pause closes."""
+        self._backlog = self._read_only = self._stopped = False
         self._failing: list[NotApplied] = []
         """The first failure of each settlement that is still running."""
         self._slow_claims = 0
@@ -173,7 +176,7 @@ class LeaseLink(Link[R]):
 
     def _new_claim(self, limit: int) -> Claim:
         self._schedule.polling()
-        skip = ClaimFilter(self._rows.held, self._skipped.current())
+        skip = ClaimFilter(self._rows.held, self._skipped.current(), hurried=self._skipped.hurried)
         return OrderedClaim(self._store, limit, skip, self._turns) if self._turns else Claim(self._store, limit, skip)
 
     async def _claim(self, limit: int) -> list[Received[R]]:
@@ -409,26 +412,36 @@ class LeaseLink(Link[R]):
     async def extend(self, held: Sequence[Received[R]]) -> Sequence[Received[R]]:
         """Renew the leases that are not being settled, and return the deliveries whose leases are lost.
 
-        If a trigger waits for a lock, the halves of the batch are renewed separately. The rows that it waits for are
-        tried again until the next renewal is due.
+        If a trigger waits for a lock, parts of the batch are renewed separately. The rows that it waits for are tried
+        again until the next renewal is due, and come last in that.
 
         Cancellation: an extension that has started still updates the tokens.
         """
-        parts, lost, waiting = deque([[*held]]), list[Received[R]](), list[Received[R]]()
-        next_renewal, first = trio.current_time() + self._store.duration / 3, True
-        while parts:
-            part = parts.popleft()
-            gone, blocked = await self._extend(part if first else [each for each in part if each in self._rows])
-            first = False
-            lost += gone
-            if len(blocked) > 1:
-                parts.extend(halves(blocked))
-            else:
-                waiting += blocked
-            if waiting and not parts and not lost and trio.current_time() < next_renewal:
-                await trio.sleep(min(TIMING.settlement_turn, self._store.duration / 12))
-                parts, waiting = deque([waiting]), []
+        next_renewal = trio.current_time() + self._store.duration / 3
+        known = {each for each, error in self._rows.unrenewed.items() if self._trigger_waited(error)}
+        lost, waiting = await self._extend_in_parts([each for each in held if each not in known], math.inf)
+        waiting += [each for each in held if each in known]
+        while waiting and not lost and trio.current_time() < next_renewal:
+            await trio.sleep(min(TIMING.settlement_turn, self._store.duration / 12))
+            lost, waiting = await self._extend_in_parts([each for each in waiting if each in self._rows], next_renewal)
         return lost
+
+    async def _extend_in_parts(
+        self, held: list[Received[R]], deadline: float
+    ) -> tuple[list[Received[R]], list[Received[R]]]:
+        """Like `_extend`, but find the very rows that wait. Parts that have not begun by the deadline are left out."""
+        lost, blocked = await self._extend(held)
+        if len(blocked) <= 1:
+            return lost, blocked
+        waiting: list[Received[R]] = []
+        for part in self._store.divide_blocked(blocked):
+            if trio.current_time() >= deadline:
+                break
+            with suppress(OperationFailed):  # it must not stop the other parts, and the next renewal reports it
+                gone, found = await self._extend_in_parts([each for each in part if each in self._rows], deadline)
+                lost += gone
+                waiting += found
+        return lost, waiting
 
     async def _extend(self, held: Sequence[Received[R]]) -> tuple[list[Received[R]], list[Received[R]]]:
         """Return the deliveries whose leases are lost, and those for which a trigger may have waited."""
@@ -465,10 +478,11 @@ class LeaseLink(Link[R]):
                 rows.remove(received)
             else:
                 failed[received] = result
-        if len(failed) == len(extend.deliveries) and not any(map(self._trigger_waited, failed.values())):
+        waited = any(map(self._trigger_waited, failed.values()))
+        if len(failed) == len(extend.deliveries) and not waited:
             error = failed[extend.deliveries[0]]  # an unsuitable table ends the link at its next claim, not here
             job.error = caused_by(OperationFailed(str(error)), error) if isinstance(error, LinkRefused) else error
-        else:
+        elif len(failed) == 1 or not waited:  # otherwise `extend` has yet to find the rows that wait
             rows.note_extension((each for each in extend.deliveries if each not in failed), failed)
         rows.extending.difference_update(extend.deliveries)
         self._release([each for each in extend.deliveries if each in rows.abandoned])
@@ -525,6 +539,8 @@ class LeaseLink(Link[R]):
         if not deliveries:
             return None
         self._rows.abandon(deliveries)
+        for received in deliveries if self._release_later else ():
+            self._release_later.pop(received, None)
         job = self._job(Release(self._store, deliveries, self._uncounted), partial(self._on_released, pause))
         self._executor.submit(job)
         return job
@@ -542,31 +558,36 @@ class LeaseLink(Link[R]):
                     spec = self._context.spec
                     self._context.connections.announce(spec.table.name, spec.group)
         if locked:  # giving up would delay the rows until their leases expire, and cost each an attempt
-            pause = backoff(pause, *_RELEASE_PAUSES)
-            self._executor.call_later(pause, partial(self._retry_release, locked, pause))
+            self._release_later |= dict.fromkeys(locked)
+            pause = backoff(pause, _RELEASE_PAUSE, 1.0)
+            self._executor.call_later(pause, partial(self._retry_release, pause))
 
-    def _retry_release(self, deliveries: list[Received[Any]], pause: float) -> None:
-        if not self._closing:
-            self._release(self._rows.unreleased(deliveries), pause)
+    def _retry_release(self, pause: float) -> None:
+        deliveries, self._release_later = self._release_later, {}
+        self._release(self._rows.unreleased(deliveries), pause)
+
+    async def _until_idle(self) -> None:
+        while self._jobs:
+            await next(iter(self._jobs)).done.wait()
 
     async def aclose(self) -> None:
         """Release all rows, and log any that remain. Cancellation: shielded for one close timeout."""
         self.stop()
         self._transactions.close()
-        rows, pause, self._closing = self._rows, 0.0, True
+        rows = self._rows
         with trio.move_on_after(self._close_timeout, shield=True):
-            while self._jobs:
-                await next(iter(self._jobs)).done.wait()
+            await self._until_idle()
             left = [*rows.held.values(), *rows.abandoned]
             while job := self._release(left):
                 await job.done.wait()
-                results = job.operation.results
-                if left := rows.unreleased(each for each in left if self._trigger_waited(results.get(each))):
-                    await trio.sleep(pause := backoff(pause, *_RELEASE_PAUSES))
+                if left := [each for each in left if self._trigger_waited(job.operation.results.get(each))]:
+                    await trio.sleep(_RELEASE_PAUSE)
+                    await self._until_idle()
+                    left = rows.unreleased(left)
         if remaining := len(rows.held) + len(rows.abandoned):
             self._store.queue.warn(
-                "%s: could not release %d row(s) before closing; they will be redelivered when their leases expire, "
-                "within %g s",
+                "%s: could not release %d row(s) before closing; they will be redelivered at the latest when their "
+                "leases expire, within %g s",
                 self._name,
                 remaining,
                 self._store.duration,

@@ -26,7 +26,7 @@ class LeasedRows:
         self.extending: set[Received[Any]] = set()
         self.extended = trio.Event()
         """Set and replaced whenever an extension ends."""
-        self._unrenewed: dict[Received[Any], Exception] = {}
+        self.unrenewed: dict[Received[Any], Exception] = {}
         """The held rows whose latest extension has failed."""
 
     def __contains__(self, received: Received[Any]) -> bool:
@@ -46,8 +46,8 @@ class LeasedRows:
         """Note that a lease has ended. A later claim of the same row is not affected."""
         if self.held.get(row_id := received.token.id) is received:
             del self.held[row_id]
-            if received in self._unrenewed:
-                del self._unrenewed[received]
+            if received in self.unrenewed:
+                del self.unrenewed[received]
                 self._report(self._problem())
         else:
             self.abandoned.pop(received, None)
@@ -59,18 +59,18 @@ class LeasedRows:
 
     def note_extension(self, renewed: Iterable[Received[Any]], failures: Mapping[Received[Any], Exception]) -> None:
         """Report the rows that could not be renewed, until each has been renewed or has ended."""
-        self._unrenewed.update((each, error) for each, error in failures.items() if each in self)
-        if self._unrenewed:
+        self.unrenewed.update((each, error) for each, error in failures.items() if each in self)
+        if self.unrenewed:
             for received in renewed:
-                self._unrenewed.pop(received, None)
+                self.unrenewed.pop(received, None)
             self._report(self._problem())
 
     def _problem(self) -> str | None:
-        if not self._unrenewed:
+        if not self.unrenewed:
             return None
-        first, error = next(iter(self._unrenewed.items()))
+        first, error = next(iter(self.unrenewed.items()))
         return (
-            f"failed for {len(self._unrenewed)} row(s), which may be redelivered when their leases expire; first was "
+            f"failed for {len(self.unrenewed)} row(s), which may be redelivered when their leases expire; first was "
             f"row {first.delivery.id}: {error}"
         )
 

@@ -585,7 +585,7 @@ class LockLink(Link[R]):
         if self._postponed:
             now = trio.current_time()
             skipped.update(row_id for row_id, (until, _) in self._postponed.items() if now < until)
-        skip = ClaimFilter(self._held_by_others(slot), skipped)
+        skip = ClaimFilter(self._held_by_others(slot), skipped, hurried=self._skipped.hurried)
         skip.large, skip.stopped = self._large, self._is_stopped
         return skip
 

@@ -224,13 +224,20 @@ class SkippedRows:
         self._spec, self._schedule, self._degraded = spec, schedule, degraded
         self._rows: dict[Any, _Skipped] = {}
         self._locked_head = LockedHead(spec, degraded) if spec.table.fifo else None
-        self._logged = 0
+        self._logged, self._next_due = 0, math.inf
+        self._hurry_until = self._waited_until = -math.inf
+        """Both by `time.monotonic`. The second is the end of the latest claim that has waited for a lock."""
         self._reported_healthy = False
         """False at first, because the previous link may have reported a problem."""
 
     def __contains__(self, row_id: Any) -> bool:
         """Return whether a row is tracked. Beyond the limit it is not, and the next claim would find it again."""
         return row_id in self._rows
+
+    @property
+    def hurried(self) -> bool:
+        """The value for the next `ClaimFilter`. Many more rows may need the lock that one has waited for."""
+        return time.monotonic() < self._hurry_until
 
     def current(self) -> set[Any]:
         """Return the ids that a claim must skip now."""
@@ -253,7 +260,9 @@ class SkippedRows:
                 self._report()
             return unreadable
         skip.failed.update((each.token.id, each.unreadable) for each in unreadable if each.unreadable)
-        tracked = [self._add(row_id, reason) for row_id, reason in [*skip.failed.items()]]
+        if skip.waited:
+            self._note_wait(skip)
+        tracked = [self._add(row_id, reason, hurried=skip.hurried) for row_id, reason in [*skip.failed.items()]]
         if succeeded:
             for received in set(claimed).difference(unreadable):
                 self._rows.pop(received.token.id, None)
@@ -263,22 +272,40 @@ class SkippedRows:
                     del self._rows[row_id]
         if self._rows or succeeded:
             self._report()
+        self._wake_for_next(skip)
         if skip.exhausted and any(tracked):  # the next claim gets past these rows
             self._schedule.wake_at(trio.current_time())
         return unreadable
 
-    def _add(self, row_id: Any, reason: BaseException) -> bool:
+    def _wake_for_next(self, skip: ClaimFilter) -> None:
+        """Poll when the first of the rows that a claim has left out is due."""
+        left_out = self._rows.keys() & {*skip.skipped, *skip.failed}
+        due = min((self._rows[row_id].until for row_id in left_out), default=self._next_due)
+        if due != self._next_due:
+            self._next_due = due
+            self._schedule.wake_at(due)
+
+    def _note_wait(self, skip: ClaimFilter) -> None:
+        """Add the time that a claim has lost to all pauses, or the first rows could be due before the last is found."""
+        now = time.monotonic()
+        lost, self._waited_until = now - max(skip.created_at, self._waited_until), now
+        if not skip.hurried:
+            self._hurry_until = now + TIMING.blocked_search
+        for row_id in self._rows.keys() & skip.skipped:
+            until, pause, reason = self._rows[row_id]
+            self._rows[row_id] = _Skipped(until + lost, pause, reason)
+
+    def _add(self, row_id: Any, reason: BaseException, *, hurried: bool) -> bool:
         previous = self._rows.get(row_id)
         if previous is None:
             if len(self._rows) >= _MAX_TRACKED:
                 return False
             self._log(row_id, reason)
-        first = TIMING.skip_blocked if is_lock_wait(reason) else TIMING.skip_first
+        first = TIMING.skip_blocked if is_lock_wait(reason) and not hurried else TIMING.skip_first
         pause = backoff(previous.pause if previous else 0.0, first, TIMING.skip_longest)
         if isinstance(reason, UnreadableHeaders):
             pause = max(pause, len(self._rows) / _REREADS_PER_SECOND)
-        skipped = self._rows[row_id] = _Skipped(trio.current_time() + pause, pause, reason)
-        self._schedule.wake_at(skipped.until)
+        self._rows[row_id] = _Skipped(trio.current_time() + pause, pause, reason)
         return True
 
     def _log(self, row_id: Any, reason: BaseException) -> None:

@@ -108,12 +108,14 @@ class ClaimFilter:
     Args:
         held: The ids that this link holds. Their leases may look expired if the clock was set forward.
         skipped: The ids that failed recently, or that are left to other processes.
+        hurried: Whether to wait for no trigger's lock, because a claim has just waited for one in vain.
     """
 
     MAX_FAILURES: ClassVar[int] = 500
 
-    def __init__(self, held: Collection[Any], skipped: Collection[Any]) -> None:
-        self.held, self.skipped = held, skipped
+    def __init__(self, held: Collection[Any], skipped: Collection[Any], *, hurried: bool = False) -> None:
+        self.held, self.skipped, self.hurried = held, skipped, hurried
+        self.created_at = time.monotonic()
         self.failed: dict[Any, BaseException] = {}
         self.waited = False
         """Whether one of them has failed after waiting for a lock."""

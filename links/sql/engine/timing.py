@@ -23,7 +23,7 @@ class Timing:
     locked rows wait for that table before they are released."""
     blocked_search = 5.0
     """How long to look for the rows of a batch whose settlement waits for a lock. Those left over are tried later.
-    Under leases, settlements wait for no lock for so long after one has given up."""
+    Claims, and the writes to leased rows, wait for no lock for so long after one has given up."""
     cancellation = 5.0
     """How long to wait, shielded, for an interrupted statement or the end of a transaction."""
     reconnect = 5.0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -11,7 +12,7 @@ from typing import Any, Final, NamedTuple, Self
 from links.errors import LinkError
 from links.sql.engine.advisory_locks import AdvisoryStore
 from links.sql.engine.codec import ClaimedRow, Token
-from links.sql.engine.lease import LeaseStore
+from links.sql.engine.lease import Deliveries, LeaseStore
 from links.sql.engine.row_locks import RowLockStore
 from links.sql.engine.session import (
     Failure,
@@ -38,13 +39,17 @@ _SKIP_LOCKED_PERIOD: Final = 60.0
 
 Not always, because that query locks its rows for a moment, and so hides them from other claims.
 """
+_NO_WAIT: Final = "/*M! SET STATEMENT innodb_lock_wait_timeout = 0 FOR */ "
+"""Only MariaDB executes this prefix. MySQL cannot wait for less than a second."""
+_PARTS: Final = 200
 
 
 class _TwoTrips:
     """A transaction of two round trips, one that locks and reads and one that writes. It joins one that is open."""
 
-    def __init__(self, session: MysqlSession) -> None:
+    def __init__(self, session: MysqlSession, *, hurried: bool) -> None:
         self._session, self._own = session, not session.in_transaction
+        self._prefix = _NO_WAIT if hurried and self._own else ""
 
     async def __aenter__(self) -> Self:
         return self
@@ -57,9 +62,10 @@ class _TwoTrips:
         begin = () if self._session.in_transaction else (self._session.begin,)
         return (await self._session.batch(*begin, *statements))[len(begin) :]
 
-    async def write(self, statements: list[Statement], check: Statement | None = None) -> dict[Any, _Stored]:
+    async def write(self, writes: list[Query], check: Statement | None = None) -> dict[Any, _Stored]:
         """Write and commit. Returns the rows of `check`, by id."""
-        statements = [*statements, *([check] if check else []), *(["COMMIT"] if self._own else [])]
+        statements: list[Statement] = [(self._prefix + sql, parameters) for sql, parameters in writes]
+        statements += [*([check] if check else []), *(["COMMIT"] if self._own else [])]
         results = await self._session.batch(*statements) if statements else []
         rows = results[-2 if self._own else -1].rows if check else ()
         return {row.id: row for row in map(_Stored._make, rows)}
@@ -80,6 +86,15 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
     def _parameters(self, **more: Any) -> Parameters:
         return {"group": self.queue.group, "lease": self.queue.statements.lease.time.offset(self.duration), **more}
 
+    @property
+    def _hurried(self) -> bool:
+        return self.queue.statements.schema.triggers_may_wait and time.monotonic() < self.waits_resume_at
+
+    def divide_blocked(self, batch: Deliveries) -> Sequence[Deliveries]:
+        """Use many parts. On MySQL, a row would cost a second for each of the halves that contain it."""
+        size = math.ceil(len(batch) / _PARTS)
+        return [batch[start : start + size] for start in range(0, len(batch), size)]
+
     def lock_statement(self, tokens: Sequence[Token]) -> Query:
         return self.queue.statements.lock, {"ids": [token.id for token in tokens]}
 
@@ -93,7 +108,7 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
         return (statements.read_leases, {"ids": ids}) if ids and statements.schema.triggers else None
 
     async def _commit(
-        self, trips: _TwoTrips, writes: list[Statement], settled: dict[int, Any], claim: Result | None
+        self, trips: _TwoTrips, writes: list[Query], settled: dict[int, Any], claim: Result | None
     ) -> tuple[Collection[int], list[ClaimedRow] | None]:
         """Run the writes that settle rows, given as ids by index, and lease the rows that `claim` has locked."""
         statements = self.queue.statements
@@ -114,7 +129,7 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
         if fifo and (await session.execute(*statements.take_guard)).value != 1:
             return None
         try:
-            async with _TwoTrips(session) as trips:
+            async with _TwoTrips(session, hurried=skip.hurried) as trips:
                 if fifo:  # claim nothing while a row of the group is leased or held; lock expired ones against renewal
                     group = self._parameters(held=[*skip.held])
                     leased, expired = await trips.read(
@@ -133,7 +148,7 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
         statements, keys = self.queue.statements, {f"key{number}": key for number, key in enumerate(heads.values())}
         parameters, claim = self._parameters(ids=[*heads], skip=skip.ids(), **keys), statements.claim_heads_of([*keys])
         try:
-            async with _TwoTrips(session) as trips:
+            async with _TwoTrips(session, hurried=skip.hurried) as trips:
                 _, found = await trips.read((statements.guard_keys, parameters), (claim, parameters))
                 return (await self._commit(trips, [], {}, found))[1] or []
         finally:
@@ -155,21 +170,21 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
         statements, reads = self.queue.statements, [self.lock_statement(tokens)]
         if skip is not None and not self.queue.table.fifo:
             reads.append((statements.claim, self._parameters(limit=limit, skip=skip.ids())))
-        async with _TwoTrips(session) as trips:
+        async with _TwoTrips(session, hurried=self._hurried) as trips:
             locked, *claim = await trips.read(*reads)
             held = {index: tokens[index].id for index in self.locked(locked, tokens)}
             writes = statements.settlements((row_id, actions[index]) for index, row_id in held.items())
             return await self._commit(trips, [*writes], held, claim[0] if claim else None)
 
     async def refund(self, session: MysqlSession, tokens: Sequence[Token]) -> Collection[int]:
-        async with _TwoTrips(session) as trips:
+        async with _TwoTrips(session, hurried=self._hurried) as trips:
             if held := self.locked((await trips.read(self.lock_statement(tokens)))[0], tokens):
                 await trips.write([(self.queue.statements.refund, {"ids": [tokens[index].id for index in held]})])
             return held
 
     async def extend(self, session: MysqlSession, tokens: Sequence[Token]) -> dict[int, Token]:
         statements, fifo = self.queue.statements, self.queue.table.fifo
-        async with _TwoTrips(session) as trips:
+        async with _TwoTrips(session, hurried=self._hurried) as trips:
             (locked,) = await trips.read(
                 (statements.lock_to_extend, self._parameters(ids=[each.id for each in tokens]))
             )
@@ -283,7 +298,8 @@ class MysqlAdvisoryLocks(AdvisoryStore[MysqlSession, AdvisoryStatements]):
         keys[candidate.id] = candidate.lock  # so that it is released after an error
         unlocked = time.monotonic() < self._skips_locked_until  # otherwise the row itself may be locked
         with skip.isolating(candidate.id, self.queue.row_failures if unlocked else Failure.BAD_ROW):
-            take = [(sql, parameters) for sql in (statements.take, statements.read) if sql]
+            prefix = _NO_WAIT if unlocked and skip.hurried else ""
+            take = [(prefix + sql, parameters) for sql in (statements.take, statements.read) if sql]
             # A variable is cheaper than a result set.
             _, *counted, found = await session.batch(f"SET @won = GET_LOCK({name}, 0)", *take)
             if found.rows and all(result.rowcount for result in counted):  # the row may have become due in between

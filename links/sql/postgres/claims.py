@@ -110,7 +110,9 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
     ) -> list[ClaimedRow] | None:
         await self._check_plans(session, skip)
         claim = self._claim(limit, skip, only)
-        results = await session.pipeline_after(self._claim_waits(), *claim, binary=self.queue.statements.binary)
+        results = await session.pipeline_after(
+            self._claim_waits(session, skip), *claim, binary=self.queue.statements.binary
+        )
         self._plans.busy = len(results[-1].rows) == (1 if self.queue.table.fifo else limit)
         return await self._claimed(session, results)
 
@@ -122,7 +124,7 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         statements = self.queue.statements
         parameters = {"group": self.queue.group, "lease": self._lease, "ids": array([*heads])}
         queries = (statements.guard_keys, parameters), (statements.claim_heads, parameters)
-        _, claim = await session.pipeline_after(self._claim_waits(), *queries, binary=statements.binary)
+        _, claim = await session.pipeline_after(self._claim_waits(session, skip), *queries, binary=statements.binary)
         return await self._claimed(session, [claim]) or []
 
     def probe(self, limit: int, skip: ClaimFilter) -> tuple[str, dict[str, Any]]:
@@ -153,8 +155,10 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
             return ()
         return session.no_lock_waits if time.monotonic() < self.waits_resume_at else self._short_waits()
 
-    def _claim_waits(self) -> Sequence[Query]:
-        return self._short_waits() if self.queue.statements.schema.triggers_may_wait else ()
+    def _claim_waits(self, session: PostgresSession, skip: ClaimFilter) -> Sequence[Query]:
+        if not self.queue.statements.schema.triggers_may_wait:
+            return ()
+        return session.no_lock_waits if skip.hurried else self._short_waits()
 
     def _short_waits(self) -> Sequence[Query]:
         return [(_LOCK_TIMEOUT, {"limit": str(math.ceil(1000 * min(TIMING.settlement_turn, self.duration / 6)))})]
@@ -264,8 +268,9 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
         async with temporary_session(self._url, exclusive=True):
             pass
 
-    def _waits(self, session: PostgresSession) -> Sequence[Query]:
-        return session.short_lock_waits if self.queue.statements.schema.triggers_may_wait else ()
+    def _waits(self, session: PostgresSession, skip: ClaimFilter) -> Sequence[Query]:
+        waits = session.no_lock_waits if skip.hurried else session.short_lock_waits
+        return waits if self.queue.statements.schema.triggers_may_wait else ()
 
     def _parameters(self, limit: int, skip: ClaimFilter) -> dict[str, Any]:
         return {"group": self.queue.group, "skip": [*skip.skipped, *skip.failed], "limit": limit}
@@ -283,9 +288,9 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
             if only is None:
                 sql, parameters = self._plans.dead_rows.apply(sql, parameters, skip)
             if skip.large and statements.binary:  # as for row locks
-                (result,) = await session.pipeline_after(self._waits(session), (sql, parameters), binary=True)
+                (result,) = await session.pipeline_after(self._waits(session, skip), (sql, parameters), binary=True)
             else:
-                *_, result = await session.batch(*self._waits(session), (sql, parameters))
+                *_, result = await session.batch(*self._waits(session, skip), (sql, parameters))
             self._plans.busy = only is not None or result.value >= wanted + _LOOKAHEAD
             unused: list[int] = []
             missed = False
@@ -392,7 +397,7 @@ class PostgresCustomLocks(PostgresAdvisoryLocks):
         statements = self.queue.statements
         with skip.isolating(row_id, self.queue.row_failures):
             take = statements.take, {"id": row_id, "group": self.queue.group}
-            for counted, *values in (await session.pipeline_after(self._waits(session), take))[0].rows:
+            for counted, *values in (await session.pipeline_after(self._waits(session, skip), take))[0].rows:
                 if not counted:
                     raise NoRowsAffected(ATTEMPT_SUPPRESSED)
                 return [statements.row(values)]

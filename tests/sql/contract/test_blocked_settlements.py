@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from actors import BatchSubscription, Subscription, open_runtime
-from links.sql import transaction
+from links.sql import Lease, transaction
 from links.sql.engine.lease import LeaseStore
 from links.sql.engine.timing import TIMING
 from settlement import Ack, DeadLetter, Policy
@@ -186,21 +186,38 @@ async def test_a_row_whose_claim_waits_is_skipped(backend, size, monkeypatch) ->
     assert runtime.ledger("jobs").received == 4
 
 
+@backends(*(f"{name} {claim}" for name in ("postgres", "mariadb", "mysql") for claim in ("lease", "advisory")))
+async def test_claims_get_past_more_waiting_rows_than_they_can_try_in_one_pause(backend, monkeypatch) -> None:
+    shorten_retry_delays(monkeypatch)
+    monkeypatch.setattr(TIMING, "skip_blocked", 1.0)
+    waiting = 3 if backend.name.startswith("mysql") else 30
+    backend.add(*[b"bad"] * waiting, b"x")
+    make_updates_need_gates(backend)
+    with backend.other_transaction() as execute:
+        execute(LOCK_GATES)
+        async with open_runtime(BatchSubscription(backend.queue(), acknowledge, size=1, name="jobs")) as runtime:
+            await runtime.wait_for("jobs", acked=1, within=50)
+            execute("COMMIT")
+            await runtime.wait_for("jobs", acked=waiting + 1, within=20)
+    assert runtime.ledger("jobs").received == waiting + 1
+
+
 @backends("postgres lease", "mariadb lease", "mysql lease")
-async def test_a_row_whose_renewal_waits_is_renewed_last(backend) -> None:
+async def test_rows_whose_renewals_wait_are_renewed_last(backend) -> None:
     def renewed():
         return [each.expires > old for each, old in zip(held, before, strict=True)]
 
-    backend.add(b"x", b"bad", b"x")
+    bodies = [b"x", b"bad", *[b"x"] * 14] * (2 if backend.name.startswith("mysql") else 8)
+    backend.add(*bodies)
     make_updates_need_gates(backend)
-    async with linked(backend.queue(), limit=3) as link:
-        held = await receive(link, 3)
+    async with linked(backend.broker().queue(backend.table(), claim=Lease(120)), limit=len(bodies)) as link:
+        held = await receive(link, len(bodies))
         before = [each.expires for each in held]
         async with trio.open_nursery() as nursery:
             with backend.other_transaction() as execute:
                 execute(LOCK_GATES)
                 nursery.start_soon(link.extend, held)
-                await until(lambda: renewed() == [True, False, True], within=20)
+                await until(lambda: renewed() == [body == b"x" for body in bodies], within=20)
             await until(lambda: all(renewed()), within=20)
 
 
@@ -265,6 +282,29 @@ async def test_a_release_that_waits_is_repeated_and_lets_claims_go_on(backend) -
                 again = await receive(link)
             again += await receive(link)
     assert [(each.delivery.body, each.delivery.attempt) for each in again] == [(b"x", 1), (b"bad", 1)]
+
+
+@backends("postgres lease", "mariadb lease", "mysql lease")
+async def test_a_release_that_waits_is_repeated_while_the_subscription_is_paused(backend, monkeypatch) -> None:
+    async def handler(delivery):
+        started.set()
+        await finish.wait()
+
+    started, finish = trio.Event(), trio.Event()
+    backend.add(b"x", b"bad")
+    make_updates_need_gates(backend)
+    queue = backend.broker().queue(backend.table(), claim=Lease(120), limit=2)
+    async with open_runtime(Subscription(queue, handler), close_timeout=1) as runtime:
+        await started.wait()
+        with backend.other_transaction() as execute:
+            execute(LOCK_GATES)
+            runtime.pause("jobs")
+            finish.set()
+            await until(lambda: not runtime.statistics()["jobs"].attached, within=20)
+            waits = record_calls(monkeypatch, LeaseStore, "note_failure")
+            await until(lambda: len(waits) > 1, within=20)
+        await until(lambda: backend.rows()[-1]["locked_until"] is None, within=20)
+    assert backend.rows()[-1]["attempt"] == 1
 
 
 @backends("sqlite")

@@ -253,8 +253,8 @@ async def test_a_failed_release_on_close_logs_one_warning(
                 lock_holder.__enter__()
         assert [record.message for record in caplog.records] == [
             (
-                "test: could not release 2 row(s) before closing; they will be redelivered when their leases expire, "
-                "within 2 s"
+                "test: could not release 2 row(s) before closing; they will be redelivered at the latest when their "
+                "leases expire, within 2 s"
             )
         ]
         lock_holder.__exit__()
