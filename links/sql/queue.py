@@ -449,9 +449,9 @@ class SqlQueue(Source[R]):
         schedule = PollSchedule(self._poll_interval, None if checking else self._schedule, handover=self._stores)
         if not checking:
             self._schedule = schedule
-        reader = RowReader(self.table, self.name, policy)
+        reader, waits = RowReader(self.table, self.name, policy), connections.claim_waits[self.table.name]
         context = LinkContext(
-            store.queue, connections, schedule, database.wake, reader, as_seconds(close_timeout), limit
+            store.queue, connections, schedule, database.wake, reader, as_seconds(close_timeout), limit, waits
         )
         async with AsyncExitStack() as stack:
             stack.enter_context(database.attached(store.queue, schedule))

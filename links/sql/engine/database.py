@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -12,6 +13,7 @@ import trio
 
 from links.abc import CHECKING, PROBLEMS, Broker, ConnectionState, Link, connection_of, log
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFailed
+from links.sql.engine.claim_waits import ClaimWaits
 from links.sql.engine.codec import RowReader
 from links.sql.engine.dialect import Consumers, Dialect, Wake
 from links.sql.engine.executor import Call, Executor, Job, WriterMutex
@@ -56,6 +58,8 @@ class Connections:
         ]
         self.notifier = dialect.notifier(self.publishing, consumers)
         self.count = len(self._executors) + self.notifier.required_connections
+        self.claim_waits = defaultdict[str, ClaimWaits](ClaimWaits)
+        """By table."""
         self._links = 0
         self._changed = trio.lowlevel.ParkingLot()
         self._closing = trio.Event()
@@ -172,6 +176,7 @@ class LinkContext(NamedTuple):
     reader: RowReader[Any]
     close_timeout: float
     limit: int
+    waits: ClaimWaits
 
     @property
     def spec(self) -> QueueSpec:

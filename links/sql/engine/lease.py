@@ -375,7 +375,7 @@ class Claim(Operation):
         if not self.rows:
             return self.skip
         skipped = {*self.skip.skipped, *self.skip.failed, *(row.id for row in self.rows)}
-        return ClaimFilter(self.skip.held, skipped, hurried=self.skip.hurried)
+        return ClaimFilter(self.skip.held, skipped, self.skip.waits)
 
     async def _lease(self, session: Session, limit: int, only: Any = None) -> int:
         """Run one claim statement, and return how many rows it found."""

@@ -80,7 +80,12 @@ class LeaseLink(Link[R]):
         self._transactions = LeaseTransactions(pool, store, self._rows, losses)
         self.settle_alone, self._transactions.refund = self._transactions.deliveries, self._refund
         # `degraded` is assigned after construction.
-        self._skipped = SkippedRows(context.spec, context.schedule, lambda what, why: self.degraded(what, why))  # noqa: PLW0108
+        self._skipped = SkippedRows(
+            context.spec,
+            context.schedule,
+            context.waits,
+            lambda what, why: self.degraded(what, why),  # noqa: PLW0108
+        )
         self._turns = KeyTurns() if context.spec.table.ordered else None
         self._ahead: deque[Received[R]] = deque()
         self._jobs: set[Job[Any]] = set()
@@ -176,7 +181,7 @@ class LeaseLink(Link[R]):
 
     def _new_claim(self, limit: int) -> Claim:
         self._schedule.polling()
-        skip = ClaimFilter(self._rows.held, self._skipped.current(), hurried=self._skipped.hurried)
+        skip = ClaimFilter(self._rows.held, self._skipped.current(), self._skipped.waits)
         return OrderedClaim(self._store, limit, skip, self._turns) if self._turns else Claim(self._store, limit, skip)
 
     async def _claim(self, limit: int) -> list[Received[R]]:

@@ -394,7 +394,12 @@ class LockLink(Link[R]):
         self._reported_refusals = True
         """True at first, because the previous link may have reported some."""
         # `degraded` is assigned after construction.
-        self._skipped = SkippedRows(context.spec, context.schedule, lambda what, why: self.degraded(what, why))  # noqa: PLW0108
+        self._skipped = SkippedRows(
+            context.spec,
+            context.schedule,
+            context.waits,
+            lambda what, why: self.degraded(what, why),  # noqa: PLW0108
+        )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the slots, and finally close their connections.
@@ -585,7 +590,7 @@ class LockLink(Link[R]):
         if self._postponed:
             now = trio.current_time()
             skipped.update(row_id for row_id, (until, _) in self._postponed.items() if now < until)
-        skip = ClaimFilter(self._held_by_others(slot), skipped, hurried=self._skipped.hurried)
+        skip = ClaimFilter(self._held_by_others(slot), skipped, self._skipped.waits)
         skip.large, skip.stopped = self._large, self._is_stopped
         return skip
 

@@ -12,6 +12,7 @@ import trio
 
 from links.abc import Received, log, log_fields
 from links.errors import SettlementUnknown
+from links.sql.engine.claim_waits import ClaimWaits
 from links.sql.engine.codec import UnreadableHeaders, name_of
 from links.sql.engine.dialect import Wake
 from links.sql.engine.lease import RESULT_UNKNOWN
@@ -220,13 +221,13 @@ class SkippedRows:
     Each is tried again with exponential backoff. While there are any, the link is reported as degraded.
     """
 
-    def __init__(self, spec: QueueSpec, schedule: PollSchedule, degraded: Callable[[str, str | None], None]) -> None:
-        self._spec, self._schedule, self._degraded = spec, schedule, degraded
+    def __init__(
+        self, spec: QueueSpec, schedule: PollSchedule, waits: ClaimWaits, degraded: Callable[[str, str | None], None]
+    ) -> None:
+        self._spec, self._schedule, self.waits, self._degraded = spec, schedule, waits, degraded
         self._rows: dict[Any, _Skipped] = {}
         self._locked_head = LockedHead(spec, degraded) if spec.table.fifo else None
         self._logged, self._next_due = 0, math.inf
-        self._hurry_until = self._waited_until = -math.inf
-        """Both by `time.monotonic`. The second is the end of the latest claim that has waited for a lock."""
         self._reported_healthy = False
         """False at first, because the previous link may have reported a problem."""
 
@@ -234,16 +235,15 @@ class SkippedRows:
         """Return whether a row is tracked. Beyond the limit it is not, and the next claim would find it again."""
         return row_id in self._rows
 
-    @property
-    def hurried(self) -> bool:
-        """The value for the next `ClaimFilter`. Many more rows may need the lock that one has waited for."""
-        return time.monotonic() < self._hurry_until
+    def _now(self) -> float:
+        """Read the clock of `_Skipped.until`."""
+        return trio.current_time() - self.waits.lost
 
     def current(self) -> set[Any]:
         """Return the ids that a claim must skip now."""
         ids = set(self._schedule.left_to_others())
         if self._rows:
-            now = trio.current_time()
+            now = self._now()
             ids.update(row_id for row_id, skipped in self._rows.items() if now < skipped.until)
         return ids
 
@@ -261,7 +261,7 @@ class SkippedRows:
             return unreadable
         skip.failed.update((each.token.id, each.unreadable) for each in unreadable if each.unreadable)
         if skip.waited:
-            self._note_wait(skip)
+            self.waits.note(skip.created_at, hurried=skip.hurried)
         tracked = [self._add(row_id, reason, hurried=skip.hurried) for row_id, reason in [*skip.failed.items()]]
         if succeeded:
             for received in set(claimed).difference(unreadable):
@@ -270,6 +270,8 @@ class SkippedRows:
                 # A concurrent claim may have added rows since this one began.
                 for row_id in self._rows.keys() - {*skip.skipped, *self.current(), *skip.failed}:
                     del self._rows[row_id]
+            elif claimed and not skip.failed:
+                self._forget_overdue(skip)
         if self._rows or succeeded:
             self._report()
         self._wake_for_next(skip)
@@ -280,20 +282,17 @@ class SkippedRows:
     def _wake_for_next(self, skip: ClaimFilter) -> None:
         """Poll when the first of the rows that a claim has left out is due."""
         left_out = self._rows.keys() & {*skip.skipped, *skip.failed}
-        due = min((self._rows[row_id].until for row_id in left_out), default=self._next_due)
+        due = min((self._rows[row_id].until + self.waits.lost for row_id in left_out), default=self._next_due)
         if due != self._next_due:
             self._next_due = due
             self._schedule.wake_at(due)
 
-    def _note_wait(self, skip: ClaimFilter) -> None:
-        """Add the time that a claim has lost to all pauses, or the first rows could be due before the last is found."""
-        now = time.monotonic()
-        lost, self._waited_until = now - max(skip.created_at, self._waited_until), now
-        if not skip.hurried:
-            self._hurry_until = now + TIMING.blocked_search
-        for row_id in self._rows.keys() & skip.skipped:
-            until, pause, reason = self._rows[row_id]
-            self._rows[row_id] = _Skipped(until + lost, pause, reason)
+    def _forget_overdue(self, skip: ClaimFilter) -> None:
+        """Forget the rows that claims no longer meet. Under a backlog, no claim could prove that they are gone."""
+        long_ago = self._now() - TIMING.skip_overdue
+        for row_id in self._rows.keys() - skip.skipped:
+            if self._rows[row_id].until < long_ago:
+                del self._rows[row_id]
 
     def _add(self, row_id: Any, reason: BaseException, *, hurried: bool) -> bool:
         previous = self._rows.get(row_id)
@@ -305,7 +304,7 @@ class SkippedRows:
         pause = backoff(previous.pause if previous else 0.0, first, TIMING.skip_longest)
         if isinstance(reason, UnreadableHeaders):
             pause = max(pause, len(self._rows) / _REREADS_PER_SECOND)
-        self._rows[row_id] = _Skipped(trio.current_time() + pause, pause, reason)
+        self._rows[row_id] = _Skipped(self._now() + pause, pause, reason)
         return True
 
     def _log(self, row_id: Any, reason: BaseException) -> None:

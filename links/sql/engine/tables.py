@@ -7,6 +7,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from decimal import Decimal
+from functools import cached_property
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
 import attrs
@@ -14,6 +15,7 @@ import attrs
 from links.abc import log, log_fields
 from links.errors import LinkRefused
 from links.sql.engine.catalog import GRANT, Catalog
+from links.sql.engine.claim_waits import ClaimWaits
 from links.sql.engine.schema import Column, ForeignKey, TableSchema
 from links.sql.engine.session import Failure, Query, Session, StatementFailed
 from links.sql.engine.statements import QueueSpec, Statements, all_of, null_or_past
@@ -108,13 +110,13 @@ class ClaimFilter:
     Args:
         held: The ids that this link holds. Their leases may look expired if the clock was set forward.
         skipped: The ids that failed recently, or that are left to other processes.
-        hurried: Whether to wait for no trigger's lock, because a claim has just waited for one in vain.
+        waits: Those of the table's earlier claims.
     """
 
     MAX_FAILURES: ClassVar[int] = 500
 
-    def __init__(self, held: Collection[Any], skipped: Collection[Any], *, hurried: bool = False) -> None:
-        self.held, self.skipped, self.hurried = held, skipped, hurried
+    def __init__(self, held: Collection[Any], skipped: Collection[Any], waits: ClaimWaits | None = None) -> None:
+        self.held, self.skipped, self.waits = held, skipped, waits
         self.created_at = time.monotonic()
         self.failed: dict[Any, BaseException] = {}
         self.waited = False
@@ -132,6 +134,11 @@ class ClaimFilter:
 
     def __contains__(self, row_id: Any) -> bool:
         return row_id in self.held or row_id in self.skipped or row_id in self.failed
+
+    @cached_property
+    def hurried(self) -> bool:
+        """`ClaimWaits.hurried` when the claim begins, which may be after those of many other groups."""
+        return self.waits is not None and self.waits.hurried
 
     def ids(self) -> list[Any]:
         """Return all the ids to skip."""

@@ -66,6 +66,8 @@ class Timing:
     """How long a locked row that could not be settled is skipped at first."""
     skip_longest = 60.0
     """The limit of all three."""
+    skip_overdue = 5.0
+    """How long after its pause a skipped row is forgotten, if claims find only other rows."""
     watch = 0.05
     """How long a lock is held before its connection is monitored. For a quick handler, monitoring would cost most."""
     locked_row: Sequence[float] = (0.001, 0.004, 0.016)

@@ -7,6 +7,7 @@ from types import NoneType
 from typing import Any
 
 import pytest
+import trio
 
 from links.abc import Link
 from links.errors import (
@@ -14,6 +15,7 @@ from links.errors import (
     OperationFailed,
     PublishNotAccepted,
 )
+from links.sql.engine.timing import TIMING
 from settlement import Ack, Delivery, Outcome
 from settlement.sql import Delay, Finish, MoveToGroup, MoveToTable, PutBack, Verb
 from tests.support.sql_variants import (
@@ -206,6 +208,22 @@ async def test_a_blocked_extension_does_not_affect_other_leases(backend: Backend
         assert [*await link.extend(received)] == []
         assert reports["extending leases"] is None
         assert await settle(link, received) == [None] * 3
+
+
+@backends("lease", "advisory")
+async def test_a_skipped_row_that_is_gone_is_forgotten_under_a_constant_backlog(backend: Backend, monkeypatch) -> None:
+    async def handler(delivery):
+        await trio.sleep(0.02)
+        await trio.to_thread.run_sync(backend.add, b"good")
+
+    shorten_retry_delays(monkeypatch)
+    monkeypatch.setattr(TIMING, "skip_overdue", 0.1)
+    backend.add(b"bad", *[b"good"] * 50)
+    backend.create_trigger("BEFORE UPDATE", "raise")
+    async with serving(backend, handler) as (runtime, _):
+        await until(lambda: "row 1 skipped" in str(runtime.health()))
+        await backend.alter("DELETE FROM jobs WHERE id = 1")
+        await until(lambda: not runtime.health().degraded)
 
 
 @backends("lease")

@@ -14,7 +14,7 @@ from links.sql import Lease, transaction
 from links.sql.engine.lease import LeaseStore
 from links.sql.engine.timing import TIMING
 from settlement import Ack, DeadLetter, Policy
-from tests.support.sql_variants import backends, cases, linked, receive, record_calls, shorten_retry_delays
+from tests.support.sql_variants import Backend, backends, cases, linked, receive, record_calls, shorten_retry_delays
 from tests.support.sqlite_fixtures import until
 
 LOCK_GATES = "SELECT 1 FROM gates FOR UPDATE"
@@ -200,6 +200,25 @@ async def test_claims_get_past_more_waiting_rows_than_they_can_try_in_one_pause(
             execute("COMMIT")
             await runtime.wait_for("jobs", acked=waiting + 1, within=20)
     assert runtime.ledger("jobs").received == waiting + 1
+
+
+@backends("postgres lease", "mariadb lease")
+async def test_groups_whose_claims_wait_do_not_starve_another(variant, request, monkeypatch) -> None:
+    shorten_retry_delays(monkeypatch)
+    backend, groups = Backend.of(variant, 1, request, grouped=True).create(), [f"g{n}" for n in range(30)]
+    for group in groups:
+        backend.add(b"bad", group=group)
+    backend.add(*[b"x"] * 3, group="free")
+    make_updates_need_gates(backend)
+    broker = backend.broker()
+    queues = {group: broker.queue(backend.table(), group=group) for group in (*groups, "free")}
+    subscriptions = [BatchSubscription(queue, acknowledge, size=1, name=name) for name, queue in queues.items()]
+    with backend.other_transaction() as execute:
+        execute(LOCK_GATES)
+        async with open_runtime(*subscriptions) as runtime:
+            await runtime.wait_for("free", acked=3, within=50)
+            execute("COMMIT")
+            await until(lambda: not backend.rows(), within=30)
 
 
 @backends("postgres lease", "mariadb lease", "mysql lease")

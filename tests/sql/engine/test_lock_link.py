@@ -22,6 +22,7 @@ from links.errors import (
     TransactionUsageError,
 )
 from links.sql import RowLock, Table
+from links.sql.engine.claim_waits import ClaimWaits
 from links.sql.engine.codec import ClaimedRow, RowReader
 from links.sql.engine.database import LinkContext
 from links.sql.engine.lock_link import LockLink
@@ -170,6 +171,7 @@ async def linked(
         reader=RowReader(server.table, "jobs", Policy()),
         close_timeout=5.0,
         limit=limit,
+        waits=ClaimWaits(),
     )
     link = LockLink[Any](context, server.new_holder, lose, size)
     async with in_background(link.run):

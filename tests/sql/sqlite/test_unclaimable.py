@@ -9,6 +9,7 @@ import trio
 
 from links.abc import Received
 from links.sql import Lease, Table
+from links.sql.engine.claim_waits import ClaimWaits
 from links.sql.engine.polling import PollSchedule, SkippedRows
 from links.sql.engine.statements import QueueSpec
 from links.sql.engine.tables import ClaimFilter
@@ -119,7 +120,7 @@ class Retries(PollSchedule):
     def __init__(self) -> None:
         super().__init__(3600.0)
         spec = QueueSpec(Table("jobs", id="id", locked_until="lease"), None, Lease(30.0), "test", None, {})
-        self.skipped = SkippedRows(spec, self, DegradedReports())
+        self.skipped = SkippedRows(spec, self, ClaimWaits(), DegradedReports())
         self._polls: list[float] = []
 
     def wake_at(self, when: float) -> None:
@@ -157,9 +158,9 @@ async def test_a_full_skip_list_defers_to_the_next_poll(
     retries = Retries()
     now = trio.current_time()
     first = retries.after(range(500), complete=False)
-    assert first == [now + 1] * 500 + [now]
+    assert first == [now + 1, now]
     second = retries.after(range(500, 1000), complete=False)
-    assert second == [now + 1] * 200 + [now]
+    assert second == [now]  # their retry is already scheduled
     assert retries.after(range(1000, 1500), complete=False) == []
     assert len(retries.skipped.current()) == 700
 
@@ -169,7 +170,7 @@ async def test_an_incomplete_claim_continues_when_rows_fail_again(autojump_clock
     retries = Retries()
     retries.after(range(500), complete=False)
     await trio.sleep(3)
-    assert retries.after(range(500), complete=False) == [trio.current_time() + 2] * 500 + [trio.current_time()]
+    assert retries.after(range(500), complete=False) == [trio.current_time() + 2, trio.current_time()]
 
 
 def test_received_is_compared_by_identity() -> None:
