@@ -40,13 +40,14 @@ async def handle_signals(runtime: Runtime, cancel_scope: trio.CancelScope) -> No
     """Drain on the first signal and cancel on the second. The previous signal handlers are restored on exit."""
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         print(f"serving, pid {os.getpid()}", flush=True)  # printed only once signals are being handled
-        async for number in signals:
-            if runtime.draining:
-                print(f"{signal.Signals(number).name} again: cancelling the running handlers", flush=True)
-                cancel_scope.cancel()
-            else:
-                print(f"{signal.Signals(number).name}: draining", flush=True)
-                runtime.drain()
+        first = signal.Signals(await anext(signals))
+        with trio.move_on_after(0.1):  # GNU timeout sends its signal twice
+            await anext(signals)
+        print(f"{first.name}: draining", flush=True)
+        runtime.drain()
+        second = signal.Signals(await anext(signals))
+        print(f"{second.name} again: cancelling the running handlers", flush=True)
+        cancel_scope.cancel()
 
 
 async def run(folder: Path) -> int:
