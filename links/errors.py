@@ -101,10 +101,13 @@ class NotApplied(SettlementError):
     Attributes:
         frees_slot: Set by a link if the cause lies in this message and holding it costs nothing. While the settlement
             is retried, the delivery then does not count towards the subscription's limit.
+        uncertain: Set by a link if an earlier try, whose reply was lost, may have been applied. Unless a retry
+            succeeds, the final status is then *unknown*.
         gone: Set by a `Browser` if someone else has removed all of the dead letters that it was to change.
     """
 
     frees_slot: bool = False
+    uncertain: bool = False
     gone: bool = False
 
 

@@ -85,6 +85,8 @@ class InFlight:
         self._held: set[Received[Any]] = set()
         self.aside: set[Received[Any]] = set()
         """The deliveries that do not count towards the limit. Neither a pause nor a drain waits for them."""
+        self.uncertain: set[Received[Any]] = set()
+        """Those whose settlement is being retried, but may have been applied. See `NotApplied.uncertain`."""
         self._changed: trio.Event | None = None
         self._awaited: dict[Received[Any], trio.Event] = {}
         self.free_keys: Callable[[Sequence[Received[Any]]], None] = _without_keys
@@ -151,6 +153,8 @@ class InFlight:
         self.free_keys(batch)
         if self.aside:
             self.aside.difference_update(batch)
+        if self.uncertain:
+            self.uncertain.difference_update(batch)
         if not released:
             self.last_freed = self.now()
         self._wake()
@@ -223,9 +227,12 @@ class InFlight:
         return still_open
 
     def ended(self, status: FinalStatus, batch: Sequence[Received[Any]]) -> None:
-        """Record the final status of these deliveries."""
+        """Record the final status of these deliveries. If it says "not settled", the `uncertain` ones are unknown."""
         for received in batch:
             del self._states[received]
+        if self.uncertain and status in (FinalStatus.SUPERSEDED, self.default_status):
+            self._recorder.ended(FinalStatus.UNKNOWN, [each for each in batch if each in self.uncertain])
+            batch = [each for each in batch if each not in self.uncertain]
         self._recorder.ended(status, batch)
 
     def confirm(self, sent: AwaitingConfirmation, status: FinalStatus | None = None) -> None:

@@ -182,12 +182,18 @@ class Settler:
 
     def _failed(self, settlement: Settlement, verdict: SettlementError, by_status: _ByStatus) -> str:
         """Act on a verdict, and return what happens to the message, for the log."""
-        if isinstance(verdict, NotApplied):
+        if isinstance(verdict, NotApplied) and verdict.uncertain:
+            self._in_flight.uncertain.add(settlement.received)
+        uncertain = settlement.received in self._in_flight.uncertain
+        # If the original may be gone, its retry copy must not depend on a later try.
+        if isinstance(verdict, NotApplied) and uncertain and settlement.plan.after:
+            self._link.forget(settlement.received)
+        elif isinstance(verdict, NotApplied):
             wait = self._retrier.add(settlement, verdict)
             if verdict.frees_slot:
                 self._in_flight.set_aside(settlement.received)
-            return f"it was not applied and will be sent again in {wait:g} s"
-        if isinstance(verdict, SettlementUnknown):
+            return f"it was not {'confirmed' if uncertain else 'applied'} and will be sent again in {wait:g} s"
+        if uncertain or isinstance(verdict, SettlementUnknown):
             status = FinalStatus.UNKNOWN
             if settlement.plan.after:
                 self._in_flight.republish(settlement)

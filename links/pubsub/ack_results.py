@@ -118,7 +118,9 @@ def verdict(result: AckResult, failure: Failure, *, ambiguous: bool) -> Verdict:
                 f"Pub/Sub did not confirm the request in time ({failure}); the message may be redelivered"
             )
         case _:
-            return NotApplied(str(failure))
+            not_applied = NotApplied(str(failure))
+            not_applied.uncertain = ambiguous
+            return not_applied
 
 
 def chunks(ids: Sequence[str]) -> Iterator[Sequence[str]]:

@@ -102,11 +102,29 @@ async def test_a_delivery_lost_between_retries_frees_its_slot(autojump_clock: Cl
     assert (ledger.superseded, ledger.acked + ledger.dropped) == (1, 2)
 
 
-async def test_a_retry_that_finds_the_lease_lost_supersedes_the_delivery(autojump_clock: Clock) -> None:
-    queue = ScriptedQueue(ScriptedBroker(), [b"x"], verdicts=[NotApplied("no"), LeaseLost("gone")])
-    async with open_runtime(Subscription(queue, answers())) as runtime:
-        await trio.sleep(2.0)
-    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "superseded": 1}
+@pytest.mark.parametrize("uncertain", [False, True])
+@pytest.mark.parametrize("end", ["drain", "cancel"])
+@pytest.mark.parametrize(
+    ("later", "status"), [(None, "acked"), (LeaseLost("gone"), "superseded"), (NotApplied("no"), "unsettled")]
+)
+async def test_only_a_retry_that_succeeds_removes_a_doubt(uncertain, end, later, status, *, autojump_clock, caplog):
+    first = NotApplied("no")
+    first.uncertain = uncertain
+    queue = ScriptedQueue(ScriptedBroker(), [b"x"], verdicts=[first, later, later])
+    with trio.move_on_after(1.5 if end == "cancel" else 100):
+        async with open_runtime(Subscription(queue, answers()), grace=0) as runtime:
+            await trio.sleep(2.0)
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "unknown" if uncertain and later else status: 1}
+    assert ("not applied" in caplog.text or "was superseded" in caplog.text) != uncertain
+
+
+async def test_an_uncertain_settlement_does_not_lose_its_retry_copy(autojump_clock: Clock) -> None:
+    verdict = NotApplied("no")
+    verdict.uncertain = True
+    queue = ScriptedQueue(ScriptedBroker(), [b"x"], verdicts=[verdict, LeaseLost("gone")])
+    async with open_runtime(Subscription(queue, answers(RetryAfter(1.0)))) as runtime:
+        await trio.sleep(5.0)
+    assert (runtime.ledger("q").unknown, runtime.ledger("q").published) == (1, 1)
 
 
 async def test_the_retry_copy_is_published_once_after_the_settlement_succeeds(autojump_clock: Clock) -> None:

@@ -218,7 +218,7 @@ class TableWorld:
     def refused_dead_letters(self) -> int:
         """How many rows have failed to become dead letters. They may have stopped counting towards the limit."""
         refusal = re.compile(
-            r"\((?:move to|record the failure|mark as dead).*?\) of delivery (\S+) .* it was not applied"
+            r"\((?:move to|record the failure|mark as dead).*?\) of delivery (\S+) .* will be sent again"
         )
         return len({found[1] for line in [*self.log_lines] if (found := refusal.search(line))})
 

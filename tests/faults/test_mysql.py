@@ -80,7 +80,7 @@ class World(MysqlWorld, LeasedWorld):
         late = total["superseded"] + total["unsettled"] * (self.closed or self.locked) + total["unknown"]
         late += self.unreleased
         # A settlement claims ahead for the slots that it expects to free, then releases any surplus.
-        late += sum("; it was not applied and " in line for line in self.log_lines)
+        late += sum(" and will be sent again " in line for line in self.log_lines)
         late += self.faults.unsettled_at_claim
         holders: dict[int, tuple[int, float]] = {}
         for what, key, _, pid, at, until in log:

@@ -98,7 +98,7 @@ class World(PostgresWorld, LeasedWorld):
         late = total["superseded"] + total["unsettled"] * (self.closed or self.locked) + total["unknown"]
         late += self.unreleased
         # A settlement claims ahead for the slots that it expects to free, then releases any surplus.
-        late += sum("; it was not applied and " in line for line in self.log_lines)
+        late += sum(" and will be sent again " in line for line in self.log_lines)
         late += self.faults.unsettled_at_claim
         for pid, most in self.run("SELECT pid, n FROM most"):
             assert most <= self.scenario.most + late, f"backend {pid}: {most} leased, the limit is {self.scenario.most}"

@@ -151,6 +151,21 @@ async def test_ack_is_retried_after_a_lost_response(embedded: EmbeddedPubSub, ad
     assert embedded.size(full_name("subscription", name)) == 0
 
 
+async def test_an_ack_whose_response_is_lost_stays_in_doubt_while_its_repeats_fail(embedded, address) -> None:
+    broker, name = PubSubBroker(PROJECT, emulator=address), new_name()
+
+    async def handle(_):
+        embedded.faults.fail("Acknowledge", carried_out=True)
+        embedded.faults.fail("Acknowledge", "FAILED_PRECONDITION", times=20)
+
+    async with broker.connect():
+        await create_subscription(broker, name)
+        async with open_runtime(Subscription(broker.subscription(name), handle, name="lost"), grace=0) as runtime:
+            await broker.publisher(name).publish(b"x")
+            await until(lambda: "settling" in str(runtime.health()))
+    assert (embedded.size(full_name("subscription", name)), runtime.ledger("lost").unknown) == (0, 1)
+
+
 async def test_transient_ack_id_failure_after_a_lost_response_is_retried(
     embedded: EmbeddedPubSub, address: str
 ) -> None:

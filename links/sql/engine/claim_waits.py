@@ -13,7 +13,7 @@ class ClaimWaits:
 
     def __init__(self) -> None:
         self.lost = 0.0
-        """The seconds that such claims have taken. The pauses of skipped rows do not run meanwhile, or the first of
+        """The seconds that such claims have taken. The pauses of their rows do not run meanwhile, or the first of
         many would be due again before the last has been found."""
         self._hurry_until = self._waited_until = -math.inf
 

@@ -314,8 +314,12 @@ class Executor:
             await trio.sleep(delay)
             callback()
 
+        self.start_soon(timer)
+
+    def start_soon(self, task: Callable[[], Awaitable[None]]) -> None:
+        """Run a task in the background, at most until the executor stops."""
         if self.error is None:
-            self._nursery.start_soon(timer)
+            self._nursery.start_soon(task)
 
     def _late(self, job: Job[Any]) -> OperationFailed:
         job.late = True

@@ -4,8 +4,8 @@ A lease is identified by its `Token`. Nothing waits for a row that another trans
 as unaffected, and the engine checks whether the lease is still held. If a statement for several rows fails, each half
 is tried separately, so one bad row affects no other.
 
-Operations record their progress, and resume on a new connection. A settlement that then finds its token gone may have
-been applied by the old connection, so its result is unknown rather than lost.
+Operations record their progress, and resume on a new connection. A settlement that finds its token gone, then or in a
+later operation, may have been applied by the old connection, so its result is unknown rather than lost.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection, Generator, Hashable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Generic, TypeAlias, TypeVar
+from weakref import WeakSet
 
 from links.abc import Received
 from links.errors import LeaseLost, LinkError, SettlementUnknown
@@ -50,6 +51,7 @@ LEASE_LOST: Final = "the lease was lost: the row was deleted, claimed or changed
 RESULT_UNKNOWN: Final = "the result is unknown and the message may be redelivered"
 _IN_TRANSACTION: Final = (MoveToTable, Custom, RecordFailure)
 """The actions that take more than one statement."""
+_MAX_PARTS: Final = 200
 _MAX_MOVED: Final = 1000
 _MAX_WRITTEN: Final = 10_000
 """For some 30,000 ids, MariaDB gives up the index, and locks every row of the table."""
@@ -101,6 +103,9 @@ class LeaseStore(ABC, Generic[N, Q]):
     def __init__(self, queue: PreparedQueue[Q]) -> None:
         self.queue, self.duration = queue, lease_of(queue.spec.strategy)
         self.settlements = SettlementSizes(self.duration)
+        self.maybe_ended, self.maybe_renewed = WeakSet[Received[Any]](), WeakSet[Received[Any]]()
+        """The deliveries whose leases a connection was writing when it was lost."""
+        self._blocked_parts = 2
 
     @abstractmethod
     async def claim(self, session: N, limit: int, skip: ClaimFilter, only: Any = None) -> list[ClaimedRow] | None:
@@ -131,11 +136,16 @@ class LeaseStore(ABC, Generic[N, Q]):
         return ()
 
     def divide_blocked(self, batch: Deliveries) -> Sequence[Deliveries]:
-        """Split a renewal or a release in which a trigger has waited for a lock."""
-        return halves(batch)
+        """Split a renewal or a release in which a trigger has waited for a lock.
 
-    def note_failure(self, error: StatementFailed) -> None:
+        Each level of the search waits once more. It gets as many parts as can be written in the time of that wait.
+        """
+        size = math.ceil(len(batch) / self._blocked_parts) or 1
+        return [batch[start : start + size] for start in range(0, len(batch), size)]
+
+    def note_failure(self, session: N, error: StatementFailed) -> None:
         """Note that a write has failed."""
+        self._blocked_parts = min(max(round(session.lock_wait_in_round_trips / 2), 2), _MAX_PARTS)
         if Failure.LOCK_TIMEOUT in error.failure and (now := time.monotonic()) >= self.waits_resume_at:
             self.waits_resume_at = now + TIMING.blocked_search
 
@@ -401,19 +411,20 @@ class Claim(Operation):
 class _RowOperation(Operation):
     """Writes to leased rows, in batches. A delivery without an entry in `results` has not been written."""
 
-    def __init__(self, store: LeaseStore[Any, Any], deliveries: Deliveries) -> None:
-        self._store, self.deliveries = store, deliveries
+    def __init__(self, store: LeaseStore[Any, Any], deliveries: Deliveries, doubts: WeakSet[Received[Any]]) -> None:
+        self._store, self.deliveries, self._doubts = store, deliveries, doubts
         self.results: dict[Received[Any], Exception | None] = {}
         """None for success, `LeaseLost` or `SettlementUnknown` if the token is gone, or else why the write failed."""
         self._writing: Deliveries = []
-        self._uncertain: set[Received[Any]] = set()
-        """Deliveries whose write may have been applied by a connection that was then lost."""
+        self._uncertain = {each for each in (deliveries if doubts else ()) if each in doubts}
+        """Those whose write may have been applied by a lost connection. `doubts` keeps them for later operations."""
 
     def reset(self) -> None:
         self.results = {}
 
     def resume(self) -> bool:
         self._uncertain.update(self._writing)
+        self._doubts.update(self._writing)
         return True
 
     def _batch_key(self, received: Received[Any]) -> Hashable:
@@ -464,7 +475,7 @@ class _RowOperation(Operation):
                     return
             failure: StatementFailed = RowLocked()
         except StatementFailed as error:
-            self._store.note_failure(failure := error)
+            self._store.note_failure(session, failure := error)
         batch = [received for received in batch if received not in self.results]
         if len(batch) == 1 or await self._concerns_all(session, failure):
             self.results.update(dict.fromkeys(batch, failure))
@@ -514,7 +525,7 @@ class Settle(_RowOperation):
         extending: set[Received[Any]],
         claim: Claim | None,
     ) -> None:
-        super().__init__(store, [*actions])
+        super().__init__(store, [*actions], store.maybe_ended)
         self.actions, self._extending, self.claim = actions, extending, claim
         self.reached: set[Received[Any]] = set()
         """The deliveries whose tokens may be in use, so that their leases must not be renewed."""
@@ -568,7 +579,7 @@ class Settle(_RowOperation):
                 elif quick:
                     await self._settle_together(session, quick, None)
             except StatementFailed as error:  # the steps below report it
-                self._store.note_failure(error)
+                self._store.note_failure(session, error)
             except LinkError:
                 pass
             self._writing = []
@@ -622,7 +633,7 @@ class Extend(_RowOperation):
     share = 2
 
     def __init__(self, store: LeaseStore[Any, Any], deliveries: Deliveries, in_transaction: Deliveries) -> None:
-        super().__init__(store, deliveries)
+        super().__init__(store, deliveries, store.maybe_renewed)
         self._in_transaction = in_transaction
         self.tokens: dict[Received[Any], Token] = {}
         self.self_locked: set[Received[Any]] = set()
@@ -651,17 +662,20 @@ class Extend(_RowOperation):
 
     async def _write(self, session: Session, batch: Deliveries) -> Collection[int]:
         store = self._store
+        if self._uncertain and store.queue.table.attempt:
+            await self._find_tokens(session, [each for each in batch if each in self._uncertain])
         tokens: list[Token] = [received.token for received in batch]
         renewed = await (self._custom if "extend" in store.queue.spec.custom else store.extend)(session, tokens)
-        if self._uncertain and len(renewed) < len(batch) and store.queue.table.attempt:
-            # The lost connection may have renewed them. A live lease with the same attempt can only be ours.
-            stored = await store.stored(session, [token.id for token in tokens])
-            live = {(token.id, token.attempt): token for token, unexpired in stored.items() if unexpired}
-            for index, old in enumerate(tokens):
-                if (current := live.get((old.id, old.attempt), old)) != old:
-                    renewed.setdefault(index, current)
         self.tokens.update((batch[index], token) for index, token in renewed.items())
         return renewed
+
+    async def _find_tokens(self, session: Session, uncertain: Deliveries) -> None:
+        """Learn what a lost connection has written. Unless it ended ours, a live lease with our attempt is ours."""
+        if ours := [each for each in uncertain if each not in self._store.maybe_ended]:
+            stored = await self._store.stored(session, [each.token.id for each in ours])
+            live = {(token.id, token.attempt): token for token, unexpired in stored.items() if unexpired}
+            for received in ours:
+                received.token = live.get((received.token.id, received.token.attempt), received.token)
 
     async def _custom(self, session: Session, tokens: Sequence[Token]) -> dict[int, Token]:
         store, queue = self._store, self._store.queue
@@ -684,7 +698,7 @@ class Release(_RowOperation):
     def __init__(
         self, store: LeaseStore[Any, Any], deliveries: Deliveries, uncounted: Collection[Received[Any]]
     ) -> None:
-        super().__init__(store, deliveries)
+        super().__init__(store, deliveries, store.maybe_ended)
         self._counted = {each for each in deliveries if each.counts and each not in uncounted}
 
     def _batch_key(self, received: Received[Any]) -> Hashable:

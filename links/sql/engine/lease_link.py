@@ -11,14 +11,13 @@ import math
 import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NoReturn, TypeVar
 
 import trio
 
 from links.abc import LINK, Link, Received, Settlement, Verdict
-from links.errors import ConnectionBroken, LeaseLost, LinkRefused, NotApplied, OperationFailed, SettlementUnknown
+from links.errors import ConnectionBroken, LeaseLost, NotApplied, OperationFailed, SettlementUnknown
 from links.sql.engine.codec import any_large
 from links.sql.engine.database import LinkContext
 from links.sql.engine.executor import Job
@@ -33,12 +32,12 @@ from links.sql.engine.lease import (
     RESULT_UNKNOWN,
     Claim,
     DestinationLocked,
-    Extend,
     LeaseStore,
     Release,
     RowLocked,
     Settle,
 )
+from links.sql.engine.lease_renewals import LeaseRenewals
 from links.sql.engine.lease_transactions import LeaseTransactions
 from links.sql.engine.leased_rows import LeasedRows
 from links.sql.engine.moves import is_refused_dead_letter
@@ -58,9 +57,9 @@ _OVERLAP_FROM: Final = 200
 """With fewer rows in a settlement, a second connection gains little."""
 _RELEASE_PAUSE: Final = 0.05
 """The first pause before a release that has met a lock is repeated."""
+_LONGEST_PAUSE: Final = 1.0
 _LONG_SETTLEMENT: Final = "settling a large batch"
 _CLAIMING: Final = "claiming in time"
-_EXTENDING: Final = "extending leases"
 
 
 def _lease_end(deliveries: Iterable[Received[Any]]) -> float:
@@ -73,19 +72,20 @@ class LeaseLink(Link[R]):
     spreads = True
 
     def __init__(self, context: LinkContext, store: LeaseStore[Any, Any], pool: LinkPool, losses: Losses) -> None:
+        def degraded(what: str, why: str | None) -> None:
+            self.degraded(what, why)  # which is assigned after construction
+
         self._context, self._store = context, store
         self._executor, self._schedule = context.connections.queues, context.schedule
         self._name, self._close_timeout = context.spec.subscription, max(context.close_timeout, _MIN_CLOSE_TIMEOUT)
-        self._rows = LeasedRows(store.duration, lambda why: self.degraded(_EXTENDING, why))
+        self._rows = LeasedRows(store.duration, degraded)
         self._transactions = LeaseTransactions(pool, store, self._rows, losses)
         self.settle_alone, self._transactions.refund = self._transactions.deliveries, self._refund
-        # `degraded` is assigned after construction.
-        self._skipped = SkippedRows(
-            context.spec,
-            context.schedule,
-            context.waits,
-            lambda what, why: self.degraded(what, why),  # noqa: PLW0108
+        self._renewals = LeaseRenewals(
+            self._executor, store, self._rows, self._transactions, new_job=self._job, release=self._release
         )
+        self._trigger_waited = store.queue.trigger_may_have_waited
+        self._skipped = SkippedRows(context.spec, context.schedule, context.waits, degraded)
         self._turns = KeyTurns() if context.spec.table.ordered else None
         self._ahead: deque[Received[R]] = deque()
         self._jobs: set[Job[Any]] = set()
@@ -336,7 +336,7 @@ class LeaseLink(Link[R]):
         job = self._job(Settle(self._store, actions, self._rows.extending, claim), self._on_settled, deadline.duration)
         job.operation.overlaps = ahead and len(actions) >= (self.overlap_from or math.inf)
         first = overdue or self._transactions.dialect.single_writer  # there, a renewal could not overtake it anyway
-        deadline.call_every(self._store.duration / 6, partial(self._renew, to_renew, job, turn_first=first))
+        deadline.call_every(self._store.duration / 6, partial(self._renewals.during, to_renew, job, turn_first=first))
         self._executor.submit(job)
         if not (in_time := await deadline.wait(job.done)):
             job.deadline = trio.current_time()  # the running attempt is the last
@@ -355,23 +355,8 @@ class LeaseLink(Link[R]):
             for each, action in actions.items()
         }
         if in_time and job.operation.postponed:
-            self._renew(to_renew, job)
+            self._renewals.during(to_renew, job)
         return in_time, verdicts, job.operation.postponed
-
-    def _renew(self, deliveries: Iterable[Received[Any]], turn: Job[Settle], *, turn_first: bool = False) -> None:
-        """Extend, as the keeper would, the leases of a settlement's rows that are not being written."""
-        rows, threshold = self._rows, trio.current_time() + self._store.duration * 2 / 3
-        reached = turn.operation.reached
-        if turn.done.is_set():
-            reached = set[Received[Any]]()
-        elif turn_first and not reached:
-            return
-        due = {each for each in deliveries if (each.expires or 0.0) < threshold and each in rows}
-        due = due - rows.extending - reached
-        rows.extending |= due
-        rows.extending -= (late := due & reached)  # the turn may run in a thread, and checks in the opposite order
-        if due := due - late:
-            self._executor.submit(self._job(Extend(self._store, [*due], []), self._on_extended))
 
     def _verdict(self, received: Received[Any], action: SettlementAction, failure: Exception) -> Verdict:
         delivery, table = received.delivery, self._context.spec.table
@@ -383,6 +368,7 @@ class LeaseLink(Link[R]):
         if isinstance(failure, Disconnected):  # it timed out, and may have committed
             return caused_by(SettlementUnknown(f"{message}; {RESULT_UNKNOWN}"), failure)
         verdict = caused_by(NotApplied(message), failure)
+        verdict.uncertain = received in self._store.maybe_ended
         refused = is_refused_dead_letter(action, failure) and not isinstance(failure, RowLocked)
         if refused or isinstance(failure, DestinationLocked):
             verdict.frees_slot = True
@@ -410,89 +396,16 @@ class LeaseLink(Link[R]):
         if job in self._unwanted or isinstance(job.error, Disconnected):  # reported as unknown, so nobody tries again
             done = () if job in self._unwanted else settle.results
             self._rows.abandon(rest := [each for each in settle.actions if each in self._rows and each not in done])
-            self._release([each for each in rest if each not in self._rows.extending])  # `_on_extended` does those
+            self._release([each for each in rest if each not in self._rows.extending])  # the renewal does those
 
     # --- extending
 
     async def extend(self, held: Sequence[Received[R]]) -> Sequence[Received[R]]:
         """Renew the leases that are not being settled, and return the deliveries whose leases are lost.
 
-        If a trigger waits for a lock, parts of the batch are renewed separately. The rows that it waits for are tried
-        again until the next renewal is due, and come last in that.
-
         Cancellation: an extension that has started still updates the tokens.
         """
-        next_renewal = trio.current_time() + self._store.duration / 3
-        known = {each for each, error in self._rows.unrenewed.items() if self._trigger_waited(error)}
-        lost, waiting = await self._extend_in_parts([each for each in held if each not in known], math.inf)
-        waiting += [each for each in held if each in known]
-        while waiting and not lost and trio.current_time() < next_renewal:
-            await trio.sleep(min(TIMING.settlement_turn, self._store.duration / 12))
-            lost, waiting = await self._extend_in_parts([each for each in waiting if each in self._rows], next_renewal)
-        return lost
-
-    async def _extend_in_parts(
-        self, held: list[Received[R]], deadline: float
-    ) -> tuple[list[Received[R]], list[Received[R]]]:
-        """Like `_extend`, but find the very rows that wait. Parts that have not begun by the deadline are left out."""
-        lost, blocked = await self._extend(held)
-        if len(blocked) <= 1:
-            return lost, blocked
-        waiting: list[Received[R]] = []
-        for part in self._store.divide_blocked(blocked):
-            if trio.current_time() >= deadline:
-                break
-            with suppress(OperationFailed):  # it must not stop the other parts, and the next renewal reports it
-                gone, found = await self._extend_in_parts([each for each in part if each in self._rows], deadline)
-                lost += gone
-                waiting += found
-        return lost, waiting
-
-    async def _extend(self, held: Sequence[Received[R]]) -> tuple[list[Received[R]], list[Received[R]]]:
-        """Return the deliveries whose leases are lost, and those for which a trigger may have waited."""
-        busy, doing = self._rows.settling | self._rows.extending, f"lease extension for {self._name!r}"
-        deliveries = [each for each in held if each not in busy and self._transactions.needs_extension(each)]
-        if not deliveries:
-            await trio.lowlevel.checkpoint()
-            if self._executor.error is not None:
-                raise ConnectionBroken(f"{doing} failed: {self._executor.error}")
-            return [], []
-        self._rows.extending.update(deliveries)
-        in_transaction = [*filter(self._transactions.is_open, deliveries)]
-        job = self._job(Extend(self._store, deliveries, in_transaction), self._on_extended)
-        await self._executor.execute(job)
-        job.check(doing)
-        failures = {each: error for each in deliveries if (error := job.operation.results[each]) is not None}
-        lost = [each for each, error in failures.items() if isinstance(error, LeaseLost | SettlementUnknown)]
-        return lost, [each for each, error in failures.items() if self._trigger_waited(error)]
-
-    def _trigger_waited(self, error: Exception | None) -> bool:
-        return isinstance(error, StatementFailed) and self._store.queue.trigger_may_have_waited(error)
-
-    def _on_extended(self, job: Job[Extend]) -> None:
-        extend, rows = job.operation, self._rows
-        failed: dict[Received[Any], Exception] = {}
-        for received in extend.deliveries:
-            result = extend.results.get(received, job.error)
-            if result is None:
-                self._transactions.extended(
-                    received, extend.tokens[received], self_locked=received in extend.self_locked
-                )
-                received.expires = (job.started_at or 0.0) + self._store.duration
-            elif isinstance(result, LeaseLost | SettlementUnknown):
-                rows.remove(received)
-            else:
-                failed[received] = result
-        waited = any(map(self._trigger_waited, failed.values()))
-        if len(failed) == len(extend.deliveries) and not waited:
-            error = failed[extend.deliveries[0]]  # an unsuitable table ends the link at its next claim, not here
-            job.error = caused_by(OperationFailed(str(error)), error) if isinstance(error, LinkRefused) else error
-        elif len(failed) == 1 or not waited:  # otherwise `extend` has yet to find the rows that wait
-            rows.note_extension((each for each in extend.deliveries if each not in failed), failed)
-        rows.extending.difference_update(extend.deliveries)
-        self._release([each for each in extend.deliveries if each in rows.abandoned])
-        rows.extended.set()
-        rows.extended = trio.Event()
+        return await self._renewals.extend(held)
 
     # --- releasing
 
@@ -505,7 +418,7 @@ class LeaseLink(Link[R]):
         if received in self._rows:
             self._rows.abandon([received])
             fresh = (received.expires or 0.0) > trio.current_time() + self._store.duration / 2
-            if fresh and received not in self._rows.extending:  # otherwise `_on_extended` does it, with the new token
+            if fresh and received not in self._rows.extending:  # otherwise the renewal does it, with the new token
                 self._release([received])
 
     def settlement_deferred(self, received: Received[R]) -> None:
@@ -527,7 +440,7 @@ class LeaseLink(Link[R]):
             await rows.until_extended(unsettled)
         finally:  # even if cancelled, or this link would never claim them again
             rows.abandon(ours := [each for each in unsettled if each in rows and each not in rows.settling])
-            job = self._release([each for each in ours if each not in rows.extending])  # `_on_extended` does those
+            job = self._release([each for each in ours if each not in rows.extending])  # the renewal does those
         if job:
             await job.done.wait()
             job.check(doing := f"releasing rows for {self._name!r}")
@@ -551,25 +464,29 @@ class LeaseLink(Link[R]):
         return job
 
     def _on_released(self, pause: float, job: Job[Release]) -> None:
-        locked: list[Received[Any]] = []
+        locked: dict[Received[Any], Exception | None] = {}
         for received in job.operation.deliveries:
             result = job.operation.results.get(received, job.error)
             if isinstance(result, RowLocked) or self._trigger_waited(result):
-                locked.append(received)
+                locked[received] = result
             elif result is None or isinstance(result, LeaseLost | SettlementUnknown):
                 self._rows.remove(received)
                 self._schedule.wake()
                 if self._stopped:  # only another process can take it now
                     spec = self._context.spec
                     self._context.connections.announce(spec.table.name, spec.group)
+        # Another consumer's claim locks rows for a moment, which is not worth a report.
+        lasting = {each: why for each, why in locked.items() if pause == _LONGEST_PAUSE or self._trigger_waited(why)}
+        self._rows.note_release(job.operation.deliveries, lasting)
         if locked:  # giving up would delay the rows until their leases expire, and cost each an attempt
             self._release_later |= dict.fromkeys(locked)
-            pause = backoff(pause, _RELEASE_PAUSE, 1.0)
+            pause = backoff(pause, _RELEASE_PAUSE, _LONGEST_PAUSE)
             self._executor.call_later(pause, partial(self._retry_release, pause))
 
     def _retry_release(self, pause: float) -> None:
         deliveries, self._release_later = self._release_later, {}
-        self._release(self._rows.unreleased(deliveries), pause)
+        self._release(unreleased := self._rows.unreleased(deliveries), pause)
+        self._rows.note_release(deliveries.keys() - unreleased, {})
 
     async def _until_idle(self) -> None:
         while self._jobs:
@@ -578,6 +495,7 @@ class LeaseLink(Link[R]):
     async def aclose(self) -> None:
         """Release all rows, and log any that remain. Cancellation: shielded for one close timeout."""
         self.stop()
+        self._renewals.close()
         self._transactions.close()
         rows = self._rows
         with trio.move_on_after(self._close_timeout, shield=True):

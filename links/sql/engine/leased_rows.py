@@ -12,10 +12,10 @@ from links.abc import Received
 
 
 class LeasedRows:
-    """The rows that a link has leased. `report` gets the reason why some cannot be renewed, and later None."""
+    """The rows that a link has leased. `degraded` learns of those that cannot be renewed or released."""
 
-    def __init__(self, duration: float, report: Callable[[str | None], None]) -> None:
-        self._duration, self._report = duration, report
+    def __init__(self, duration: float, degraded: Callable[[str, str | None], None]) -> None:
+        self._duration, self._degraded = duration, degraded
         self.held: dict[Any, Received[Any]] = {}
         """By id, the rows that are in flight or claimed ahead. This link never claims them again, by any clock."""
         self.abandoned: dict[Received[Any], None] = {}
@@ -28,6 +28,8 @@ class LeasedRows:
         """Set and replaced whenever an extension ends."""
         self.unrenewed: dict[Received[Any], Exception] = {}
         """The held rows whose latest extension has failed."""
+        self._blocked: dict[Received[Any], object] = {}
+        """The abandoned rows whose release is being repeated, with the cause."""
 
     def __contains__(self, received: Received[Any]) -> bool:
         return self.held.get(received.token.id) is received
@@ -48,7 +50,7 @@ class LeasedRows:
             del self.held[row_id]
             if received in self.unrenewed:
                 del self.unrenewed[received]
-                self._report(self._problem())
+                self._report_unrenewed()
         else:
             self.abandoned.pop(received, None)
 
@@ -63,16 +65,25 @@ class LeasedRows:
         if self.unrenewed:
             for received in renewed:
                 self.unrenewed.pop(received, None)
-            self._report(self._problem())
+            self._report_unrenewed()
 
-    def _problem(self) -> str | None:
-        if not self.unrenewed:
-            return None
-        first, error = next(iter(self.unrenewed.items()))
-        return (
-            f"failed for {len(self.unrenewed)} row(s), which may be redelivered when their leases expire; first was "
-            f"row {first.delivery.id}: {error}"
+    def note_release(self, ended: Iterable[Received[Any]], blocked: Mapping[Received[Any], object]) -> None:
+        """Note that the release of some rows has been tried or given up, and report those that are still blocked."""
+        if self._blocked or blocked:
+            for received in ended:
+                self._blocked.pop(received, None)
+            self._blocked.update(blocked)
+            self._report("releasing rows", self._blocked, "are delayed until the lock ends or their leases expire")
+
+    def _report_unrenewed(self) -> None:
+        self._report("extending leases", self.unrenewed, "may be redelivered when their leases expire")
+
+    def _report(self, operation: str, failures: Mapping[Received[Any], object], consequence: str) -> None:
+        problems = (
+            f"failed for {len(failures)} row(s), which {consequence}; first was row {received.delivery.id}: {error}"
+            for received, error in failures.items()
         )
+        self._degraded(operation, next(problems, None))
 
     async def until_extended(self, deliveries: Collection[Received[Any]]) -> None:
         """Wait until none of these has a token that is about to change. Cancellation: no effect."""

@@ -213,6 +213,8 @@ class _Skipped(NamedTuple):
     until: float
     pause: float
     reason: BaseException
+    lost: float | None
+    """If a lock was the cause, `ClaimWaits.lost` at that time."""
 
 
 class SkippedRows:
@@ -235,16 +237,15 @@ class SkippedRows:
         """Return whether a row is tracked. Beyond the limit it is not, and the next claim would find it again."""
         return row_id in self._rows
 
-    def _now(self) -> float:
-        """Read the clock of `_Skipped.until`."""
-        return trio.current_time() - self.waits.lost
+    def _due(self, row: _Skipped) -> float:
+        return row.until if row.lost is None else row.until + (self.waits.lost - row.lost)
 
     def current(self) -> set[Any]:
         """Return the ids that a claim must skip now."""
         ids = set(self._schedule.left_to_others())
         if self._rows:
-            now = self._now()
-            ids.update(row_id for row_id, skipped in self._rows.items() if now < skipped.until)
+            now = trio.current_time()
+            ids.update(row_id for row_id, skipped in self._rows.items() if now < self._due(skipped))
         return ids
 
     def update(
@@ -282,16 +283,16 @@ class SkippedRows:
     def _wake_for_next(self, skip: ClaimFilter) -> None:
         """Poll when the first of the rows that a claim has left out is due."""
         left_out = self._rows.keys() & {*skip.skipped, *skip.failed}
-        due = min((self._rows[row_id].until + self.waits.lost for row_id in left_out), default=self._next_due)
+        due = min((self._due(self._rows[row_id]) for row_id in left_out), default=self._next_due)
         if due != self._next_due:
             self._next_due = due
             self._schedule.wake_at(due)
 
     def _forget_overdue(self, skip: ClaimFilter) -> None:
         """Forget the rows that claims no longer meet. Under a backlog, no claim could prove that they are gone."""
-        long_ago = self._now() - TIMING.skip_overdue
+        long_ago = trio.current_time() - TIMING.skip_overdue
         for row_id in self._rows.keys() - skip.skipped:
-            if self._rows[row_id].until < long_ago:
+            if self._due(self._rows[row_id]) < long_ago:
                 del self._rows[row_id]
 
     def _add(self, row_id: Any, reason: BaseException, *, hurried: bool) -> bool:
@@ -304,7 +305,8 @@ class SkippedRows:
         pause = backoff(previous.pause if previous else 0.0, first, TIMING.skip_longest)
         if isinstance(reason, UnreadableHeaders):
             pause = max(pause, len(self._rows) / _REREADS_PER_SECOND)
-        self._rows[row_id] = _Skipped(self._now() + pause, pause, reason)
+        lost = self.waits.lost if is_lock_wait(reason) else None
+        self._rows[row_id] = _Skipped(trio.current_time() + pause, pause, reason, lost)
         return True
 
     def _log(self, row_id: Any, reason: BaseException) -> None:

@@ -192,6 +192,8 @@ class Session(ABC):
     """What `HandlerConnection` raises if the connection is closed."""
     begin: ClassVar[str]
     """The statement that begins a transaction in which each statement sees what others have committed."""
+    lock_wait_in_round_trips = 0.0
+    """How many round trips take as long as the shortest lock wait that the server allows."""
     short_lock_waits: ClassVar[Sequence[Query]] = ()
     """Statements after which the open transaction waits at most a second for any lock."""
     usual_lock_waits: ClassVar[Sequence[Query]] = ()

@@ -274,9 +274,9 @@ class PreparedQueue(Generic[Q]):
         """The failures of a claim that one row may cause. A claim skips locked rows, but a trigger waits for others."""
         return Failure.BAD_ROW | Failure.LOCK_TIMEOUT if self.statements.schema.triggers_may_wait else Failure.BAD_ROW
 
-    def trigger_may_have_waited(self, error: StatementFailed) -> bool:
+    def trigger_may_have_waited(self, error: Exception | None) -> bool:
         """Return whether an error is a lock timeout that may concern only some rows."""
-        return Failure.LOCK_TIMEOUT in error.failure & self.row_failures
+        return isinstance(error, StatementFailed) and Failure.LOCK_TIMEOUT in error.failure & self.row_failures
 
     async def rule_out_other_causes(self, session: Session, error: StatementFailed) -> None:
         """Before a row is blamed for a claim's failure, check the table, the server, the schema and cached plans."""

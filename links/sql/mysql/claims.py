@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import time
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -12,7 +11,7 @@ from typing import Any, Final, NamedTuple, Self
 from links.errors import LinkError
 from links.sql.engine.advisory_locks import AdvisoryStore
 from links.sql.engine.codec import ClaimedRow, Token
-from links.sql.engine.lease import Deliveries, LeaseStore
+from links.sql.engine.lease import LeaseStore
 from links.sql.engine.row_locks import RowLockStore
 from links.sql.engine.session import (
     Failure,
@@ -41,7 +40,6 @@ Not always, because that query locks its rows for a moment, and so hides them fr
 """
 _NO_WAIT: Final = "/*M! SET STATEMENT innodb_lock_wait_timeout = 0 FOR */ "
 """Only MariaDB executes this prefix. MySQL cannot wait for less than a second."""
-_PARTS: Final = 200
 
 
 class _TwoTrips:
@@ -89,11 +87,6 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
     @property
     def _hurried(self) -> bool:
         return self.queue.statements.schema.triggers_may_wait and time.monotonic() < self.waits_resume_at
-
-    def divide_blocked(self, batch: Deliveries) -> Sequence[Deliveries]:
-        """Use many parts. On MySQL, a row would cost a second for each of the halves that contain it."""
-        size = math.ceil(len(batch) / _PARTS)
-        return [batch[start : start + size] for start in range(0, len(batch), size)]
 
     def lock_statement(self, tokens: Sequence[Token]) -> Query:
         return self.queue.statements.lock, {"ids": [token.id for token in tokens]}

@@ -355,7 +355,10 @@ class MysqlSession(Session):
             f"USE {DDL.quote(database)}",
             f"SET SESSION {_assignments(ours)}, {_OTHER_SETTINGS}, {_IDLE_SETTINGS.format(self._idle_limit)}",
         )
+        started = time.monotonic()
         self._send([*self._restore_settings(), _READ_COMMITTED])
+        if product == "MySQL":  # it cannot wait for less than a second
+            self.lock_wait_in_round_trips = 1 / max(time.monotonic() - started, 0.001)
 
     @property
     def closed(self) -> bool:

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing
+from urllib.parse import urlsplit
 
 import pytest
 import trio
 import trio.testing
 
 from actors import BatchSubscription, Subscription, open_runtime
-from links.sql import Lease, transaction
-from links.sql.engine.lease import LeaseStore
+from links.sql import Lease, SqlBroker, transaction
+from links.sql.engine.lease import LeaseStore, Release
 from links.sql.engine.timing import TIMING
 from settlement import Ack, DeadLetter, Policy
+from tests.support.faulty_network import Direction, faulty_network
 from tests.support.sql_variants import Backend, backends, cases, linked, receive, record_calls, shorten_retry_delays
 from tests.support.sqlite_fixtures import until
 
@@ -241,6 +243,41 @@ async def test_rows_whose_renewals_wait_are_renewed_last(backend) -> None:
 
 
 @backends("postgres lease", "mariadb lease", "mysql lease")
+async def test_a_renewal_that_waits_is_repeated_although_another_lease_is_lost(backend) -> None:
+    backend.add(b"bad", b"x")
+    make_updates_need_gates(backend)
+    async with linked(backend.broker().queue(backend.table(), claim=Lease(120)), limit=2) as link:
+        waiting, deleted = await receive(link, 2)
+        before = waiting.expires
+        backend.run("DELETE FROM jobs WHERE id = 2")
+        with backend.other_transaction() as execute:
+            execute(LOCK_GATES)
+            assert await link.extend([waiting, deleted]) == [deleted]
+        await until(lambda: waiting.expires > before, within=20)
+
+
+@backends("postgres lease", "mariadb lease", "mysql lease")
+async def test_finding_a_row_that_waits_takes_few_round_trips_on_a_slow_network(backend, monkeypatch) -> None:
+    class Slow(Direction):
+        async def wait_until_thawed(self):
+            await trio.sleep(0.02)
+
+    backend.add(b"bad", *[b"x"] * 199)
+    make_updates_need_gates(backend)
+    url = urlsplit(backend.tables.url)
+    async with faulty_network(url.hostname, url.port) as network:
+        network.to_server = Slow()
+        queue = SqlBroker(network.url(backend.tables.url)).queue(backend.table(), claim=Lease(120))
+        async with linked(queue, limit=200) as link:
+            held, writes = await receive(link, 200), record_calls(monkeypatch, Release, "_write")
+            with backend.other_transaction() as execute:
+                execute(LOCK_GATES)
+                await link.give_back(held)
+                assert [row["payload"] for row in backend.rows() if row["locked_until"]] == [b"bad"]
+                assert len(writes) < 50
+
+
+@backends("postgres lease", "mariadb lease", "mysql lease")
 async def test_rows_that_are_given_back_during_a_slow_renewal_are_claimed_again(backend) -> None:
     backend.add(b"bad")
     make_updates_need_gates(backend)
@@ -289,17 +326,20 @@ async def test_a_drain_releases_a_row_that_waits_after_the_others(backend, max_a
 
 
 @backends("postgres lease", "mariadb lease", "mysql lease")
-async def test_a_release_that_waits_is_repeated_and_lets_claims_go_on(backend) -> None:
+async def test_a_release_that_waits_is_reported_and_repeated_and_lets_claims_go_on(backend) -> None:
     backend.add(b"bad", b"x")
     make_updates_need_gates(backend)
     async with linked(backend.queue(), limit=2) as link:
-        held = await receive(link, 2)
+        held, problems = await receive(link, 2), {}
+        link.degraded = problems.__setitem__
         with trio.fail_after(20):
             with backend.other_transaction() as execute:
                 execute(LOCK_GATES)
                 await link.give_back(held)
                 again = await receive(link)
+                assert "row 1" in problems["releasing rows"]
             again += await receive(link)
+            await until(lambda: not any(problems.values()))
     assert [(each.delivery.body, each.delivery.attempt) for each in again] == [(b"x", 1), (b"bad", 1)]
 
 

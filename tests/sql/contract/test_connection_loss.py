@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
+from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -13,12 +14,13 @@ import trio
 from actors import Subscription, open_runtime
 from links.errors import LinkBroken, OperationFailed, SettlementUnknown
 from links.sql import SqlBroker, SqlQueue
+from links.sql.mysql.session import _SETTINGS
 from settlement import Delivery
 from settlement.sql import Delay, Finish, MoveToTable, PutBack
 from tests.support.faulty_network import Direction, FaultyNetwork, faulty_network
 from tests.support.sql_databases import SERVERS, STRATEGIES, backends, sessions, set_to_past, terminate, url_of
 from tests.support.sql_links import receive_exactly
-from tests.support.sql_variants import Backend
+from tests.support.sql_variants import Backend, shorten_retry_delays
 from tests.support.sqlite_fixtures import attached, bodies, finish, open_link, settlement_for, until
 
 each_server = backends("lease", on=SERVERS, long=("mysql",))
@@ -91,11 +93,13 @@ class Tripwire(Direction):
         super().__init__()
         self._network = network
         self.condition: Callable[[], bool] | None = None
+        self.then: Callable[[], object] = lambda: None
 
     async def wait_until_thawed(self) -> None:
         if self.condition is not None and self.condition():
             self.condition = None
             self._network.cut()
+            self.then()
         await super().wait_until_thawed()
 
 
@@ -112,10 +116,11 @@ class Proxy:
         return self.broker.queue(self._backend.table(**roles))
 
     @contextmanager
-    def losing(self, what: str) -> Generator[None, None, None]:
+    def losing(self, what: str, then: Callable[[], object] = lambda: None) -> Generator[None, None, None]:
         """Lose the next "request", or the "reply" to the next commit that changes the table."""
         before = self._backend.rows()
         tripwire = self._requests if what == "request" else self._replies
+        tripwire.then = then
         tripwire.condition = lambda: what == "request" or self._backend.rows() != before
         yield
         assert tripwire.condition is None, f"no {what} was lost"
@@ -143,6 +148,49 @@ async def test_an_interrupted_settlement_is_applied_once(backend: Backend, actio
         assert type(verdict) is (SettlementUnknown if lost == "reply" else type(None))
     left = [(name, row["locked_until"], row["attempt"]) for name in ("jobs", "dead") for row in backend.rows(name)]
     assert left == {Finish: [], MoveToTable: [("dead", None, 2)]}.get(type(action), [("jobs", None, 2)])
+
+
+@contextmanager
+def table_lock(backend: Backend) -> Generator[None, None, None]:
+    with backend.other_transaction() as execute:
+        execute(backend.choose(postgres="LOCK TABLE jobs", mysql="LOCK TABLES jobs WRITE"))
+        yield
+
+
+@each_server
+@pytest.mark.parametrize(("lost", "then"), [("request", "unlock"), ("reply", "unlock"), ("reply", "drain")])
+async def test_an_interrupted_settlement_whose_repeat_fails_stays_in_doubt(backend, lost, then, monkeypatch) -> None:
+    async def handler(_):
+        faults.enter_context(proxy.losing(lost, then=lambda: faults.enter_context(table_lock(backend))))
+
+    shorten_retry_delays(monkeypatch)
+    monkeypatch.setitem(_SETTINGS, "lock_wait_timeout", "1")
+    backend.create_trigger("BEFORE DELETE", "raise")  # without any trigger, PostgreSQL would wait for the table
+    backend.add(b"a")
+    async with proxied(backend) as proxy:
+        with ExitStack() as faults:
+            async with open_runtime(Subscription(proxy.queue(), handler), grace=0, close_timeout=1) as runtime:
+                await until(lambda: "settling" in str(runtime.health()), within=30)
+                if then == "unlock":
+                    faults.close()
+                    await until(lambda: not runtime.ledger("jobs").in_flight, within=30)
+    ledger = runtime.ledger("jobs")
+    assert (backend.rows(), ledger.received, ledger.acked if lost == "request" else ledger.unknown) == ([], 1, 1)
+
+
+@each_server
+async def test_an_interrupted_renewal_whose_repeat_fails_keeps_the_lease(backend) -> None:
+    backend.add(b"a")
+    async with proxied(backend) as proxy, attached(proxy.queue()) as link:
+        held = await link.receive(1)
+        rename = partial(backend.run, "ALTER TABLE jobs RENAME TO away")
+        with proxy.losing("reply", then=rename), pytest.raises(OperationFailed):
+            await link.extend(held)
+        backend.run("ALTER TABLE away RENAME TO jobs")
+        expiry = backend.row()["locked_until"]
+        assert list(await link.extend(held)) == []
+        assert backend.row()["locked_until"] > expiry
+        assert list(await link.settle(finish(held))) == [None]
 
 
 @each_server

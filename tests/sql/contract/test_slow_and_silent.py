@@ -20,6 +20,7 @@ from actors import BatchSubscription, LinkGaveUp, Subscription, connected, open_
 from links.sql import Lease, SqlBroker, transaction
 from links.sql.engine.lease import Extend, Settle
 from links.sql.engine.lease_link import LeaseLink
+from links.sql.engine.lease_renewals import LeaseRenewals
 from links.sql.engine.polling import SettleDeadline
 from links.sql.engine.session import Failure, StatementFailed
 from links.sql.engine.settlement_sizes import SettlementSizes
@@ -680,7 +681,7 @@ async def test_renewals_that_keep_failing_do_not_postpone_a_settlement_forever(b
     """Each turn of the settlement starts late, just when a renewal is running."""
     backend.add(b"a")
     run, call_every, turns = Settle.run, SettleDeadline.call_every, []
-    renewals = record_calls(monkeypatch, LeaseLink, "_renew")
+    renewals = record_calls(monkeypatch, LeaseRenewals, "during")
 
     async def late(settle, session):
         for each in settle.deliveries:
