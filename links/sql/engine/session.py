@@ -230,6 +230,11 @@ class Session(ABC):
     def closed(self) -> bool:
         """Whether the connection is known to be unusable."""
 
+    @property
+    def broken(self) -> bool:
+        """Whether the connection is closed because it was lost. The server may not have noticed that."""
+        return False
+
     def is_lost(self) -> bool:
         """Check, without a round trip, whether either side has closed the idle connection."""
         return self.closed

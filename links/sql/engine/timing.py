@@ -44,6 +44,8 @@ class Timing:
     """How long a connection may be idle before it is checked."""
     vanished = 25
     """How long the server keeps the session of a client that has vanished. Such a client gives up sooner."""
+    lost_session = 60.0
+    """How long to try to end the session of a lost connection. The server may never have a connection to spare."""
     spare_connection = 10.0
     """How long an extra connection stays open without being used."""
     stall_report = 3.0

@@ -3,7 +3,8 @@
 An idle connection gets a heartbeat, so every connection is soon either answered or waiting for a reply. When a reply is
 overdue, the watch asks the server on a new connection what the session is doing, and `links.sql.engine.silence`
 decides. A dead connection is closed, so that its user gets the error of a lost connection. Its session is ended on the
-server too, at once or when the server can be reached again, because it may hold locks.
+server too, at once or when the server can be reached again, because it may hold locks. So is the session of a
+connection that the network has closed, perhaps only on our side.
 
 Silence is counted in the ticks of a task, so that a blocked event loop does not look like it.
 """
@@ -16,6 +17,7 @@ import os
 import socket
 import struct
 import sys
+import time
 from collections import deque
 from collections.abc import Generator, Hashable
 from functools import partial
@@ -114,6 +116,8 @@ class Watch:
         self._watched: list[_Watched] = []
         self._abandoned: deque[Session] = deque(maxlen=_MAX_ABANDONED)
         """The sessions that were closed while the server may not have been listening."""
+        self._lost: deque[tuple[float, Session]] = deque(maxlen=_MAX_ABANDONED)
+        """Those of them that the server has probably ended itself, with the `time.monotonic` at which to give up."""
         self._asking = False
         self._unreachable: set[Hashable] = set()
         """The routes on which the server could not be asked about connections that are still overdue."""
@@ -166,9 +170,15 @@ class Watch:
 
     def _forget_closed(self) -> None:
         if closed := [each.session for each in self._watched if each.session.closed]:
-            if any(each.quiet >= TIMING.silence for each in self._watched):
-                self._abandoned.extend(each for each in closed if each.backend and not each.pooled)
+            orphans = [each for each in closed if each.backend and not each.pooled]
+            if all(each.quiet < TIMING.silence for each in self._watched):
+                orphans = [each for each in orphans if each.broken]
+                self._lost.extend((time.monotonic() + TIMING.lost_session, each) for each in orphans)
+            self._abandoned.extend(orphans)
             self._watched = [each for each in self._watched if each.session not in closed]
+        while self._lost and self._lost[0][0] < time.monotonic():
+            with contextlib.suppress(ValueError):  # it has been ended
+                self._abandoned.remove(self._lost.popleft()[1])
 
     def _tick(self, elapsed: float) -> None:
         self._forget_closed()

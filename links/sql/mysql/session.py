@@ -254,7 +254,7 @@ class MysqlSession(Session):
         self._connection: pymysql.Connection[Any] | None = None
         self._socket: socket.socket | None = None
         """A duplicate of the driver's socket, for watching and interrupting it."""
-        self._closed = self._in_transaction = self._deadlocked = self._cancelled = False
+        self._closed = self._broken = self._in_transaction = self._deadlocked = self._cancelled = False
         self._our_settings: Sequence[str] = ()
         self._handler_settings = ""
         self._resettable = False
@@ -364,6 +364,15 @@ class MysqlSession(Session):
     def closed(self) -> bool:
         return self._closed
 
+    @property
+    def broken(self) -> bool:
+        return self._broken
+
+    def _mark_closed(self) -> None:
+        if not self._closed and (watched := self._socket) is not None:
+            self._broken = readable(watched.fileno())  # an unread reply counts too, which does no harm
+        self._closed = True
+
     def interrupt(self) -> None:
         # During the handshake, ssl cannot wrap a socket that is no longer connected.
         self._shut_down(socket.SHUT_RD if self.connection_id is None else socket.SHUT_RDWR)
@@ -373,7 +382,7 @@ class MysqlSession(Session):
         self._shut_down(socket.SHUT_RD)
 
     def _shut_down(self, how: int) -> None:
-        self._closed = True
+        self._mark_closed()
         if (watched := self._socket) is not None:
             with contextlib.suppress(OSError):
                 watched.shutdown(how)
@@ -393,7 +402,7 @@ class MysqlSession(Session):
                 await other.batch(f"{command} {self.connection_id}")
 
     def close(self) -> None:
-        self._closed = True
+        self._mark_closed()
         if self._pinging:
             self.retire()  # ends the wait for its reply
         connection, self._connection = self._connection, None

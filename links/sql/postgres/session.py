@@ -269,6 +269,10 @@ class PostgresSession(Session):
     def closed(self) -> bool:
         return self.connection.closed
 
+    @property
+    def broken(self) -> bool:
+        return self.connection.broken
+
     def is_lost(self) -> bool:
         return self.connection.was_ended()
 

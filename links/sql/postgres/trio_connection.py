@@ -311,7 +311,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
 
     def finish(self) -> None:
         """Close the connection. A task that is waiting on it gets `psycopg.OperationalError`."""
-        self._closed_by_client = True
+        self._closed_by_client |= not self.closed
         self._finish()
 
     def _finish(self) -> None:

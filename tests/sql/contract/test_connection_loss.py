@@ -13,9 +13,10 @@ import trio
 
 from actors import Subscription, open_runtime
 from links.errors import LinkBroken, OperationFailed, SettlementUnknown
-from links.sql import SqlBroker, SqlQueue
+from links.sql import SqlBroker, SqlQueue, transaction
+from links.sql.engine.timing import TIMING
 from links.sql.mysql.session import _SETTINGS
-from settlement import Delivery
+from settlement import Delivery, Policy, Retry
 from settlement.sql import Delay, Finish, MoveToTable, PutBack
 from tests.support.faulty_network import Direction, FaultyNetwork, faulty_network
 from tests.support.sql_databases import SERVERS, STRATEGIES, backends, sessions, set_to_past, terminate, url_of
@@ -81,6 +82,30 @@ async def test_all_rows_are_handled_after_connections_are_terminated(backend: Ba
         await until(lambda: runtime.ledger("jobs").acked == 6)
     assert (set(seen), len(seen), backend.rows()) == (set(payloads), 6 if backend.leased else 8, [])
     assert runtime.ledger("jobs").balanced
+
+
+@backends(*STRATEGIES, on=SERVERS)
+async def test_sessions_are_ended_if_only_the_client_learns_that_their_connections_are_lost(backend, monkeypatch):
+    """Otherwise they would keep their locks."""
+
+    async def handler(delivery):
+        async with transaction(delivery) as connection:
+            await connection.execute("UPDATE counter SET n = n + 1")
+            if not lost.is_set():
+                lost.set()
+                network.silence()
+                network.half_close()
+                await connection.execute("SELECT 1")
+
+    monkeypatch.setattr(TIMING, "vanished", 600)
+    backend.add(b"a")
+    backend.run("CREATE TABLE counter AS SELECT 0 AS n")
+    url, lost = urlsplit(url_of(backend)), trio.Event()
+    async with faulty_network(url.hostname, url.port) as network:
+        queue = SqlBroker(network.url(url_of(backend))).queue(backend.table(), claim=backend.claim)
+        async with open_runtime(Subscription(queue, handler, policy=Policy(on_error=Retry())), grace=0) as runtime:
+            await runtime.wait_for("jobs", acked=1, within=20)
+    assert (backend.rows(), backend.run("SELECT n FROM counter")) == ([], [(1,)])
 
 
 # --- the network loses a request or a reply
