@@ -51,6 +51,7 @@ LEASE_LOST: Final = "the lease was lost: the row was deleted, claimed or changed
 RESULT_UNKNOWN: Final = "the result is unknown and the message may be redelivered"
 _IN_TRANSACTION: Final = (MoveToTable, Custom, RecordFailure)
 """The actions that take more than one statement."""
+_MIN_PARTS: Final = 4
 _MAX_PARTS: Final = 200
 _MAX_MOVED: Final = 1000
 _MAX_WRITTEN: Final = 10_000
@@ -105,7 +106,7 @@ class LeaseStore(ABC, Generic[N, Q]):
         self.settlements = SettlementSizes(self.duration)
         self.maybe_ended, self.maybe_renewed = WeakSet[Received[Any]](), WeakSet[Received[Any]]()
         """The deliveries whose leases a connection was writing when it was lost."""
-        self._blocked_parts = 2
+        self._blocked_parts = _MIN_PARTS
 
     @abstractmethod
     async def claim(self, session: N, limit: int, skip: ClaimFilter, only: Any = None) -> list[ClaimedRow] | None:
@@ -145,7 +146,7 @@ class LeaseStore(ABC, Generic[N, Q]):
 
     def note_failure(self, session: N, error: StatementFailed) -> None:
         """Note that a write has failed."""
-        self._blocked_parts = min(max(round(session.lock_wait_in_round_trips / 2), 2), _MAX_PARTS)
+        self._blocked_parts = min(max(round(session.lock_wait_in_round_trips / 2), _MIN_PARTS), _MAX_PARTS)
         if Failure.LOCK_TIMEOUT in error.failure and (now := time.monotonic()) >= self.waits_resume_at:
             self.waits_resume_at = now + TIMING.blocked_search
 
@@ -631,6 +632,8 @@ class Extend(_RowOperation):
     """
 
     share = 2
+    is_part = False
+    """Whether a larger renewal has just ruled out that the whole table is locked."""
 
     def __init__(self, store: LeaseStore[Any, Any], deliveries: Deliveries, in_transaction: Deliveries) -> None:
         super().__init__(store, deliveries, store.maybe_renewed)
@@ -656,8 +659,9 @@ class Extend(_RowOperation):
         """After a trigger's wait, the link divides the batch, so that each part's new expiry is known at once."""
         if not self._store.queue.trigger_may_have_waited(failure):
             return await super()._concerns_all(session, failure)
-        with contextlib.suppress(StatementFailed):
-            await self._store.queue.check_table_lock(session, failure)
+        if not self.is_part:
+            with contextlib.suppress(StatementFailed):
+                await self._store.queue.check_table_lock(session, failure)
         return True
 
     async def _write(self, session: Session, batch: Deliveries) -> Collection[int]:
@@ -695,21 +699,26 @@ class Release(_RowOperation):
     share = 2
     """Behind a slow settlement, the leases could expire first, which would cost each row an attempt."""
 
-    def __init__(
-        self, store: LeaseStore[Any, Any], deliveries: Deliveries, uncounted: Collection[Received[Any]]
-    ) -> None:
-        super().__init__(store, deliveries, store.maybe_ended)
-        self._counted = {each for each in deliveries if each.counts and each not in uncounted}
+    def __init__(self, store: LeaseStore[Any, Any]) -> None:
+        super().__init__(store, [], store.maybe_ended)
+        self._counted: dict[Received[Any], bool] = {}
+
+    def add(self, deliveries: Deliveries, uncounted: Collection[Received[Any]]) -> None:
+        """Add rows, before the operation starts."""
+        for received in deliveries:
+            if received not in self._counted:
+                self.deliveries.append(received)
+                self._counted[received] = received.counts and received not in uncounted
 
     def _batch_key(self, received: Received[Any]) -> Hashable:
-        return received in self._counted
+        return self._counted[received]
 
     def _divide(self, batch: Deliveries, failure: StatementFailed) -> Sequence[Deliveries]:
         return (self._store.divide_blocked if self._store.queue.trigger_may_have_waited(failure) else halves)(batch)
 
     async def _write(self, session: Session, batch: Deliveries) -> Collection[int]:
         tokens = [received.token for received in batch]
-        if batch[0] in self._counted:
+        if self._counted[batch[0]]:
             return await self._store.settle(session, [PutBack(count=False)] * len(batch), tokens)
         with self._not_repeated(batch):
             return await self._store.refund(session, tokens)

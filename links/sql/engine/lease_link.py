@@ -95,6 +95,8 @@ class LeaseLink(Link[R]):
         """The dead letters that have given up their slots, so that settling them makes no room for another row."""
         self._uncounted = weakref.WeakSet[Received[Any]]()
         """The rows whose release restores the attempt, although their handlers have run."""
+        self._releases: dict[float, Job[Release]] = {}
+        """The latest unfinished release, by the pause that preceded it."""
         self._release_later: dict[Received[Any], None] = {}
         """The rows whose release has met a lock. Their timer outlives the link, which a pause closes."""
         self._backlog = self._read_only = self._stopped = False
@@ -444,7 +446,8 @@ class LeaseLink(Link[R]):
         if job:
             await job.done.wait()
             job.check(doing := f"releasing rows for {self._name!r}")
-            for received, result in job.operation.results.items():
+            for received in ours:
+                result = job.operation.results.get(received)
                 if isinstance(result, StatementFailed) and not self._trigger_waited(result):
                     raise OperationFailed(f"{doing}, row {received.delivery.id}: {result}") from result.__cause__
 
@@ -453,17 +456,24 @@ class LeaseLink(Link[R]):
         self._release([received])
 
     def _release(self, deliveries: list[Received[Any]], pause: float = 0.0) -> Job[Release] | None:
-        """Release rows in the background."""
+        """Release rows in the background. They join a job that is waiting, since a drain returns them one by one."""
         if not deliveries:
             return None
         self._rows.abandon(deliveries)
         for received in deliveries if self._release_later else ():
             self._release_later.pop(received, None)
-        job = self._job(Release(self._store, deliveries, self._uncounted), partial(self._on_released, pause))
+        if (job := self._releases.get(pause)) is not None and job.started_at is None:
+            job.operation.add(deliveries, self._uncounted)
+            job.deadline = trio.current_time() + TIMING.locked_database
+            return job
+        job = self._releases[pause] = self._job(Release(self._store), partial(self._on_released, pause))
+        job.operation.add(deliveries, self._uncounted)
         self._executor.submit(job)
         return job
 
     def _on_released(self, pause: float, job: Job[Release]) -> None:
+        if self._releases.get(pause) is job:
+            del self._releases[pause]
         locked: dict[Received[Any], Exception | None] = {}
         for received in job.operation.deliveries:
             result = job.operation.results.get(received, job.error)
@@ -507,11 +517,15 @@ class LeaseLink(Link[R]):
                     await trio.sleep(_RELEASE_PAUSE)
                     await self._until_idle()
                     left = rows.unreleased(left)
-        if remaining := len(rows.held) + len(rows.abandoned):
+        remaining = {*rows.held.values(), *rows.abandoned}
+        if not self._transactions.dialect.single_writer:  # there, a running job commits only at its end
+            for release in (job.operation for job in self._jobs if isinstance(job.operation, Release)):
+                remaining -= {each for each, failure in release.results.copy().items() if failure is None}
+        if remaining:
             self._store.queue.warn(
                 "%s: could not release %d row(s) before closing; they will be redelivered at the latest when their "
                 "leases expire, within %g s",
                 self._name,
-                remaining,
+                len(remaining),
                 self._store.duration,
             )

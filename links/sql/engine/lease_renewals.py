@@ -1,11 +1,12 @@
 """Renews the leases of a lease link.
 
 If a trigger waits for a lock, parts of the batch are renewed separately. The rows that it waits for are then tried
-again in the background, so that they neither hold up the other rows nor depend on them.
+again in the background, so that they neither hold up the other rows nor depend on them. So are locked rows.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -15,7 +16,7 @@ import trio
 from links.abc import Received
 from links.errors import ConnectionBroken, LeaseLost, LinkError, LinkRefused, OperationFailed, SettlementUnknown
 from links.sql.engine.executor import Executor, Job
-from links.sql.engine.lease import Deliveries, Extend, LeaseStore, Settle
+from links.sql.engine.lease import Deliveries, Extend, LeaseStore, RowLocked, Settle
 from links.sql.engine.lease_transactions import LeaseTransactions
 from links.sql.engine.leased_rows import LeasedRows
 from links.sql.engine.session import caused_by
@@ -46,14 +47,16 @@ class LeaseRenewals:
 
     async def extend(self, held: Sequence[Received[Any]]) -> Deliveries:
         """Implement `Link.extend`. Cancellation: an extension that has started still updates the tokens."""
-        waiting, self._extending = {*self._waiting()}, True
+        waiting = {each for each, error in self._rows.unrenewed.items() if self._trigger_waited(error)}
+        self._extending = True
         try:
             return await self._extend_in_parts([each for each in held if each not in waiting], repeat=False)
         finally:
             self._extending = False
 
     def _waiting(self) -> Deliveries:
-        return [each for each, error in self._rows.unrenewed.items() if self._trigger_waited(error)]
+        failures = self._rows.unrenewed.items()
+        return [each for each, error in failures if isinstance(error, RowLocked) or self._trigger_waited(error)]
 
     async def _repeat(self) -> None:
         """Try the rows that wait until none is left. `extend` reports those that are lost."""
@@ -64,16 +67,28 @@ class LeaseRenewals:
         self._repeating = False
 
     async def _extend_in_parts(self, held: Deliveries, *, repeat: bool) -> Deliveries:
-        """Renew leases, find the very rows that wait, and return the deliveries whose leases are lost."""
-        if repeat and self._extending:  # each of its parts would queue behind a lock wait
-            return []
-        lost, blocked = await self._extend(held)
-        for part in self._store.divide_blocked(blocked) if len(blocked) > 1 else ():
-            with suppress(OperationFailed):  # it must not stop the other parts, and the next renewal reports it
-                lost += await self._extend_in_parts([each for each in part if each in self._rows], repeat=repeat)
+        """Renew leases, find the very rows that wait, and return the deliveries whose leases are lost.
+
+        The largest parts go first, so that most rows are safe early. A `repeat` gives way to `extend`, each of whose
+        parts would otherwise queue behind a lock wait.
+        """
+        lost: Deliveries = []
+        parts = deque([held])
+        while parts and not (repeat and self._extending):
+            if is_part := (batch := parts.popleft()) is not held:
+                batch = [each for each in batch if each in self._rows]
+            try:
+                gone, blocked = await self._extend(batch, is_part=is_part)
+            except OperationFailed:
+                if is_part:  # it must not stop the other parts, and the next renewal reports it
+                    continue
+                raise
+            lost += gone
+            if len(blocked) > 1:
+                parts += self._store.divide_blocked(blocked)
         return lost
 
-    async def _extend(self, held: Deliveries) -> tuple[Deliveries, Deliveries]:
+    async def _extend(self, held: Deliveries, *, is_part: bool) -> tuple[Deliveries, Deliveries]:
         """Return the deliveries whose leases are lost, and those for which a trigger may have waited."""
         busy = self._rows.settling | self._rows.extending
         doing = f"lease extension for {self._store.queue.spec.subscription!r}"
@@ -86,6 +101,7 @@ class LeaseRenewals:
         self._rows.extending.update(deliveries)
         in_transaction = [*filter(self._transactions.is_open, deliveries)]
         job = self._new_job(Extend(self._store, deliveries, in_transaction), self._on_extended)
+        job.operation.is_part = is_part
         await self._executor.execute(job)
         job.check(doing)
         failures = {each: error for each in deliveries if (error := job.operation.results[each]) is not None}
@@ -125,12 +141,12 @@ class LeaseRenewals:
         if len(failed) == len(extend.deliveries) and not waited:
             error = failed[extend.deliveries[0]]  # an unsuitable table ends the link at its next claim, not here
             job.error = caused_by(OperationFailed(str(error)), error) if isinstance(error, LinkRefused) else error
-        elif len(failed) == 1 or not waited:  # otherwise `extend` has yet to find the rows that wait
+        if extend.results and (len(failed) == 1 or not waited):  # or `extend` has yet to find the rows that wait
             rows.note_extension((each for each in extend.deliveries if each not in failed), failed)
         rows.extending.difference_update(extend.deliveries)
         self._release([each for each in extend.deliveries if each in rows.abandoned])
         rows.extended.set()
         rows.extended = trio.Event()
-        if waited and not self._repeating:
+        if failed and not self._repeating:
             self._repeating = True
             self._executor.start_soon(self._repeat)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from urllib.parse import urlsplit
 
 import pytest
@@ -11,6 +11,7 @@ import trio
 import trio.testing
 
 from actors import BatchSubscription, Subscription, open_runtime
+from links.errors import OperationFailed
 from links.sql import Lease, SqlBroker, transaction
 from links.sql.engine.lease import LeaseStore, Release
 from links.sql.engine.timing import TIMING
@@ -254,6 +255,40 @@ async def test_a_renewal_that_waits_is_repeated_although_another_lease_is_lost(b
             execute(LOCK_GATES)
             assert await link.extend([waiting, deleted]) == [deleted]
         await until(lambda: waiting.expires > before, within=20)
+
+
+@backends("postgres lease", "mariadb lease", "mysql lease")
+@pytest.mark.parametrize("count", [1, 2])
+async def test_the_renewal_of_a_locked_row_is_reported_and_repeated(backend, count) -> None:
+    backend.add(*[b"x"] * count)
+    async with linked(backend.broker().queue(backend.table(), claim=Lease(120)), limit=count) as link:
+        held, problems = await receive(link, count), {}
+        before, link.degraded = held[0].expires, problems.__setitem__
+        with backend.other_transaction() as execute:
+            execute("SELECT 1 FROM jobs WHERE id = 1 FOR UPDATE")
+            with suppress(OperationFailed):
+                await link.extend(held)
+            assert "row 1" in problems["extending leases"]
+        await until(lambda: held[0].expires > before and not any(problems.values()), within=20)
+
+
+@backends("lease")
+@pytest.mark.parametrize("max_attempts", [1, 5])
+async def test_a_drain_releases_the_rows_of_many_handlers_together(backend, max_attempts, monkeypatch) -> None:
+    """With a round trip for each, a distant server would use up the close timeout."""
+
+    async def handler(delivery):
+        started.append(delivery)
+        await trio.sleep_forever()
+
+    backend.add(*[b"x"] * 100)
+    started, writes = [], record_calls(monkeypatch, Release, "_write")
+    policy = Policy(max_attempts=max_attempts, dead_letter="dead")
+    jobs = Subscription(backend.queue(), handler, concurrency=100, policy=policy)
+    async with open_runtime(jobs, grace=0, close_timeout=60):
+        await until(lambda: len(started) == 100, within=20)
+    assert backend.run("SELECT DISTINCT locked_until, attempt FROM jobs") == [(None, min(max_attempts, 2))]
+    assert len(writes) < 5
 
 
 @backends("postgres lease", "mariadb lease", "mysql lease")
