@@ -28,18 +28,27 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @every_server
 @pytest.mark.parametrize("lose", ["request", "reply"])
-async def test_a_cut_at_each_round_trip_has_one_effect_and_uses_no_attempt(shop: Shop, lose: str) -> None:
-    repeated = []
+async def test_a_cut_at_each_round_trip_has_one_effect_and_uses_no_attempt(shop: Shop, lose: str, monkeypatch) -> None:
+    """Requests are counted, because a reply can arrive in any number of pieces."""
+
+    def cut() -> None:
+        network.to_client.on_data = lambda: None
+        network.cut()
+
+    def cut_at_reply() -> None:
+        network.to_client.on_data = cut
+
+    monkeypatch.setattr(TIMING, "lost_session", -1.0)  # the requests that end old sessions would be counted too
+    repeated, fault = [], cut if lose == "request" else cut_at_reply
     async with shop.behind_proxy() as (network, broker):
-        direction = network.to_server if lose == "request" else network.to_client
         async with open_runtime(shop.subscription(shop.tracked(broker=broker), b"warm")):
             await shop.until_empty()
             for number in range(100):
                 body, remaining = b"%d" % number, count(-number)
-                direction.on_data = lambda remaining=remaining: next(remaining) or network.cut()
+                network.to_server.on_data = lambda remaining=remaining: next(remaining) or fault()
                 shop.memory.fill("orders", [body])
                 await shop.until_empty()
-                direction.on_data = lambda: None
+                network.to_server.on_data = network.to_client.on_data = lambda: None
                 assert (shop.notes().count(str(number)), shop.dead()) == (1, [])
                 if next(remaining) <= 0:
                     break
