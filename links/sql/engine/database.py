@@ -100,10 +100,13 @@ class Connections:
                     await self._drain(deadline, close_timeout)  # noqa: ASYNC102 -- shielded, with a deadline
                     nursery.cancel_scope.cancel()  # the executors are shielded, and stop by themselves
         finally:
-            with trio.move_on_at(min(deadline, trio.current_time() + close_timeout), shield=True):
+            with trio.move_on_at(min(deadline, trio.current_time() + close_timeout), shield=True) as closing:
                 async with trio.open_nursery() as nursery:
                     for executor in self._executors:
                         nursery.start_soon(executor.aclose)
+                if self._watch is not None and self._closing.is_set() and self._failure is None:
+                    closing.deadline -= close_timeout / 2  # interrupting a statement takes time too
+                    await self._watch.end_lost_sessions()
         if self._failure is not None:
             raise ConnectionBroken(str(self._failure)) from self._failure.__cause__
 

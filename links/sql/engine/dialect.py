@@ -152,6 +152,7 @@ class Dialect(ABC):
         with self.watch.connecting() if dedicated else nullcontext():  # an executor has a limit of its own
             runner = await connect(session, self.name, identify=True)
             self.watch.add(runner, dedicated=dedicated)
+            await self.watch.make_room(runner)
             return runner
         raise ConnectionBroken(
             f"{self.name}: connecting timed out {TIMING.reconnect:g} s after another connection failed"

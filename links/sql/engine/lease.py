@@ -63,7 +63,7 @@ class RowLocked(NoRowsAffected):
 
     def __init__(self) -> None:
         super().__init__(
-            "the settlement affected no rows although the lease is still held: another transaction has locked the row, "
+            "the write affected no rows although the lease is still held: another transaction has locked the row, "
             "or a trigger suppressed the statement"
         )
 

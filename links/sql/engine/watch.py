@@ -26,7 +26,7 @@ from typing import Final, NamedTuple, NoReturn
 import trio
 
 from links.abc import log
-from links.errors import LinkError
+from links.errors import ConnectionBroken, LinkError
 from links.sql.engine.runner import Runner, connect
 from links.sql.engine.session import Activity, Session, SessionError, StatementFailed
 from links.sql.engine.silence import Wait, is_dead, patience
@@ -214,13 +214,40 @@ class Watch:
 
     async def _ask_and_pause(self) -> None:
         try:
-            sessions = [*self._abandoned, *(each.session for each in self._watched if each.overdue)]
-            async with trio.open_nursery() as nursery:
-                for session in {each.route: each for each in sessions}.values():
-                    nursery.start_soon(self._ask, session.route, session.sibling())
+            await self._ask_about([*self._abandoned, *(each.session for each in self._watched if each.overdue)])
             await trio.sleep(TIMING.silence)
         finally:
             self._asking = False
+
+    async def _ask_about(self, sessions: list[Session]) -> None:
+        async with trio.open_nursery() as nursery:
+            for session in {each.route: each for each in sessions}.values():
+                nursery.start_soon(self._ask, session.route, session.sibling())
+
+    async def end_lost_sessions(self) -> None:
+        """Try once more, at shutdown. Cancellation: some may remain."""
+        self._forget_closed()
+        if lost := [each for each in self._abandoned if each.broken]:
+            await self._ask_about(lost)
+
+    async def make_room(self, runner: Runner) -> None:
+        """Let a new connection end two abandoned sessions, since it may have taken the last place on the server.
+
+        Raises `ConnectionBroken`. After that or a cancellation, the connection is closed, and they are ended later.
+        """
+        with contextlib.ExitStack() as on_failure:
+            on_failure.callback(runner.close)
+            try:
+                await self._end_abandoned(runner, runner.session.route, 2)
+            except SessionError as error:
+                raise ConnectionBroken(f"{self._name}: {error}") from error.__cause__
+            on_failure.pop_all()
+
+    async def _end_abandoned(self, runner: Runner, route: Hashable, most: int | None = None) -> None:
+        for session in [each for each in self._abandoned if each.route == route][:most]:
+            await _terminate(runner, session)
+            with contextlib.suppress(ValueError):  # another connection has ended it, or newer ones have pushed it out
+                self._abandoned.remove(session)
 
     async def _ask(self, route: Hashable, asker: Session) -> None:
         """Judge the overdue connections that took one route to the server, and end the abandoned sessions."""
@@ -228,10 +255,7 @@ class Watch:
             with contextlib.closing(await connect(asker, self._name, identify=True)) as runner:
                 self._unreachable.discard(route)
                 await self._judge(runner, route)
-                for session in [each for each in self._abandoned if each.route == route]:
-                    await _terminate(runner, session)
-                    with contextlib.suppress(ValueError):  # newer ones may have pushed it out
-                        self._abandoned.remove(session)
+                await self._end_abandoned(runner, route)
             return
         for each in self._overdue(route):
             if asker.logged_in and each.session.pooled and not each.session.pinging:

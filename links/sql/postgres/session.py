@@ -263,6 +263,7 @@ class PostgresSession(Session):
 
     def close(self) -> None:
         if self.logged_in:
+            self.connection.was_ended()  # for `broken`
             self.connection.finish()
 
     @property

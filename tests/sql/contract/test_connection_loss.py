@@ -15,6 +15,7 @@ from actors import Subscription, open_runtime
 from links.errors import LinkBroken, OperationFailed, SettlementUnknown
 from links.sql import SqlBroker, SqlQueue, transaction
 from links.sql.engine.timing import TIMING
+from links.sql.engine.watch import Watch
 from links.sql.mysql.session import _SETTINGS
 from settlement import Delivery, Policy, Retry
 from settlement.sql import Delay, Finish, MoveToTable, PutBack
@@ -85,27 +86,41 @@ async def test_all_rows_are_handled_after_connections_are_terminated(backend: Ba
 
 
 @backends(*STRATEGIES, on=SERVERS)
-async def test_sessions_are_ended_if_only_the_client_learns_that_their_connections_are_lost(backend, monkeypatch):
+@pytest.mark.parametrize("then", ["go on", "full server", "drain"])
+async def test_sessions_are_ended_if_only_the_client_learns_that_they_are_lost(backend, then, monkeypatch):
     """Otherwise they would keep their locks."""
 
     async def handler(delivery):
         async with transaction(delivery) as connection:
             await connection.execute("UPDATE counter SET n = n + 1")
-            if not lost.is_set():
-                lost.set()
+            if not orphans:
+                [(holder,)] = await connection.fetch(f"SELECT {own_id}")
+                orphans.extend([holder, *sessions(backend) - others])
                 network.silence()
                 network.half_close()
+                if then == "drain":
+                    runtime.drain()
+                    await trio.sleep_forever()
                 await connection.execute("SELECT 1")
 
-    monkeypatch.setattr(TIMING, "vanished", 600)
+    async def ask_if_there_is_room(*arguments):
+        if then != "full server" or not sessions(backend).issuperset(orphans):
+            await ask(*arguments)
+
     backend.add(b"a")
     backend.run("CREATE TABLE counter AS SELECT 0 AS n")
-    url, lost = urlsplit(url_of(backend)), trio.Event()
+    url, orphans, others, ask = urlsplit(url_of(backend)), [], sessions(backend), Watch._ask
+    own_id = backend.choose(postgres="pg_backend_pid()", mysql="CONNECTION_ID()")
+    monkeypatch.setattr(TIMING, "vanished", 600)
+    monkeypatch.setattr(Watch, "_ask", ask_if_there_is_room)
     async with faulty_network(url.hostname, url.port) as network:
         queue = SqlBroker(network.url(url_of(backend))).queue(backend.table(), claim=backend.claim)
-        async with open_runtime(Subscription(queue, handler, policy=Policy(on_error=Retry())), grace=0) as runtime:
-            await runtime.wait_for("jobs", acked=1, within=20)
-    assert (backend.rows(), backend.run("SELECT n FROM counter")) == ([], [(1,)])
+        jobs = Subscription(queue, handler, policy=Policy(on_error=Retry()))
+        async with open_runtime(jobs, grace=0, close_timeout=30) as runtime:
+            await (until(lambda: orphans) if then == "drain" else runtime.wait_for("jobs", acked=1, within=20))
+        await until(lambda: orphans[0] not in sessions(backend), within=10)
+    acked = int(then != "drain")
+    assert (len(backend.rows()), backend.run("SELECT n FROM counter")) == (1 - acked, [(acked,)])
 
 
 # --- the network loses a request or a reply

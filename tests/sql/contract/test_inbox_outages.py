@@ -40,19 +40,21 @@ async def test_a_cut_at_each_round_trip_has_one_effect_and_uses_no_attempt(shop:
 
     monkeypatch.setattr(TIMING, "lost_session", -1.0)  # the requests that end old sessions would be counted too
     repeated, fault = [], cut if lose == "request" else cut_at_reply
-    async with shop.behind_proxy() as (network, broker):
-        async with open_runtime(shop.subscription(shop.tracked(broker=broker), b"warm")):
+    async with (
+        shop.behind_proxy() as (network, broker),
+        open_runtime(shop.subscription(shop.tracked(broker=broker), b"warm")),
+    ):
+        await shop.until_empty()
+        for number in range(100):
+            body, remaining = b"%d" % number, count(-number)
+            network.to_server.on_data = lambda remaining=remaining: next(remaining) or fault()
+            shop.memory.fill("orders", [body])
             await shop.until_empty()
-            for number in range(100):
-                body, remaining = b"%d" % number, count(-number)
-                network.to_server.on_data = lambda remaining=remaining: next(remaining) or fault()
-                shop.memory.fill("orders", [body])
-                await shop.until_empty()
-                network.to_server.on_data = network.to_client.on_data = lambda: None
-                assert (shop.notes().count(str(number)), shop.dead()) == (1, [])
-                if next(remaining) <= 0:
-                    break
-                repeated.append(shop.calls.count((body, 1)) == 2)
+            network.to_server.on_data = network.to_client.on_data = lambda: None
+            assert (shop.notes().count(str(number)), shop.dead()) == (1, [])
+            if next(remaining) <= 0:
+                break
+            repeated.append(shop.calls.count((body, 1)) == 2)
     assert not repeated[0]
     assert True in repeated
 
