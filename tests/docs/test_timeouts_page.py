@@ -58,6 +58,7 @@ SOURCES = {
     "SQL servers: Handler transaction": timing("statement"),
     "SQL servers: Lost connection": timing("reconnect"),
     "SQL servers: Connection being opened": timing("reconnect"),
+    "SQL servers: Ending a lost session": timing("lost_session"),
     "SQL servers: Vanished client": timing("vanished"),
     "PostgreSQL: Connecting": constant("links.sql.postgres.dial:_CONNECT_TIMEOUT"),
     "PostgreSQL: Lock wait": timing("settlement_turn"),
