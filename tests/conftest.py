@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import hashlib
 from collections.abc import Callable
 from contextlib import ExitStack
 from fnmatch import fnmatchcase
@@ -74,6 +75,22 @@ def part_of(item: pytest.Item) -> str:
     return next(filter(item.get_closest_marker, PARTS_BY_MARKER), "core")
 
 
+MODULES_WITH_OWN_PROCESSES = ("test_oauth.py", "test_rolling_upgrade.py")
+
+
+def mix_modules(items: list[pytest.Item], seed: int) -> None:
+    """Shuffle tests across modules, so that the workers do not all wait for timeouts at once and leave the CPU idle.
+
+    A module whose tests share processes stays together, because pytest stops these whenever the module changes.
+    """
+
+    def position(item: pytest.Item) -> bytes:
+        unit = item.path.name if item.path.name in MODULES_WITH_OWN_PROCESSES else item.nodeid
+        return hashlib.sha256(f"{seed} {unit}".encode()).digest()
+
+    items.sort(key=position)
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--part", choices=[*PARTS_BY_ID, *PARTS_BY_MARKER, "core"], help="one part of tests/run --long")
     parser.addoption("--sample", action="store_true", help="leave out combinations, as a plain tests/run does")
@@ -87,6 +104,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         unwanted |= {item.nodeid for item in items if part_of(item) != part}
     config.hook.pytest_deselected(items=[item for item in items if item.nodeid in unwanted])
     items[:] = [item for item in items if item.nodeid not in unwanted]
+    if config.getoption("--sample") and (seed := config.getoption("randomly_seed", None)) is not None:
+        mix_modules(items, seed)
     items.sort(key=lambda item: "faults" not in item.path.parts and item.get_closest_marker("slow") is None)
 
 
