@@ -11,8 +11,7 @@ import math
 from collections.abc import Awaitable, Callable
 from functools import partial, wraps
 from itertools import count
-from typing import Any, Final, Generic, TypeAlias, TypeVar
-from uuid import UUID
+from typing import Any, Final, Generic, TypeVar
 
 import trio
 
@@ -20,7 +19,8 @@ from links.abc import PROBLEMS, CleanupLimit, Source, keep_open, log, log_fields
 from links.errors import LinkError, LinkRefused, OperationFailed, TransactionEnded
 from links.sql.broker import SqlBroker
 from links.sql.engine.handler_tx import ClaimHandle, InboxTransaction, check_one_delivery, handle_of
-from links.sql.engine.inbox_store import InboxStore, Unstorable, length_problem
+from links.sql.engine.inbox_ids import MessageId, Unstorable, as_text, text_problem
+from links.sql.engine.inbox_store import InboxStore
 from links.sql.engine.outages import FORGIVEN, is_passing, wait_until
 from links.sql.engine.session import Failure, Session, SessionError, StatementFailed
 from links.sql.table import InboxTable
@@ -31,7 +31,6 @@ from settlement.ledger import FinalStatus
 from settlement.outcomes import SKIPPED, WAITED, Ack, Drop, Outcome, Retry, RetryAfter
 
 T = TypeVar("T")
-MessageId: TypeAlias = str | bytes | int | UUID | None
 _NOT_CALLED: Final = "the handler was not called, nothing was written, and the subscription's policy decides"
 _NO_TRANSACTION: Final = (
     "transactions do not begin within half of the time limit, so messages are postponed without using attempts; check "
@@ -108,7 +107,7 @@ class Inbox:
         """
         check_handler(handler)
         check_name(consumer, "consumer")
-        if problem := _text_problem(consumer):
+        if problem := text_problem(consumer):
             raise ValueError(f"consumer {problem}")
         if not callable(id) or sync_call_problem(id, "delivery"):
             raise TypeError(f"id must be a synchronous function that returns the id of a delivery, not {id!r}")
@@ -121,27 +120,6 @@ class Inbox:
             return await tracker.handle(delivery)
 
         return with_resources(tracked, [tracker])
-
-
-def _text_problem(text: str) -> str | None:
-    if not text.isprintable() and any(each == "\0" or "\ud800" <= each <= "\udfff" for each in text):
-        return "is not valid UTF-8 text without NUL characters"
-    return length_problem(text)
-
-
-def _as_text(value: object) -> str:
-    """Convert what an `id` function has returned. Raises `Unstorable`."""
-    if isinstance(value, bool) or not isinstance(value, str | bytes | int | UUID):
-        raise Unstorable("it is missing" if value is None else f"it has the type {type(value).__name__}")
-    if isinstance(value, int) and value.bit_length() > 1024:  # noqa: PLR2004 -- over 300 digits; `str` has a limit
-        raise Unstorable("it has too many digits")
-    if isinstance(value, bytes):
-        text = value.decode(errors="surrogateescape")
-    else:  # the `str` of a subclass, such as an enum, may not be its value
-        text = str.__str__(value) if isinstance(value, str) else str(int(value) if isinstance(value, int) else value)
-    if problem := _text_problem(text) if text else "is empty":
-        raise Unstorable(f"it {problem}")
-    return text
 
 
 def _time_left() -> float:
@@ -241,7 +219,7 @@ class _Consumer(Generic[T]):
             value = self._id_of(delivery)
         except Exception as error:
             raise Unstorable(f"the function raised {type(error).__name__}") from error
-        return _as_text(value)
+        return as_text(value)
 
     def _log_postponed(self, delivery: Delivery[T], reason: object) -> None:
         log.warning(

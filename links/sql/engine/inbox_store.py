@@ -6,20 +6,17 @@ from typing import Any, Final, NamedTuple
 
 from links.errors import LinkRefused
 from links.sql.engine.catalog import Catalog
+from links.sql.engine.inbox_ids import Unstorable, length_problem
 from links.sql.engine.schema import Column, TableSchema
 from links.sql.engine.session import Failure, Parameters, Session, StatementFailed
 from links.sql.engine.statements import all_of
 from links.sql.engine.tables import Purge
 from links.sql.engine.validate import Validator
-from links.sql.table import MAX_INBOX_ID, InboxTable
+from links.sql.table import InboxTable
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
 _SAVEPOINT: Final = "SAVEPOINT recording"
-
-
-class Unstorable(StatementFailed):
-    """The table cannot hold an id unchanged."""
 
 
 class _Statements(NamedTuple):
@@ -27,16 +24,6 @@ class _Statements(NamedTuple):
     insert: str
     find: str
     delete: str
-
-
-def length_problem(text: str, column: Column | None = None) -> str | None:
-    """Check that a consumer's name or a message's id fits in a column, or in any inbox."""
-    if len(text) > MAX_INBOX_ID:
-        return f"has {len(text)} characters, but an inbox allows {MAX_INBOX_ID}"
-    if column is None or column.length is None:
-        return None
-    length, unit = (len(text.encode()), "bytes") if column.binary else (len(text), "characters")
-    return f"has {length} {unit}, but column {column.name!r} holds {column.length}" if length > column.length else None
 
 
 def _validator(catalog: Catalog[Any, Any], table: InboxTable, session: Session) -> Validator:
