@@ -32,7 +32,7 @@ async def create_tables(dialect: Dialect, table: Table[Any] | OutboxTable | Inbo
         dead_name = ".".join(dead)
         steps.setdefault(dead_name, partial(_create_dead_letters, dialect, dead_name, table, script[-1:]))
     await trio.to_thread.run_sync(dialect.create_database)
-    runner = await connect(dialect.session(durable=True), dialect.name)
+    runner = await connect(dialect.session(durable=True), dialect.name, identify=not dialect.single_writer)
     try:
         for name, step in steps.items():  # noqa: B007 -- an error names the table
             with trio.fail_after(TIMING.statement):

@@ -15,6 +15,7 @@ import re
 import socket
 import threading
 import time
+import uuid
 from collections.abc import Generator, Mapping, Sequence
 from decimal import Decimal
 from importlib.metadata import version
@@ -243,8 +244,8 @@ class MysqlSession(Session):
     database: str
     connection_id: int | None = None
     max_packet = 2**20
-    _host = ""
-    """The client's address, as the server sees it."""
+    _proof = ""
+    """After `identify`, a condition that no other session meets, even one that has this id after a restart."""
     _drivers_descriptor = -1
 
     def __init__(self, url: MysqlUrl) -> None:
@@ -396,10 +397,11 @@ class MysqlSession(Session):
         await self._kill("KILL QUERY")
 
     async def _kill(self, command: str) -> None:
-        with contextlib.closing(MysqlSession(self._url)) as other, contextlib.suppress(SessionError, LinkError):
-            await other.open()
-            if ":" not in self._host or await other._finds(self):  # noqa: SLF001 -- the same class
-                await other.batch(f"{command} {self.connection_id}")
+        if self._proof:
+            with contextlib.closing(self.sibling()) as other, contextlib.suppress(SessionError, LinkError):
+                await other.open()
+                await other.identify()
+                await other.terminate(self, command)
 
     def close(self) -> None:
         self._mark_closed()
@@ -496,20 +498,27 @@ class MysqlSession(Session):
         if connection and connection.thread_id() == self.connection_id:  # a proxy that shares sessions has its own ids
             (found,) = await self.batch(f"SELECT HOST, {_IDENTITY} {_SESSIONS} ID = {self.connection_id}")
             if found.rows:
-                ((self._host, self.server),) = found.rows
-                self.backend = f"ID = {self.connection_id} AND HOST = {literal(self._host)}"
+                ((host, self.server),) = found.rows
+                self.backend = f"ID = {self.connection_id} AND HOST = {literal(host)}"
+                self._proof = self.backend if ":" in host else f"{self.backend} AND ID = {await self._mark()}"
+
+    async def _mark(self) -> str:
+        """Hold a named lock, since the client has no port to tell it from others. Return SQL for the holder's id."""
+        name = f"'trio-settlement.session.{uuid.uuid4().hex}'"
+        take = f"DO IS_USED_LOCK({name}) OR GET_LOCK({name}, 0)"
+        await self.batch(take)
+        self._our_settings = (*self._our_settings, take)  # a handler or a reset may release it
+        return f"IS_USED_LOCK({name})"
 
     async def activity_of(self, other: MysqlSession, ages: tuple[float, float]) -> Activity:
         (found,) = await self.batch(f"SELECT 1 {_SESSIONS} {other.backend} AND {_WORKING}")
         return Activity.WORKING if found.rows else Activity.IDLE
 
-    async def terminate(self, other: MysqlSession) -> None:
-        if await self._finds(other):
-            await self.batch(f"KILL {other.connection_id}")
-
-    async def _finds(self, other: MysqlSession) -> bool:
-        """Ids start again after a restart, so an id is certain only together with the client's port."""
-        return ":" in other._host and bool((await self.batch(f"SELECT 1 {_SESSIONS} {other.backend}"))[0].rows)
+    async def terminate(self, other: MysqlSession, command: str = "KILL") -> None:
+        if other._proof and other.server == self.server:
+            (found,) = await self.batch(f"SELECT 1 {_SESSIONS} {other._proof}")
+            if found.rows:
+                await self.batch(f"{command} {other.connection_id}")
 
     # --- statements
 
