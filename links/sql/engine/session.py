@@ -269,6 +269,8 @@ class Session(ABC):
     route: Hashable = None
     """Equal for the sessions that a `sibling` can see."""
     logged_in = False
+    unanswered = False
+    """Whether the connection was closed while it was `waiting`."""
     pooled = False
     """Whether there is a pooler. One in session mode cannot be told from the others."""
 

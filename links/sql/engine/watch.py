@@ -4,7 +4,8 @@ An idle connection gets a heartbeat, so every connection is soon either answered
 overdue, the watch asks the server on a new connection what the session is doing, and `links.sql.engine.silence`
 decides. A dead connection is closed, so that its user gets the error of a lost connection. Its session is ended on the
 server too, at once or when the server can be reached again, because it may hold locks. So is the session of a
-connection that the network has closed, perhaps only on our side.
+connection that the network has closed, perhaps only on our side. A session that was closed in good order is never
+ended, because a pooler may have lent it to another client.
 
 Silence is counted in the ticks of a task, so that a blocked event loop does not look like it.
 """
@@ -80,6 +81,11 @@ class _Watched:
         return self.quiet >= patience(careful=self.careful) and not self.session.closed
 
     @property
+    def lost(self) -> bool:
+        """Whether the closed connection had failed or fallen silent, so that the server may not know of its end."""
+        return self.session.broken or (self.session.unanswered and self.quiet >= TIMING.silence)
+
+    @property
     def ages(self) -> tuple[float, float]:
         """The least and the most seconds for which the current request can have been waiting."""
         return trio.current_time() - self._began[1], trio.current_time() - self._began[0]
@@ -90,6 +96,8 @@ class _Watched:
     def observe(self, elapsed: float) -> None:
         """Note what has happened since the last call, and send a heartbeat if one is due."""
         session, now = self.session, trio.current_time()
+        if session.closed:
+            return
         if session.pinging:
             session.is_lost()  # reads the reply
         if answered := session.replies != self.replies:
@@ -169,13 +177,12 @@ class Watch:
         raise AssertionError("unreachable")
 
     def _forget_closed(self) -> None:
-        if closed := [each.session for each in self._watched if each.session.closed]:
-            orphans = [each for each in closed if each.backend and not each.pooled]
+        if closed := [each for each in self._watched if each.session.closed]:
+            orphans = [each.session for each in closed if each.lost and each.session.backend and not each.session.pooled]
             if all(each.quiet < TIMING.silence for each in self._watched):
-                orphans = [each for each in orphans if each.broken]
                 self._lost.extend((time.monotonic() + TIMING.lost_session, each) for each in orphans)
             self._abandoned.extend(orphans)
-            self._watched = [each for each in self._watched if each.session not in closed]
+            self._watched = [each for each in self._watched if each not in closed]
         while self._lost and self._lost[0][0] < time.monotonic():
             with contextlib.suppress(ValueError):  # it has been ended
                 self._abandoned.remove(self._lost.popleft()[1])

@@ -372,6 +372,7 @@ class MysqlSession(Session):
     def _mark_closed(self) -> None:
         if not self._closed and (watched := self._socket) is not None:
             self._broken = readable(watched.fileno())  # an unread reply counts too, which does no harm
+            self.unanswered = self.waiting
         self._closed = True
 
     def interrupt(self) -> None:

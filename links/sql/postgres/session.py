@@ -263,7 +263,8 @@ class PostgresSession(Session):
 
     def close(self) -> None:
         if self.logged_in:
-            self.connection.was_ended()  # for `broken`
+            if not self.connection.was_ended():  # also for `broken`
+                self.unanswered = self.waiting
             self.connection.finish()
 
     @property
