@@ -53,6 +53,7 @@ SOURCES = {
     "SQL servers: Silent shared connection": timing("silence"),
     "SQL servers: Silent lock or transaction": timing("patience"),
     "SQL servers: Unreachable server": timing("unanswered"),
+    "SQL servers: Session that cannot be inspected": timing("longest_statement"),
     "SQL servers: Blocked statement": timing("statement"),
     "SQL servers: Running statement": timing("longest_statement"),
     "SQL servers: Handler transaction": timing("statement"),

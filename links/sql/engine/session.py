@@ -322,7 +322,7 @@ class Session(ABC):
         raise NotImplementedError
 
     async def terminate(self, other: Any) -> None:
-        """End another session of the same server, if it can be identified with certainty."""
+        """End another session of the same server, which is not `pooled`, if it is certainly still that session."""
         raise NotImplementedError
 
     # --- statements

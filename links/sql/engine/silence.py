@@ -47,5 +47,5 @@ def is_dead(wait: Wait, activity: Activity) -> bool:
     if activity is Activity.ELSEWHERE and not wait.careful:
         return True
     if wait.witnessed:
-        return not wait.careful and wait.seconds >= TIMING.statement
+        return wait.seconds >= (TIMING.longest_statement if wait.careful else TIMING.statement)
     return wait.seconds >= TIMING.unanswered

@@ -126,7 +126,7 @@ class Watch:
         """The sessions that were closed while the server may not have been listening."""
         self._lost: deque[tuple[float, Session]] = deque(maxlen=_MAX_ABANDONED)
         """Those of them that the server has probably ended itself, with the `time.monotonic` at which to give up."""
-        self._asking = False
+        self._asking = self._warned = False
         self._unreachable: set[Hashable] = set()
         """The routes on which the server could not be asked about connections that are still overdue."""
         self._failed_at = -math.inf
@@ -178,7 +178,7 @@ class Watch:
 
     def _forget_closed(self) -> None:
         if closed := [each for each in self._watched if each.session.closed]:
-            orphans = [each.session for each in closed if each.lost and each.session.backend and not each.session.pooled]
+            orphans = [each.session for each in closed if each.lost and self._may_end(each.session)]
             if all(each.quiet < TIMING.silence for each in self._watched):
                 self._lost.extend((time.monotonic() + TIMING.lost_session, each) for each in orphans)
             self._abandoned.extend(orphans)
@@ -187,10 +187,35 @@ class Watch:
             with contextlib.suppress(ValueError):  # it has been ended
                 self._abandoned.remove(self._lost.popleft()[1])
 
+    def _may_end(self, session: Session) -> bool:
+        """Return whether to try to end a lost session. Warn if that is impossible."""
+        if session.pooled or not session.backend:
+            self._cannot_end("it is behind a pooler or proxy, or the user may not list the server's sessions")
+            return False
+        return True
+
+    def _cannot_end(self, why: object) -> None:
+        if not self._warned:
+            self._warned = True
+            log.warning(
+                "%s: cannot end the session of a lost connection: %s. If it is still on the server, the rows that it "
+                "has locked are not redelivered; let the server or the proxy close such sessions, with keepalives or "
+                "an idle timeout",
+                *(self._name, why),
+            )
+
     def _tick(self, elapsed: float) -> None:
         self._forget_closed()
         for each in self._watched:
+            before = each.quiet
             each.observe(elapsed)
+            if each.careful and before < TIMING.statement <= each.quiet:
+                log.warning(
+                    "%s: a statement has had no reply for %.0f s, and the server has not been seen working on it; if "
+                    "that lasts for %.0f s, its connection is closed and its transaction fails. Check that the user "
+                    "can open another connection to the same server and list its own sessions",
+                    *(self._name, each.quiet, TIMING.longest_statement),
+                )
         if any(each.quiet >= TIMING.silence / 2 and not each.careful for each in self._watched):
             for each in self._watched:  # regular heartbeats are too rare to give these waits a witness
                 if not each.dedicated and each.heard_at < trio.current_time() - TIMING.silence / 2:
@@ -252,9 +277,16 @@ class Watch:
 
     async def _end_abandoned(self, runner: Runner, route: Hashable, most: int | None = None) -> None:
         for session in [each for each in self._abandoned if each.route == route][:most]:
-            await _terminate(runner, session)
+            await self._terminate(runner, session)
             with contextlib.suppress(ValueError):  # another connection has ended it, or newer ones have pushed it out
                 self._abandoned.remove(session)
+
+    async def _terminate(self, runner: Runner, session: Session) -> None:
+        if self._may_end(session) and session.server == runner.session.server:
+            try:
+                await runner.run(partial(runner.session.terminate, session), abandon=True)
+            except StatementFailed as error:
+                self._cannot_end(error)
 
     async def _ask(self, route: Hashable, asker: Session) -> None:
         """Judge the overdue connections that took one route to the server, and end the abandoned sessions."""
@@ -291,7 +323,7 @@ class Watch:
             each.observe(0.0)
             if each.replies == replies and self._is_dead(each, activity):
                 try:
-                    await _terminate(runner, each.session)  # first, or it could still run what is being sent again
+                    await self._terminate(runner, each.session)  # first, or it could still run what is sent again
                 finally:
                     self._close(each)
                 with contextlib.suppress(ValueError):
@@ -306,9 +338,3 @@ async def _activity(runner: Runner, watched: _Watched) -> Activity:
         with contextlib.suppress(StatementFailed):
             return await runner.run(partial(runner.session.activity_of, session, watched.ages), abandon=True)
     return Activity.UNKNOWN
-
-
-async def _terminate(runner: Runner, session: Session) -> None:
-    if session.backend and session.server == runner.session.server:
-        with contextlib.suppress(StatementFailed):  # it may be forbidden
-            await runner.run(partial(runner.session.terminate, session), abandon=True)

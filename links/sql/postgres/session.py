@@ -93,6 +93,8 @@ _RELEASE: Final = f"RELEASE {HANDLER_SAVEPOINT}"
 _PREPARED_CLAIMS: Final = "SELECT name FROM pg_catalog.pg_prepared_statements WHERE name ~ '^claim_[0-9]+$'"
 _SERVER: Final = "SELECT extract(epoch FROM pg_catalog.pg_postmaster_start_time())::text"
 _SESSIONS: Final = "FROM pg_catalog.pg_stat_activity WHERE datname = current_database() AND"
+_AS_LOGIN: Final = "SET LOCAL ROLE NONE"
+"""Sessions belong to the login, so a role that it has assumed may neither inspect nor end them."""
 _STATEMENTS: Final = "SELECT wait_event_type, extract(epoch FROM now() - query_start)::float8"
 _WORKING: Final = "wait_event_type IS DISTINCT FROM 'Client'"
 _FATAL_ERROR: Final = int(ExecStatus.FATAL_ERROR)
@@ -309,7 +311,7 @@ class PostgresSession(Session):
 
     async def identify(self) -> None:
         pid, started = f"pid = {self.connection.info.backend_pid}", "extract(epoch FROM backend_start)::text"
-        server, own = await self.batch(_SERVER, f"SELECT {started} {_SESSIONS} {pid}")
+        _, server, own = await self.batch(_AS_LOGIN, _SERVER, f"SELECT {started} {_SESSIONS} {pid}")
         self.server = server.value
         if self.pooled:
             self.backend = "usename = session_user"
@@ -318,7 +320,7 @@ class PostgresSession(Session):
 
     async def activity_of(self, other: PostgresSession, ages: tuple[float, float]) -> Activity:
         """Behind a pooler, a statement that began with the request is taken for it. A later one may have queued."""
-        (found,) = await self.batch(f"{_STATEMENTS} {_SESSIONS} {other.backend} AND {_WORKING}")
+        _, found = await self.batch(_AS_LOGIN, f"{_STATEMENTS} {_SESSIONS} {other.backend} AND {_WORKING}")
         activity = Activity.IDLE
         for event, age in found.rows:
             if other.pooled and age is not None and not 1 < age < ages[1] + 1:
@@ -329,8 +331,7 @@ class PostgresSession(Session):
         return activity
 
     async def terminate(self, other: PostgresSession) -> None:
-        if not other.pooled:
-            await self.batch(f"SELECT pg_terminate_backend(pid) {_SESSIONS} {other.backend}")
+        await self.batch(_AS_LOGIN, f"SELECT pg_terminate_backend(pid) {_SESSIONS} {other.backend}")
 
     async def sleep(self, duration: float) -> None:
         await trio.sleep(duration)

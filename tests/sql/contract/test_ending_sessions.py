@@ -1,0 +1,132 @@
+"""Which sessions the library ends on the server, and what it does if it cannot or must not end one."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import AsyncGenerator, Generator
+from contextlib import asynccontextmanager
+from urllib.parse import urlsplit
+
+import pytest
+import trio
+
+from actors import Runtime, Subscription, open_runtime
+from links.sql import SqlBroker, transaction
+from links.sql.engine.timing import TIMING
+from settlement import Backoff, Policy
+from tests.support.faulty_network import FaultyNetwork, ProxiedConnection, faulty_network
+from tests.support.sql_databases import sessions, url_of
+from tests.support.sql_variants import Backend, backends
+from tests.support.sqlite_fixtures import until
+
+POLICY = Policy(on_error=Backoff(0.05))
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch) -> None:
+    for name, seconds in {"heartbeat": 0.4, "silence": 0.4, "patience": 0.4, "vanished": 600}.items():
+        monkeypatch.setattr(TIMING, name, seconds)
+
+
+@pytest.fixture
+def assuming_a_role(backend: Backend) -> Generator[str, None, None]:
+    """The URL of a login whose sessions begin with the role of its group."""
+    group, login = (f"{each}_{uuid.uuid4().hex[:12]}" for each in ("group", "login"))
+    backend.run(f"CREATE ROLE {group}; CREATE ROLE {login} LOGIN PASSWORD 'secret' IN ROLE {group}")
+    backend.run(f"GRANT ALL ON jobs, dead TO {group}; ALTER ROLE {login} SET role = {group}")
+    url = urlsplit(url_of(backend))
+    yield url._replace(netloc=f"{login}:secret@{url.hostname}:{url.port}").geturl()
+    backend.run(f"DROP OWNED BY {group}; DROP ROLE {login}, {group}")
+
+
+async def locate(backend: Backend, network: FaultyNetwork, connection) -> tuple[int, ProxiedConnection]:
+    """Return the id of a handler's session, and its connection through the proxy."""
+    query = backend.choose(
+        postgres="pg_backend_pid(), inet_client_port()",
+        mysql="ID, SUBSTRING_INDEX(HOST, ':', -1) FROM information_schema.PROCESSLIST WHERE ID = CONNECTION_ID()",
+    )
+    [(session, port)] = await connection.fetch(f"SELECT {query}")
+    return session, next(each for each in network.open if each.server.getsockname()[1] == int(port))
+
+
+@asynccontextmanager
+async def falling_silent(backend: Backend, url: str, **options) -> AsyncGenerator[tuple[Runtime, int], None]:
+    """Yield a runtime, and the session of its first handler once the library has given up on that silent connection."""
+    lost, given_up = [], trio.Event()
+
+    async def handler(delivery):
+        if not lost:
+            try:
+                async with transaction(delivery) as connection:
+                    session, proxied = await locate(backend, network, connection)
+                    lost.append(session)
+                    proxied.silent = True
+                    await connection.execute("SELECT 1")
+            finally:
+                given_up.set()
+
+    backend.add(b"a")
+    async with faulty_network("127.0.0.1", urlsplit(url).port) as network:
+        queue = SqlBroker(network.url(url), poll_interval=0.05, **options).queue(backend.table(), claim=backend.claim)
+        async with open_runtime(Subscription(queue, handler, policy=POLICY), grace=0) as runtime:
+            await until(given_up.is_set)
+            yield runtime, lost[0]
+
+
+@backends("postgres row lock")
+async def test_a_login_that_assumes_a_role_ends_its_lost_session(backend: Backend, assuming_a_role: str) -> None:
+    async with falling_silent(backend, assuming_a_role) as (runtime, _):
+        await runtime.wait_for("jobs", acked=1, within=30)
+
+
+@backends("postgres row lock")
+async def test_silence_is_reported_and_ends_if_sessions_cannot_be_inspected(
+    backend: Backend, assuming_a_role: str, monkeypatch, caplog
+) -> None:
+    monkeypatch.setattr(TIMING, "statement", 2.0)
+    monkeypatch.setattr(TIMING, "longest_statement", 2.5)
+    backend.run("REVOKE SELECT ON pg_stat_activity FROM PUBLIC")
+    try:
+        async with falling_silent(backend, assuming_a_role) as (_, session):
+            await until(lambda: "cannot end the session" in caplog.text)
+            assert session in sessions(backend)
+    finally:
+        backend.run("GRANT SELECT ON pg_stat_activity TO PUBLIC")
+    assert caplog.text.count("has not been seen working") == 1
+
+
+@backends("postgres row lock")
+async def test_a_session_that_was_closed_in_good_order_is_not_ended(backend: Backend, monkeypatch) -> None:
+    """A pooler may have lent it to another client. Here the proxy keeps it, while another connection is silent."""
+    monkeypatch.setattr(TIMING, "heartbeat", 4.0)
+    monkeypatch.setattr(TIMING, "patience", 2.0)
+    handled = []
+
+    async def handler(delivery):
+        async with transaction(delivery) as connection:
+            handled.extend(await locate(backend, network, connection))
+
+    async def pause_meanwhile() -> None:
+        await trio.sleep(2.5 * TIMING.silence)
+        handled[1].silent = True
+        runtime.pause("jobs")
+
+    async def lose_a_transaction() -> None:
+        async with broker.transaction() as connection:
+            session, proxied = await locate(backend, network, connection)
+            lost.append(session)
+            proxied.silent = True
+            nursery.start_soon(pause_meanwhile)
+            await connection.execute("SELECT 1")
+
+    backend.add(b"a")
+    async with faulty_network("127.0.0.1", urlsplit(url_of(backend)).port) as network:
+        broker, lost = SqlBroker(network.url(url_of(backend)), poll_interval=3600), []
+        async with open_runtime(Subscription(broker.queue(backend.table(), claim=backend.claim), handler)) as runtime:
+            await runtime.wait_for("jobs", acked=1, within=30)
+            async with trio.open_nursery() as nursery:
+                with pytest.raises(backend.driver.OperationalError):
+                    await lose_a_transaction()
+            await until(lambda: lost[0] not in sessions(backend))
+            assert runtime.statistics()["jobs"].state == "paused"
+        assert handled[0] in sessions(backend)
