@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 
-from tests.servers import activemq, broker_j, java, mysql, pgbouncer, postgres, pubsub, rabbitmq, shared
+from tests.servers import activemq, broker_j, java, mysql, pgbouncer, pgpool, postgres, pubsub, rabbitmq, shared
 from tests.servers.packages import Unavailable
 
 RABBITMQ = {f"rabbitmq-{version}": version for version in rabbitmq.VERSIONS}
@@ -21,6 +21,7 @@ INSTALLERS = {
     "broker-j": broker_j.install,
     "postgres": postgres.install,
     "pgbouncer": pgbouncer.install,
+    "pgpool": pgpool.install,
 }
 
 

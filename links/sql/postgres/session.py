@@ -331,7 +331,25 @@ class PostgresSession(Session):
         return activity
 
     async def terminate(self, other: PostgresSession) -> None:
-        await self.batch(_AS_LOGIN, f"SELECT pg_terminate_backend(pid) {_SESSIONS} {other.backend}")
+        """Refuse behind Pgpool-II, which passes on real process ids.
+
+        It may have lent the session to another client. Even a constant argument, which its manual allows, is safe from
+        a failover only if this connection has reached the same instance of Pgpool-II as the lost one.
+        """
+        if (await self.batch(_AS_LOGIN, f"SELECT 1 {_SESSIONS} {other.backend}"))[1].rows:
+            if await self._is_pgpool():
+                raise StatementFailed("it is behind Pgpool-II")
+            await self.batch(_AS_LOGIN, f"SELECT pg_terminate_backend(pid) {_SESSIONS} {other.backend}")
+
+    async def _is_pgpool(self) -> bool:
+        """Ask only when it matters, because a server logs this as an error."""
+        try:
+            await self.batch("SHOW pool_version")
+        except StatementFailed as error:
+            if isinstance(error.__cause__, psycopg.errors.UndefinedObject):
+                return False
+            raise
+        return True
 
     async def sleep(self, duration: float) -> None:
         await trio.sleep(duration)
