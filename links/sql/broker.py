@@ -60,6 +60,9 @@ class SqlBroker(Broker):
             called in a worker thread for every new connection. If it raises, that is a transient connection failure.
         pool_size: The most connections that `transaction` and this broker's inboxes use at once. They are opened on
             demand. SQLite always uses one. Queues, their handler transactions and publishers have others.
+        end_sessions: Whether to end the server's session of a lost connection, so that its locks are freed. With False,
+            the broker never sends `pg_terminate_backend` or a `KILL` that ends a connection, and such locks stay until
+            the server notices. It still cancels its own running statements. This has no effect on SQLite.
 
     Raises:
         ValueError: An argument is invalid, or the database does not support an option.
@@ -75,8 +78,12 @@ class SqlBroker(Broker):
         direct_url: Url | None = None,
         password: Callable[[], str] | None = None,
         pool_size: int = 10,
+        end_sessions: bool = True,
     ) -> None:
+        if type(end_sessions) is not bool:
+            raise ValueError(f"end_sessions must be True or False, not {end_sessions!r}")
         dialect = dialect_for(url_text(url))
+        dialect.end_sessions = end_sessions
         dialect.configure(None if direct_url is None else url_text(direct_url), listen_notify=listen_notify)
         if password is not None:
             if not callable(password) or sync_call_problem(password):

@@ -110,6 +110,8 @@ class Dialect(ABC):
     """Equal for two URLs that obviously name the same database."""
     catalog: Catalog[Any, Any]
     inserter: Inserter
+    end_sessions = True
+    """The broker's option."""
 
     def configure(self, direct_url: str | None, *, listen_notify: bool | None) -> None:
         """Apply the broker's options. Raises `ValueError` if they are not supported."""
@@ -139,7 +141,7 @@ class Dialect(ABC):
     @cached_property
     def watch(self) -> Watch:
         """Watches the connections while the broker runs."""
-        return Watch(self.name)
+        return Watch(self.name, end_sessions=self.end_sessions)
 
     async def connect(
         self, *, durable: bool = False, exclusive: bool = False, dedicated: bool = True, for_user: bool = False

@@ -255,7 +255,7 @@ class Session(ABC):
         self.interrupt()
 
     async def stop_on_server(self) -> None:  # noqa: B027 -- optional
-        """End the session on the server, which would otherwise finish its statement. Never raises."""
+        """Stop the statement of a connection that is being closed, which the server would finish. Never raises."""
 
     async def cancel_handler(self) -> None:  # noqa: B027 -- optional
         """Stop only the handler's statement on the server, and refuse to commit its writes. Never raises."""

@@ -119,8 +119,8 @@ class _Watched:
 class Watch:
     """The watch of one broker. It outlives the connections, because their sessions may outlive them too."""
 
-    def __init__(self, name: str) -> None:
-        self._name = name
+    def __init__(self, name: str, *, end_sessions: bool) -> None:
+        self._name, self._end_sessions = name, end_sessions
         self._watched: list[_Watched] = []
         self._abandoned: deque[Session] = deque(maxlen=_MAX_ABANDONED)
         """The sessions that were closed while the server may not have been listening."""
@@ -189,10 +189,10 @@ class Watch:
 
     def _may_end(self, session: Session) -> bool:
         """Return whether to try to end a lost session. Warn if that is impossible."""
-        if session.pooled or not session.backend:
+        if self._end_sessions and (session.pooled or not session.backend):
             self._cannot_end("it is behind a pooler or proxy, or the user may not list the server's sessions")
             return False
-        return True
+        return self._end_sessions
 
     def _cannot_end(self, why: object) -> None:
         if not self._warned:

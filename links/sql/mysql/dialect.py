@@ -44,7 +44,7 @@ class MysqlDialect(Dialect):
         self.url = attrs.evolve(self.url, fetch_password=fetch)
 
     def session(self, *, durable: bool = False, exclusive: bool = False) -> MysqlSession:
-        return MysqlSession(self.url)
+        return MysqlSession(self.url, end_sessions=self.end_sessions)
 
     def store(self, spec: QueueSpec) -> Store:
         match spec.strategy:

@@ -248,7 +248,8 @@ class MysqlSession(Session):
     """After `identify`, a condition that no other session meets, even one that has this id after a restart."""
     _drivers_descriptor = -1
 
-    def __init__(self, url: MysqlUrl) -> None:
+    def __init__(self, url: MysqlUrl, *, end_sessions: bool = True) -> None:
+        self._end_sessions = end_sessions
         self._url, self._idle_limit = url, url.wait_timeout or TIMING.vanished
         self._exchange = _Exchange()
         self._pinging = False
@@ -391,7 +392,7 @@ class MysqlSession(Session):
 
     async def stop_on_server(self) -> None:
         """The server notices a closed socket only when the statement ends."""
-        await self._kill("KILL")
+        await self._kill("KILL" if self._end_sessions else "KILL QUERY")
 
     async def cancel_handler(self) -> None:
         self._cancelled = True
@@ -486,7 +487,7 @@ class MysqlSession(Session):
             connection._read_timeout = TIMING.longest_statement  # noqa: SLF001 -- PyMySQL has no public setter
 
     def sibling(self) -> MysqlSession:
-        return MysqlSession(self._url)
+        return MysqlSession(self._url, end_sessions=self._end_sessions)
 
     def fileno(self) -> int:
         return watched.fileno() if (watched := self._socket) else -1

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import pytest
 import trio
 
-from actors import Runtime, Subscription, open_runtime
+from actors import Runtime, Subscription, connected, open_runtime
 from links.sql import SqlBroker, transaction
 from links.sql.engine.timing import TIMING
 from settlement import Backoff, Policy
@@ -130,3 +130,44 @@ async def test_a_session_that_was_closed_in_good_order_is_not_ended(backend: Bac
             await until(lambda: lost[0] not in sessions(backend))
             assert runtime.statistics()["jobs"].state == "paused"
         assert handled[0] in sessions(backend)
+
+
+@backends("postgres row lock", "mariadb row lock", "mysql row lock")
+async def test_a_lost_session_stays_if_ending_sessions_is_off(backend: Backend, caplog) -> None:
+    async with falling_silent(backend, url_of(backend), end_sessions=False) as (runtime, session):
+        backend.add(b"b")
+        await runtime.wait_for("jobs", acked=1, within=30)
+        assert session in sessions(backend)
+        assert backend.payloads() == [b"a"]
+    assert "cannot end the session" not in caplog.text
+
+
+@backends("postgres lease", "mariadb lease", "mysql lease")
+async def test_a_statement_is_still_cancelled_if_ending_sessions_is_off(backend: Backend) -> None:
+    sleep = backend.choose(postgres="SELECT pg_sleep(600)", mysql="DO SLEEP(600)")
+    sleeping = backend.choose(postgres="wait_event = 'PgSleep'", mysql="STATE = 'User sleep'")
+
+    async def execute() -> None:
+        async with broker.transaction() as connection:
+            [(session,)] = await connection.fetch(f"SELECT {own_id}")
+            ours.add(session)
+            await connection.execute(sleep)
+
+    own_id, ours = backend.choose(postgres="pg_backend_pid()", mysql="CONNECTION_ID()"), set()
+    async with (
+        faulty_network("127.0.0.1", urlsplit(url_of(backend)).port) as network,
+        connected(broker := SqlBroker(network.url(url_of(backend)), end_sessions=False)),
+    ):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(execute)
+            await until(lambda: sessions(backend, sleeping))
+            max(network.open, key=lambda each: each.number).silent = backend.mysql  # so that only KILL can end it
+            nursery.cancel_scope.cancel()
+        await until(lambda: not sessions(backend, sleeping))
+        assert ours <= sessions(backend)
+
+
+@pytest.mark.sqlite
+def test_end_sessions_must_be_a_bool() -> None:
+    with pytest.raises(ValueError, match="end_sessions must be True or False, not 'no'"):
+        SqlBroker("sqlite:///queue.db", end_sessions="no")
