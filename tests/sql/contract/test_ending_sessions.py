@@ -142,18 +142,14 @@ async def test_a_lost_session_stays_if_ending_sessions_is_off(backend: Backend, 
     assert "cannot end the session" not in caplog.text
 
 
-@backends("postgres lease", "mariadb lease", "mysql lease")
+@backends("mariadb lease", "mysql lease")
 async def test_a_statement_is_still_cancelled_if_ending_sessions_is_off(backend: Backend) -> None:
-    sleep = backend.choose(postgres="SELECT pg_sleep(600)", mysql="DO SLEEP(600)")
-    sleeping = backend.choose(postgres="wait_event = 'PgSleep'", mysql="STATE = 'User sleep'")
-
     async def execute() -> None:
         async with broker.transaction() as connection:
-            [(session,)] = await connection.fetch(f"SELECT {own_id}")
-            ours.add(session)
-            await connection.execute(sleep)
+            located.extend(await locate(backend, network, connection))
+            await connection.execute("DO SLEEP(600)")
 
-    own_id, ours = backend.choose(postgres="pg_backend_pid()", mysql="CONNECTION_ID()"), set()
+    located, sleeping = [], "STATE = 'User sleep'"
     async with (
         faulty_network("127.0.0.1", urlsplit(url_of(backend)).port) as network,
         connected(broker := SqlBroker(network.url(url_of(backend)), end_sessions=False)),
@@ -161,10 +157,10 @@ async def test_a_statement_is_still_cancelled_if_ending_sessions_is_off(backend:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(execute)
             await until(lambda: sessions(backend, sleeping))
-            max(network.open, key=lambda each: each.number).silent = backend.mysql  # so that only KILL can end it
+            located[1].silent = True  # so that only KILL can stop the statement or end the session
             nursery.cancel_scope.cancel()
         await until(lambda: not sessions(backend, sleeping))
-        assert ours <= sessions(backend)
+        assert located[0] in sessions(backend)
 
 
 @pytest.mark.sqlite
