@@ -70,7 +70,7 @@ def checkout(tmp_path):
         (["--only", "amqp"], {}, ["rabbitmq-4.3", "artemis"]),
         (["--only", "amqp"], {"TEST_AMQP_URL": "amqp://localhost"}, ["artemis"]),
         (["--long", "simulation"], {}, []),
-        (["--long", "postgres"], {}, ["postgres", "pgbouncer"]),
+        (["--long", "postgres"], {}, ["postgres", "pgbouncer", "pgpool"]),
         (["--long", "faults", "--only", "mysql"], {}, ["mysql", "mariadb"]),
     ],
 )
