@@ -5,12 +5,13 @@ The columns to write are derived from the `Table` definition alone. Only `insert
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from datetime import datetime
 from functools import partial
 from importlib import import_module
-from typing import Any, Final, Literal, Protocol, TypeAlias, TypedDict, Unpack, overload
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypedDict, Unpack, overload
 
+from links.sql.connections import Awaited, Blocking
 from links.sql.engine.codec import dump_headers, name_of
 from links.sql.engine.explicit_ids import review_insert
 from links.sql.engine.publish import ApplicationRow, Inserter, Style, When, column_for
@@ -25,22 +26,6 @@ from settlement.outcomes import Duration, due_time
 Message: TypeAlias = bytes | str | Mapping[str, Any]
 """The payload or, in row mode, the values of the columns."""
 _DIALECTS: Final = {"psycopg": "postgresql", "pymysql": "mysql", "sqlite3": "sqlite"}
-
-
-class Blocking(Protocol):
-    """A connection of psycopg, PyMySQL, sqlite3 or Django, or a SQLAlchemy session or connection."""
-
-    def commit(self) -> None:
-        """Commit. The library never calls this."""
-        ...
-
-
-class Awaited(Protocol):
-    """A `psycopg.AsyncConnection`, or an async SQLAlchemy session or connection."""
-
-    async def commit(self) -> None:
-        """Commit. The library never calls this."""
-        ...
 
 
 def application_row(
@@ -117,36 +102,85 @@ def _message(table: Table[Any], body: object) -> dict[str, Any]:
     return dict(given)
 
 
+class _Target(NamedTuple):
+    """Where a call's statements run.
+
+    Attributes:
+        dialect: The name of the database's dialect.
+        connection: A driver's connection, or a `ProxyCursor`.
+        table: The table's name on that connection.
+    """
+
+    dialect: str
+    connection: Any
+    table: str
+
+
+class _Call(NamedTuple):
+    """Work for the application's connection.
+
+    Attributes:
+        table: The name of the table that it writes.
+        work: Does it. Its result is awaitable if the connection has an async driver.
+        advice: What to do if the driver is not supported.
+        driver: The only supported driver, if there is just one.
+    """
+
+    table: str
+    work: Callable[[_Target], Any]
+    advice: str
+    driver: str | None = None
+
+    def on(self, connection: Any) -> Any:
+        """Do the work on any supported connection, or raise `TypeError`. The result is awaitable if that is async."""
+        kind = connection.__class__
+        packages = {base.__module__.partition(".")[0] for base in kind.__mro__}
+        dialect = next((_DIALECTS[each] for each in packages if each in _DIALECTS), None)
+        if isinstance(connection, HandlerConnection):
+            dialect = _DIALECTS[connection.driver]
+        elif "django" in packages and hasattr(connection, "vendor"):
+            dialect, connection = connection.vendor, ProxyCursor(connection, partial(_run_in_django, connection))
+        elif "sqlalchemy" in packages and hasattr(connection, "begin_nested"):  # an engine has no transaction
+            return self._on_sqlalchemy(connection() if callable(connection) else connection)  # a scoped session
+        supported = self._supported(kind, dialect)
+
+        def work(opened: Any = connection) -> Any:
+            return self.work(_Target(supported, opened, self.table))
+
+        if isinstance(connection, HandlerConnection):
+            return connection.expect_await(partial(connection.with_cursor, work))
+        return connection.expect_await(work) if isinstance(connection, BlockScoped) else work()
+
+    def _supported(self, kind: type, dialect: str | None) -> str:
+        dialect = "mysql" if dialect == "mariadb" else dialect
+        if dialect is None or dialect not in ([_DIALECTS[self.driver]] if self.driver else _DIALECTS.values()):
+            raise TypeError(
+                f"connection must be a {self.driver or 'psycopg, PyMySQL or sqlite3'} connection, not "
+                f"{kind.__module__}.{kind.__qualname__}; a SQLAlchemy session or connection, or Django's connection, "
+                f"to such a database also works. For other drivers, use {self.advice}"
+            )
+        return dialect
+
+    def _on_sqlalchemy(self, target: Any) -> Any:
+        """Execute through SQLAlchemy, which would not commit a transaction that began on the driver's connection."""
+        if hasattr(target, "run_sync"):
+            return target.run_sync(self._on_sqlalchemy)
+        connection = target if hasattr(target, "dialect") else _connection_for(target, self.table)
+        dialect = self._supported(target.__class__, connection.dialect.name)
+        cursor = ProxyCursor(connection, partial(_run_in_sqlalchemy, connection))
+        return self.work(_Target(dialect, cursor, _translated(connection, self.table)))
+
+
 def insert_row(connection: Any, row: ApplicationRow, required: Inserter | None = None) -> Any:
     """Run `Inserter.apply` on any supported connection. Raises `TypeError` unless it suits `required`."""
-    kind = connection.__class__
-    packages = {base.__module__.partition(".")[0] for base in kind.__mro__}
-    dialect = next((_DIALECTS[each] for each in packages if each in _DIALECTS), None)
-    if isinstance(connection, HandlerConnection):
-        dialect = _DIALECTS[connection.driver]
-    elif "django" in packages and hasattr(connection, "vendor"):
-        dialect, connection = connection.vendor, ProxyCursor(connection, partial(_run_in_django, connection))
-    elif "sqlalchemy" in packages and hasattr(connection, "begin_nested"):  # an engine has no transaction
-        target = connection() if callable(connection) else connection  # a scoped session
-        return _insert_with_sqlalchemy(target, row, required)
-    inserter = _inserter(kind, dialect, required)
-    if isinstance(connection, HandlerConnection):
-        return connection.expect_await(partial(connection.with_cursor, partial(inserter.apply, row=row)))
-    run = partial(inserter.apply, connection, row)
-    return connection.expect_await(run) if isinstance(connection, BlockScoped) else run()
 
+    def work(target: _Target) -> Any:
+        inserter: Inserter = dialect_module(target.dialect, "inserting").INSERTER
+        table = row.table if target.table == row.table.name else row.table.renamed(target.table)
+        return inserter.apply(target.connection, row._replace(table=table))
 
-def _inserter(kind: type, dialect: str | None, required: Inserter | None) -> Inserter:
-    dialect = "mysql" if dialect == "mariadb" else dialect
-    if dialect is None or dialect not in ([_DIALECTS[required.driver]] if required else _DIALECTS.values()):
-        drivers, function = (required.driver, "record") if required else ("psycopg, PyMySQL or sqlite3", "insert")
-        raise TypeError(
-            f"connection must be a {drivers} connection, not {kind.__module__}.{kind.__qualname__}; a SQLAlchemy "
-            "session or connection, or Django's connection, to such a database also works. For other drivers, use "
-            f"{function}_statement(…)"
-        )
-    inserter: Inserter = dialect_module(dialect, "inserting").INSERTER
-    return inserter
+    advice = "record_statement(…)" if required else "insert_statement(…)"
+    return _Call(row.table.name, work, advice, required.driver if required else None).on(connection)
 
 
 def _run_in_django(connection: Any, sql: str, values: Parameters) -> Result:
@@ -155,24 +189,15 @@ def _run_in_django(connection: Any, sql: str, values: Parameters) -> Result:
         return result_of(cursor)
 
 
-def _insert_with_sqlalchemy(target: Any, row: ApplicationRow, required: Inserter | None) -> Any:
-    """Execute through SQLAlchemy, which would not commit a transaction that began on the driver's connection."""
-    if hasattr(target, "run_sync"):
-        return target.run_sync(_insert_with_sqlalchemy, row, required)
-    connection = target if hasattr(target, "dialect") else _connection_for(target, row.table.name)
-    dialect, row = connection.dialect.name, row._replace(table=_translated(connection, row.table))
-
-    def run(sql: str, values: Parameters) -> Result:
-        if dialect == "sqlite":
-            result = connection.exec_driver_sql(sql, values)
-        else:
-            named = sql.replace(":", "\\:") % {name: f":{name}" for name in values}
-            result = connection.execute(import_module("sqlalchemy").text(named), values)
-        if result.returns_rows:
-            return Result(rows := result.all(), len(rows))
-        return Result((), result.rowcount, (), result.lastrowid if row.returning else None)
-
-    return _inserter(target.__class__, dialect, required).apply(ProxyCursor(connection, run), row)
+def _run_in_sqlalchemy(connection: Any, sql: str, values: Parameters) -> Result:
+    if (dialect := connection.dialect.name) == "sqlite":
+        result = connection.exec_driver_sql(sql, values)
+    else:
+        named = sql.replace(":", "\\:") % {name: f":{name}" for name in values}
+        result = connection.execute(import_module("sqlalchemy").text(named), values)
+    if result.returns_rows:
+        return Result(rows := result.all(), len(rows))
+    return Result((), result.rowcount, (), None if dialect == "postgresql" else result.lastrowid)
 
 
 def _connection_for(session: Any, table: str) -> Any:
@@ -206,10 +231,10 @@ def _with_subclasses(key: object) -> Iterator[Any]:
         yield from _with_subclasses(each)
 
 
-def _translated(connection: Any, table: Table[Any]) -> Table[Any]:
+def _translated(connection: Any, table: str) -> str:
     """Apply the connection's `schema_translate_map`, unless that schema lacks the table: tenants may share one."""
     schemas: Mapping[str | None, str | None] = connection.get_execution_options().get("schema_translate_map") or {}
-    *qualifier, name = split_name(table.name)
+    *qualifier, name = split_name(table)
     given = qualifier[0] if qualifier else None
     if (schema := schemas.get(given, given)) == given:
         return table
@@ -217,7 +242,7 @@ def _translated(connection: Any, table: Table[Any]) -> Table[Any]:
     if (schema, name) not in known and not import_module("sqlalchemy").inspect(connection).has_table(name, schema):
         return table
     known.add((schema, name))
-    return table.renamed(f"{schema}.{name}" if schema else name)
+    return f"{schema}.{name}" if schema else name
 
 
 def check_style(style: Style) -> None:

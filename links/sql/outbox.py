@@ -18,11 +18,12 @@ import trio
 from links.abc import Publisher, log
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused, OperationFailed, PublishNotAccepted
 from links.sql.broker import SqlBroker
+from links.sql.connections import Awaited, Blocking
 from links.sql.engine.codec import name_of
 from links.sql.engine.dialect import OutboxMutex
 from links.sql.engine.outbox_store import RECEIPTS, OutboxStore, Record, RecordContent, fingerprint_header
 from links.sql.engine.publish import ApplicationRow, Insert, NewMessage, Style
-from links.sql.inserting import Awaited, Blocking, application_row, check_style, insert_row
+from links.sql.inserting import application_row, check_style, insert_row
 from links.sql.publisher import check_inserted
 from links.sql.republish_backoff import RepublishBackoff
 from links.sql.table import OutboxTable, script, split_name
