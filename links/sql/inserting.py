@@ -1,6 +1,6 @@
-"""Insert, replace or cancel a message in a queue table as part of the application's transaction.
+"""Insert, replace or cancel a message, or write an inbox record, as part of the application's transaction.
 
-The columns to write are derived from the `Table` definition alone. Only `insert_row` does I/O.
+A message's columns are derived from the `Table` definition alone. Only `insert_row` and `insert_record` do I/O.
 """
 
 from __future__ import annotations
@@ -11,14 +11,19 @@ from functools import partial
 from importlib import import_module
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypedDict, Unpack, overload
 
+import attrs
+
+from links.errors import TransactionUsageError
 from links.sql.connections import Awaited, Blocking
 from links.sql.engine.codec import dump_headers, name_of
 from links.sql.engine.explicit_ids import review_insert
+from links.sql.engine.inbox_ids import MessageId, Unstorable, as_text, text_problem
 from links.sql.engine.publish import ApplicationRow, Inserter, Style, When, column_for
+from links.sql.engine.recorder import PendingRecord, Recorder, not_recorded
 from links.sql.engine.runner import BlockScoped, HandlerConnection
-from links.sql.engine.session import Parameters, ProxyCursor, Result, result_of
+from links.sql.engine.session import Parameters, ProxyCursor, Result, Session, result_of
 from links.sql.engine.unique_keys import KeyAction, check_table_for
-from links.sql.table import Table, check_table, dialect_module, split_name
+from links.sql.table import InboxTable, Table, check_table, dialect_module, split_name
 from links.sql.transaction import SqlConnection
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message, check_unique_key
 from settlement.outcomes import Duration, due_time
@@ -183,10 +188,57 @@ def insert_row(connection: Any, row: ApplicationRow, required: Inserter | None =
     return _Call(row.table.name, work, advice, required.driver if required else None).on(connection)
 
 
+def insert_record(connection: Any, table: InboxTable, consumer: str, message_id: MessageId) -> Any:
+    """See `InboxTable.record`."""
+    if not isinstance(consumer, str) or not consumer:
+        raise ValueError(not_recorded(table, f"consumer must be a non-empty string, not {consumer!r}"))
+    if problem := text_problem(consumer):
+        raise ValueError(not_recorded(table, f"the consumer name {problem}; choose another"))
+    try:
+        texts = as_text(consumer), as_text(message_id)
+    except Unstorable as error:
+        advice = "pass a short text, UTF-8 bytes, an integer or a UUID that identifies the message"
+        raise ValueError(not_recorded(table, f"the id cannot be stored: {error}; {advice}")) from None
+
+    def work(target: _Target) -> Any:
+        recorder: type[Recorder] = dialect_module(target.dialect, "inserting").RECORDER
+        driver, commits_at_once = _beneath(target.connection, recorder)
+        if commits_at_once:
+            problem = (
+                "the connection is in autocommit mode and outside a transaction, so a failure after the record would "
+                "lose the message; call record(…) in the transaction of your writes, such as Django's atomic()"
+            )
+            raise TransactionUsageError(not_recorded(table, problem))
+        found = table if target.table == table.name else attrs.evolve(table, name=target.table)
+        return recorder(target.connection, driver).apply(found, *texts)
+
+    result = _Call(table.name, work, "SQLAlchemy").on(connection)
+    return result if isinstance(result, bool) else PendingRecord(table, result)
+
+
+def _beneath(connection: Any, recorder: type[Recorder]) -> tuple[Any, bool]:
+    """Return the `driver` of a `Recorder`, and whether a write would certainly commit at once."""
+    if isinstance(connection, BlockScoped):
+        return connection.runner.session, False
+    if not isinstance(connection, ProxyCursor):
+        return connection, recorder.commits_at_once(connection)
+    owner: Any = connection.connection
+    if isinstance(owner, Session):
+        return owner, False
+    if hasattr(owner, "vendor"):  # by default Django reconnects for each job, so take the object behind its proxy
+        return owner.ops.connection, owner.get_autocommit()
+    if not owner.in_transaction():
+        owner.begin()  # as SQLAlchemy's first statement would; a listener may then send BEGIN
+    driver = owner.connection.driver_connection
+    if owner.dialect.driver == "asyncpg":  # it has no such mode, so SQLAlchemy keeps the setting
+        return driver, owner.connection.autocommit and not driver.is_in_transaction()
+    return driver, recorder.commits_at_once(driver)
+
+
 def _run_in_django(connection: Any, sql: str, values: Parameters) -> Result:
     with connection.cursor() as cursor:  # Django applies % formatting on SQLite too, and leaves :name alone
         cursor.execute(sql.replace("%", "%%") if connection.vendor == "sqlite" else sql, values)
-        return result_of(cursor)
+        return result_of(cursor)._replace(columns=[column[0] for column in cursor.description or ()])
 
 
 def _run_in_sqlalchemy(connection: Any, sql: str, values: Parameters) -> Result:
@@ -196,7 +248,7 @@ def _run_in_sqlalchemy(connection: Any, sql: str, values: Parameters) -> Result:
         named = sql.replace(":", "\\:") % {name: f":{name}" for name in values}
         result = connection.execute(import_module("sqlalchemy").text(named), values)
     if result.returns_rows:
-        return Result(rows := result.all(), len(rows))
+        return Result(rows := result.all(), len(rows), [*result.keys()])
     return Result((), result.rowcount, (), None if dialect == "postgresql" else result.lastrowid)
 
 

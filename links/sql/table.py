@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from importlib import import_module
 from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, get_args, overload
+from uuid import UUID
 
 import attrs
 
+from links.sql.connections import Awaited, Blocking, Fetching
 from links.sql.ids import new_text_id
 from links.sql.times import NOW, TimeFormat, parse_format
 from settlement.aliases import AttributeAlias
@@ -554,7 +556,7 @@ class InboxTable:
 
     Attributes:
         name: The table's name, as `"table"` or `"schema.table"`. The library quotes it.
-        consumer: The text column for the name that was passed to `Inbox.tracked`.
+        consumer: The text column for the name that was passed to `Inbox.tracked` or `record`.
         message_id: The text column for the message's id.
         processed_at: An optional column for the time when the message was handled, of a type that is valid for
             `Table.retry_after`. `SqlBroker.purge` needs it.
@@ -613,6 +615,53 @@ class InboxTable:
             ValueError: The dialect is unknown.
         """
         return [*dialect_module(dialect, "ddl").DDL.inbox(self)]
+
+    @overload
+    def record(
+        self, connection: Awaited | Fetching, *, consumer: str, id: str | bytes | int | UUID | None
+    ) -> Coroutine[Any, Any, bool]: ...
+    @overload
+    def record(self, connection: Blocking, *, consumer: str, id: str | bytes | int | UUID | None) -> bool: ...
+    def record(self, connection: Any, *, consumer: str, id: Any) -> Any:  # noqa: A002 -- the message's id
+        """Record a message in your own transaction, and return whether it is new. This needs no broker.
+
+        If you write only when it is new, and in the same transaction, the writes take effect once per message::
+
+            with sessions.begin() as session:
+                if SEEN.record(session, consumer="billing", id=delivery.message.event_id):
+                    session.add(Entry(...))
+
+        A duplicate leaves the transaction usable. If another transaction has written the same record, this waits for
+        it to end. The wait can fail with a lock timeout, on MySQL and MariaDB with a deadlock between waiting copies,
+        or above read committed with a serialization failure. Let such an error reach the policy, which retries.
+
+        The records are those of `Inbox.tracked`, so each skips what the other has recorded for the same consumer. The
+        first call on a connection checks the table.
+
+        Args:
+            connection: As for `insert`. It must lead to the database of your writes.
+            consumer: A name shared by all handlers, in any process, of which only one may handle each message.
+            id: What all copies of the message share, and no other message has: text, UTF-8 bytes, an integer or a
+                UUID, of at most 255 characters. It is stored as text.
+
+        Returns:
+            True if the record was inserted, or False if it exists. With an async connection or session, including the
+            one from `transaction`, you must await the result.
+
+        Raises:
+            TypeError: The connection belongs to an unsupported driver.
+            ValueError: `consumer` or `id` is missing, invalid or too long for its column. Nothing was written.
+            LinkRefused: The table is missing, or its key would not tell ids apart exactly. Nothing was written.
+            TransactionUsageError: The connection is in autocommit mode outside a transaction, or a result that must be
+                awaited was used as a condition. Nothing was written.
+            OperationFailed: The table did not store the record as given, for example because of a trigger. Roll back.
+            Exception: The driver's or framework's error, if a statement fails. The transaction is left as it is.
+
+        Cancellation:
+            With an async connection, the same as for any other statement on it.
+        """
+        # Imported on demand, because all that runs statements depends on this module.
+        return import_module("links.sql.inserting").insert_record(connection, self, consumer, id)
 
     @property
     def key(self) -> Mapping[str, str]:

@@ -238,6 +238,12 @@ Subscription(queue, inbox.tracked(charge, consumer="billing", id=lambda delivery
 Subscription(queue, inbox.tracked(raw, consumer="audit", id=lambda delivery: delivery.headers.get("event-id")))
 
 
+async def in_your_own_transaction(session: Session, awaited: AsyncSession, lite: sqlite3.Connection) -> None:
+    assert_type(inbox.table.record(session, consumer="billing", id="a"), bool)
+    assert_type(inbox.table.record(lite, consumer="billing", id=b"a"), bool)
+    assert_type(await inbox.table.record(awaited, consumer="billing", id="a"), bool)
+
+
 async def in_a_transaction() -> None:
     async with sql.transaction() as connection:
         assert_type(connection, SqlConnection)
@@ -245,6 +251,7 @@ async def in_a_transaction() -> None:
         assert_type(await connection.fetch("SELECT :n", {"n": 1}), list[tuple[Any, ...]])
         assert_type(await insert(connection, Table.standard("jobs"), b""), bool)
         assert_type(await outbox.record(connection, "orders", b""), int)
+        assert_type(await inbox.table.record(connection, consumer="billing", id=1), bool)
         if isinstance(connection, psycopg.AsyncConnection):
             async with connection.transaction():
                 pass

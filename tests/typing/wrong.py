@@ -209,3 +209,5 @@ async def in_a_transaction() -> None:
     async with sql.transaction() as connection:
         await connection.commit()  # wrong
         await connection.execute("SELECT %s", 1)  # wrong
+        inbox.table.record(connection, consumer="billing", id="a")  # wrong
+        await inbox.table.record(connection, consumer="billing", id=1.5)  # wrong

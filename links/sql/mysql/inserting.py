@@ -12,6 +12,7 @@ from datetime import datetime
 from typing import Any, Final
 
 import pymysql
+from pymysql.constants import SERVER_STATUS
 from pymysql.cursors import Cursor
 
 from links.errors import PublishNotAccepted
@@ -26,15 +27,17 @@ from links.sql.engine.publish import (
     known_columns,
     unknown_id,
 )
-from links.sql.engine.schema import Column
+from links.sql.engine.recorder import Recorder
+from links.sql.engine.schema import Column, TableSchema
 from links.sql.engine.session import Failure, Parameters, ProxyCursor, Query, Result, result_of
 from links.sql.engine.statements import all_of
 from links.sql.engine.unique_keys import KeyAction, UniqueKeySql, key_columns, no_unique_index
+from links.sql.mysql.catalog import MysqlCatalog
 from links.sql.mysql.ddl import DDL
 from links.sql.mysql.errors import classify
 from links.sql.mysql.session import MysqlSession
 from links.sql.mysql.statements import FIRST_TIMESTAMP, MysqlSchema, MysqlTime, MysqlUnixTime
-from links.sql.table import Table, split_name, time_format
+from links.sql.table import InboxTable, Table, split_name, time_format
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -140,6 +143,11 @@ def _check_modes(cursor: Cursor, row: ApplicationRow) -> None:
         )
 
 
+def _is_duplicate(error: Exception) -> bool:
+    """Classify the error of any driver or framework."""
+    return Failure.DUPLICATE in classify(pymysql.MySQLError(*(getattr(error, "orig", None) or error).args))
+
+
 class _UniqueKeySql(UniqueKeySql):
     latest = MysqlSchema.latest
 
@@ -216,10 +224,9 @@ class MysqlInserter(Inserter):
             try:
                 cursor.execute(*self.statement(_completed(cursor, row), "pyformat"))
             except Exception as error:
-                original = pymysql.MySQLError(*(getattr(error, "orig", None) or error).args)  # from any driver
                 bind = Binding("pyformat", DDL.quote)
                 # A locking read also sees rows newer than a REPEATABLE READ snapshot. The INSERT already has the lock.
-                duplicate = Failure.DUPLICATE in classify(original)
+                duplicate = _is_duplicate(error)
                 if duplicate and row.once and cursor.execute(f"{bind.exists(row)} LOCK IN SHARE MODE", bind.values):
                     return False
                 if duplicate and row.keyed is KeyAction.KEEP:
@@ -229,3 +236,60 @@ class MysqlInserter(Inserter):
 
 
 INSERTER: Final = MysqlInserter()
+
+
+class MysqlRecorder(Recorder):
+    """Writes an inbox record on the application's connection to MySQL or MariaDB.
+
+    Texts travel in hexadecimal and return as bytes, so that the connection's character set cannot change them.
+    """
+
+    catalog, inserter = MysqlCatalog(), INSERTER
+    database: str
+
+    @staticmethod
+    def commits_at_once(driver: Any) -> bool:
+        status = getattr(driver, "server_status", None) or 0  # mysqlclient does not tell
+        automatic = status & SERVER_STATUS.SERVER_STATUS_AUTOCOMMIT
+        return bool(automatic and not status & SERVER_STATUS.SERVER_STATUS_IN_TRANS)
+
+    async def batch(self, *queries: Query) -> list[Result]:
+        """Read the catalog, with the names of the results' columns."""
+        if isinstance(self.driver, MysqlSession):  # a handler's statements do not get those names
+            return await self.driver.batch(*queries)
+        return [await self.execute(*query) for query in queries]
+
+    async def _run(self, sql: str, parameters: Parameters) -> Result:
+        if isinstance(self.connection, ProxyCursor):
+            return self.connection.run(sql, parameters)
+        with closing(self.connection.cursor(Cursor)) as cursor:
+            cursor.execute(sql, parameters)
+            columns: Sequence[Any] = cursor.description or ()
+            numeric = [column[1] == pymysql.NUMBER for column in columns]  # the connection may have no decoders
+            rows = [
+                tuple(int(each) if each and number else each for each, number in zip(row, numeric, strict=True))
+                for row in cursor.fetchall()
+            ]
+            return Result(rows, cursor.rowcount, [column[0] for column in columns])
+
+    async def _check(self, table: InboxTable) -> TableSchema[Column]:
+        self.database = (await self.execute("SELECT DATABASE()")).value
+        return await super()._check(table)
+
+    def _encoded(self, text: str) -> str:
+        return text.encode().hex()
+
+    def _placeholder(self, name: str) -> str:
+        return f"UNHEX(%({name})s)"
+
+    def _stored(self, column: Column) -> str:
+        return f"CAST({column.ref} AS BINARY)"
+
+    def _unless_duplicate(self, schema: TableSchema[Column], key: list[str]) -> str:
+        return ""
+
+    def _is_duplicate(self, error: Exception) -> bool:
+        return _is_duplicate(error)
+
+
+RECORDER: Final = MysqlRecorder

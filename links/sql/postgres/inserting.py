@@ -10,7 +10,7 @@ from typing import Any, Final, TypeAlias
 
 import psycopg
 from psycopg.adapt import PyFormat
-from psycopg.pq import PipelineStatus
+from psycopg.pq import PipelineStatus, TransactionStatus
 from psycopg.rows import tuple_row
 
 from links.sql.engine.publish import (
@@ -24,12 +24,14 @@ from links.sql.engine.publish import (
     insert_suppressed,
     known_columns,
 )
+from links.sql.engine.recorder import Recorder
 from links.sql.engine.session import Parameters, ProxyCursor, Result
+from links.sql.postgres.catalog import PostgresCatalog
 from links.sql.postgres.ddl import DDL, canonical
 from links.sql.postgres.notifier import notification
 from links.sql.postgres.session import PostgresSession
 from links.sql.postgres.statements import TRANSACTION_START, PostgresColumn, PostgresSchema, PostgresTime
-from links.sql.table import Table, split_name, time_format
+from links.sql.table import InboxTable, Table, split_name, time_format
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -176,11 +178,7 @@ class PostgresInserter(Inserter):
         await _execute(connection, *notification(canonical(row.table.name), group))
 
     def apply(self, connection: _Connection, row: ApplicationRow) -> Any:
-        if not isinstance(connection, ProxyCursor) and connection.pgconn.pipeline_status != PipelineStatus.OFF:
-            raise ValueError(
-                "connection must not be in pipeline mode, because the INSERT's result is needed immediately; use "
-                f"{'record' if row.returning is int else 'insert'}_statement(…)"
-            )
+        _refuse_pipeline(connection, f"use {'record' if row.returning is int else 'insert'}_statement(…)")
         return super().apply(connection, row)
 
     async def insert(self, connection: Any, row: ApplicationRow) -> Any:
@@ -200,6 +198,13 @@ class PostgresInserter(Inserter):
         raise insert_suppressed(row.table.name)
 
 
+def _refuse_pipeline(connection: _Connection, advice: str) -> None:
+    if not isinstance(connection, ProxyCursor) and connection.pgconn.pipeline_status != PipelineStatus.OFF:
+        raise ValueError(
+            f"connection must not be in pipeline mode, because the INSERT's result is needed immediately; {advice}"
+        )
+
+
 async def _execute(connection: _Connection, sql: str, values: Parameters) -> Result:
     """Run a statement on the application's connection. With a blocking one, this does not suspend."""
     if isinstance(connection, ProxyCursor):
@@ -214,3 +219,21 @@ async def _execute(connection: _Connection, sql: str, values: Parameters) -> Res
 
 
 INSERTER: Final = PostgresInserter()
+
+
+class PostgresRecorder(Recorder):
+    """Writes an inbox record on the application's connection to PostgreSQL."""
+
+    catalog, inserter = PostgresCatalog(), INSERTER
+
+    @staticmethod
+    def commits_at_once(driver: Any) -> bool:
+        status = getattr(getattr(driver, "info", None), "transaction_status", None)  # psycopg2 has it too
+        return status == TransactionStatus.IDLE and bool(driver.autocommit)
+
+    def apply(self, table: InboxTable, consumer: str, message_id: str) -> Any:
+        _refuse_pipeline(self.connection, "call record(…) before the pipeline begins")
+        return super().apply(table, consumer, message_id)
+
+
+RECORDER: Final = PostgresRecorder

@@ -6,7 +6,9 @@ import contextlib
 import sqlite3
 from collections.abc import Sequence
 from datetime import datetime
+from pathlib import Path
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from links.errors import PublishNotAccepted
 from links.sql.engine.publish import (
@@ -20,10 +22,14 @@ from links.sql.engine.publish import (
     insert_suppressed,
     looks_numeric,
 )
-from links.sql.engine.session import Parameters, ProxyCursor, Result, result_of
+from links.sql.engine.recorder import Recorder
+from links.sql.engine.runner import run_blocking
+from links.sql.engine.schema import Column, TableSchema
+from links.sql.engine.session import PLACEHOLDER, Parameters, ProxyCursor, Result, result_of
+from links.sql.sqlite.catalog import SqliteCatalog
 from links.sql.sqlite.session import SqliteSession
-from links.sql.sqlite.statements import TIMES, SqliteSchema, quote, time_codec
-from links.sql.table import Table, split_name, time_format
+from links.sql.sqlite.statements import CLOCKS, TIMES, SqliteSchema, quote, time_codec
+from links.sql.table import InboxTable, Table, split_name, time_format
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -135,3 +141,49 @@ class SqliteInserter(Inserter):
 
 
 INSERTER: Final = SqliteInserter()
+_MARKS: Final = WeakValueDictionary[int, Any]()
+"""By the `id` of a `sqlite3.Connection`, a function that only this connection keeps alive."""
+
+
+class SqliteRecorder(Recorder):
+    """Writes an inbox record on the application's connection to SQLite."""
+
+    catalog, inserter = SqliteCatalog(), INSERTER
+    path = Path()
+    """The catalog asks for it, but nothing here depends on it."""
+
+    @staticmethod
+    def commits_at_once(driver: Any) -> bool:
+        mode = getattr(driver, "autocommit", None)  # from Python 3.12, a bool overrides isolation_level
+        return (mode if isinstance(mode, bool) else driver.isolation_level is None) and not driver.in_transaction
+
+    def query(self, sql: str, *values: Any) -> Sequence[tuple[Any, ...]]:
+        """Read the catalog. The last question marks are placeholders, which Django takes only by name."""
+        first, *rest = sql.replace("%", "%%").rsplit("?", len(values))
+        named = first + "".join(f"%(v{index})s{text}" for index, text in enumerate(rest))
+        return run_blocking(self.execute(named, {f"v{index}": value for index, value in enumerate(values)})).rows
+
+    async def _run(self, sql: str, parameters: Parameters) -> Result:
+        values = {**parameters, **{name: CLOCKS[name].current() for name in PLACEHOLDER.findall(sql) if name in CLOCKS}}
+        return await super()._run(sql % {name: f":{name}" for name in values}, values)
+
+    async def _check(self, table: InboxTable) -> TableSchema[Column]:
+        """Lock the database first. A transaction that has read does not wait for another writer, but fails."""
+        try:
+            await self.execute(f"DELETE FROM {Binding('pyformat', quote).name(*split_name(table.name))} WHERE 0", {})
+        except Exception:
+            await super()._check(table)  # noqa: ASYNC120 -- does not suspend; explains a missing table
+            raise
+        return await super()._check(table)
+
+    def _identity(self) -> object:
+        """A `sqlite3.Connection` takes neither weak references nor attributes, but it owns its functions."""
+        if type(self.driver) is not sqlite3.Connection:
+            return self.driver
+        if (mark := _MARKS.get(id(self.driver))) is None:
+            self.driver.create_function("trio_settlement_mark", 0, mark := lambda: None)
+            _MARKS[id(self.driver)] = mark
+        return mark
+
+
+RECORDER: Final = SqliteRecorder
