@@ -124,7 +124,7 @@ def test_async_connections_and_a_forgotten_await(shop):
             await record_twice(connection, "connection")
         async with await psycopg.AsyncConnection.connect(shop.url) as driver:
             await record_twice(driver, "driver")
-            assert await asyncio.create_task(record(driver, "driver")) is False
+            assert await asyncio.gather(record(driver, "driver")) == [False]  # as a task
             async with driver.pipeline():
                 with pytest.raises(ValueError, match="pipeline mode"):
                     record(driver)
