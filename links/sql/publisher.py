@@ -5,7 +5,9 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
+from decimal import Context
 from functools import partial, wraps
 from typing import Any, TypeVar, cast
 
@@ -28,6 +30,13 @@ from settlement.outcomes import Ack, Duration, Outcome, due_time
 from settlement.sql import ID_HEADER
 
 _ADDED_BY_REPLAYS = frozenset({*FAILURE_HEADERS, PLACE_HEADER, REPLAY_HEADER, ID_HEADER})
+_ORIGIN = "x-origin-of-"
+"""Followed by the name of an id header, it names the header that tells which message `forward` made that id for.
+
+It has four digests: of the id, of the queue whose row got it, and of the content and destination of the last forward.
+Rows store it, and other versions read it: do not change how it is computed.
+"""
+_NUMBER = Context(prec=100, traps=[])
 
 F = TypeVar("F", bound=Callable[..., None])
 
@@ -379,8 +388,6 @@ def _stable_id(delivery: Delivery[Any], header: str) -> bytes:
 
     Consumers store the result: do not change how it is computed.
     """
-    if given := delivery.headers.get(header):
-        return given
     if not isinstance(handle := handle_of(delivery), ClaimHandle):
         raise PublishNotAccepted(
             f"delivery {delivery.id} of {delivery.source!r} is not from a queue table and has no header {header!r}, so "
@@ -390,8 +397,49 @@ def _stable_id(delivery: Delivery[Any], header: str) -> bytes:
     headers = sorted(each for each in delivery.headers.items() if each[0] not in _ADDED_BY_REPLAYS)
     parts = [table.name, delivery.source, delivery.key, [(name, value.hex()) for name, value in headers]]
     payload = delivery.body if table.payload else b""  # a whole row changes with every claim
-    digest = hashlib.sha256(json.dumps(parts).encode() + payload).hexdigest()
-    return f"{delivery.id}-{digest[:16]}".encode(errors="backslashreplace")
+    return f"{delivery.id}-".encode(errors="backslashreplace") + _digest(parts, payload)
+
+
+def _digest(parts: object, data: bytes = b"") -> bytes:
+    return hashlib.sha256(json.dumps(parts).encode() + data).hexdigest()[:16].encode()
+
+
+def _content(delivery: Delivery[Any]) -> bytes:
+    """Digest the key and the body, in a way that survives the reformatting done by a JSON column."""
+    body = delivery.body
+    with suppress(ValueError, RecursionError):
+        value = json.loads(body, parse_int=_NUMBER.create_decimal, parse_float=_NUMBER.create_decimal)
+        body = json.dumps(value, sort_keys=True, default=lambda number: repr(_NUMBER.normalize(number))).encode()
+    return _digest(delivery.key or "", body)
+
+
+def _id_headers(delivery: Delivery[Any], header: str | None, publisher: Publisher) -> dict[str, bytes]:
+    """Return the ids and origins to set. A row gets a new id if it has none, or one that was made for another row."""
+    headers, handle = delivery.headers, handle_of(delivery)
+    names = {name.removeprefix(_ORIGIN) for name in headers if name.startswith(_ORIGIN)}
+    if header is None and not names:
+        return {}
+    owner = handle.owner if isinstance(handle, ClaimHandle) else None
+    queue = _digest(owner and [owner.dialect.name, owner.table.name, delivery.source])
+    content = _content(delivery)
+    here, there = (_digest(name.rpartition(".")[2]) for name in (delivery.source, publisher.name))  # without a schema
+    changes, inherited = dict[str, bytes](), set[str]()
+    for name in names:
+        made, maker, sent, sent_to, *_ = headers[_ORIGIN + name].split() + [b""] * 4
+        if made != _digest(None, headers.get(name, b"")):
+            continue  # the application has set this id
+        # Row mode changes the body, so there a copy is known by having been sent to this queue.
+        is_copy = sent_to == here if owner and not owner.table.payload else sent == content
+        if is_copy and maker != queue:
+            changes[_ORIGIN + name] = b" ".join([made, maker, content, there])
+        elif owner:
+            inherited.add(name)
+    if header is None:
+        return changes
+    if header not in inherited and (given := headers.get(header)):
+        return {**changes, header: given}
+    made = _stable_id(delivery, header)
+    return {**changes, header: made, _ORIGIN + header: b" ".join([_digest(None, made), queue, content, there])}
 
 
 def forward(publisher: Publisher, *, id_header: str | None = None) -> Callable[[Delivery[Any]], Awaitable[Outcome]]:
@@ -414,7 +462,8 @@ def forward(publisher: Publisher, *, id_header: str | None = None) -> Callable[[
         publisher: The destination. From the first message on, the runtime keeps its broker connected.
         id_header: The name of a header to set to an id that all copies of a row share, for the consumer's `Inbox`. It
             consists of the row's id and a digest of its queue's name and its content. A message that already has this
-            header keeps it, and one from another transport must have it.
+            header keeps it, unless it is a follow-up: a new row with the id that `forward` made for another. The header
+            `x-origin-of-<id_header>` is added to tell these apart. A message from another transport must have the id.
 
     Returns:
         A handler for a `Subscription`.
@@ -441,8 +490,8 @@ def forward(publisher: Publisher, *, id_header: str | None = None) -> Callable[[
         if isinstance(broker := getattr(publisher, "broker", None), Broker):
             keep_open(broker)
         headers = delivery.headers
-        if id_header is not None:
-            headers = {**publishable(headers), id_header: _stable_id(delivery, id_header)}
+        if ids := _id_headers(delivery, id_header, publisher):
+            headers = {**publishable(headers), **ids}
         await publisher.send(OutgoingMessage(delivery.body, headers, delivery.key, durable=True))
         return Ack()
 
