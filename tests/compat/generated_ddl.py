@@ -1,11 +1,11 @@
-"""Print what `Table.ddl` and `Outbox.ddl` generate for several table shapes, without their comments.
+"""Print what `Table.ddl`, `InboxTable.ddl` and `Outbox.ddl` generate for several table shapes, without their comments.
 
 PYTHONPATH=. python tests/compat/generated_ddl.py DIALECT > tests/compat/ddl/DIALECT.sql
 """
 
 import sys
 
-from links.sql import Outbox, OutboxTable, SqlBroker, Table
+from links.sql import InboxTable, Outbox, OutboxTable, SqlBroker, Table
 
 
 def columns(*roles: str) -> dict[str, str]:
@@ -24,6 +24,17 @@ TABLES = {
     "FIFO with row locks": Table("jobs", id="id", payload="body", group="queue", fifo=True),
     "quoted names": Table("main.My jobs", id="select", payload='b"o`dy', retry_after="when%"),
     "long name": Table("j" * 58, id="id", group="queue", locked_until="lease", fifo=True),
+    "standard": Table.standard("jobs"),
+    "standard with text ids": Table.standard("jobs", id_type="text"),
+    "standard with UUIDs": Table.standard("jobs", id_type="uuid"),
+    "priorities and unique keys": Table.standard("jobs", priority=True, unique_key=True),
+    "unique keys in groups, with dead_at": Table("jobs", **_QUEUE, **columns("unique_key", "dead_at"), group="queue"),
+    "ordered": Table.standard("jobs", ordered=True),
+    "ordered with groups and a long name": Table(
+        "j" * 58, **columns("id", "payload", "locked_until", "unique_key", *_OPTIONAL), group="queue", ordered=True
+    ),
+    "standard inbox": InboxTable.standard("seen"),
+    "minimal inbox with a quoted name": InboxTable("main.My inbox", consumer="user", message_id="select"),
 }
 OUTBOXES = {
     "minimal outbox": OutboxTable("outbox", **_OUTBOX),

@@ -99,6 +99,169 @@ CREATE TABLE IF NOT EXISTS `jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj
     INDEX `jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_in_work` (`queue`, `lease`)
 ) ENGINE=InnoDB;
 
+-- standard
+CREATE TABLE IF NOT EXISTS `jobs` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL,
+    INDEX `jobs_due` (`due`, `id`)
+) ENGINE=InnoDB;
+CREATE TABLE IF NOT EXISTS `dead_jobs` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL
+) ENGINE=InnoDB;
+
+-- standard with text ids
+CREATE TABLE IF NOT EXISTS `jobs` (
+    `id` VARCHAR(190) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NOT NULL PRIMARY KEY,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL,
+    INDEX `jobs_due` (`due`, `id`)
+) ENGINE=InnoDB;
+CREATE TABLE IF NOT EXISTS `dead_jobs` (
+    `id` VARCHAR(190) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NOT NULL PRIMARY KEY,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL
+) ENGINE=InnoDB;
+
+-- standard with UUIDs
+CREATE TABLE IF NOT EXISTS `jobs` (
+    `id` CHAR(36) CHARACTER SET ascii NOT NULL PRIMARY KEY,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL,
+    INDEX `jobs_due` (`due`, `id`)
+) ENGINE=InnoDB;
+CREATE TABLE IF NOT EXISTS `dead_jobs` (
+    `id` CHAR(36) CHARACTER SET ascii NOT NULL PRIMARY KEY,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL
+) ENGINE=InnoDB;
+
+-- priorities and unique keys
+CREATE TABLE IF NOT EXISTS `jobs` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `priority` INT NOT NULL DEFAULT 0,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `unique_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL,
+    UNIQUE (`unique_key`),
+    INDEX `jobs_due` (`priority`, `due`, `id`)
+) ENGINE=InnoDB;
+CREATE TABLE IF NOT EXISTS `dead_jobs` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `priority` INT NOT NULL DEFAULT 0,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `unique_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL
+) ENGINE=InnoDB;
+
+-- unique keys in groups, with dead_at
+CREATE TABLE IF NOT EXISTS `jobs` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `queue` VARCHAR(190) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NOT NULL,
+    `priority` INT NOT NULL DEFAULT 0,
+    `retry_after` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `processed_at` DATETIME(6) NULL,
+    `dead_at` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `unique_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NULL,
+    `headers` JSON NULL,
+    `payload` LONGBLOB NOT NULL,
+    UNIQUE (`queue`, `unique_key`),
+    INDEX `jobs_due` (`queue`, `processed_at`, `dead_at`, `priority`, `retry_after`, `id`)
+) ENGINE=InnoDB;
+
+-- ordered
+CREATE TABLE IF NOT EXISTS `jobs` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL,
+    INDEX `jobs_due` (`due`, `id`),
+    INDEX `jobs_keys` (`partition_key`, `id`),
+    INDEX `jobs_in_work` (`partition_key`, `locked_until`),
+    INDEX `jobs_no_key` (`partition_key`, `due`, `id`)
+) ENGINE=InnoDB;
+CREATE TABLE IF NOT EXISTS `dead_jobs` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL
+) ENGINE=InnoDB;
+
+-- ordered with groups and a long name
+CREATE TABLE IF NOT EXISTS `jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `queue` VARCHAR(190) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NOT NULL,
+    `locked_until` DATETIME(6) NULL,
+    `processed_at` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `unique_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NULL,
+    `headers` JSON NULL,
+    `payload` LONGBLOB NOT NULL,
+    UNIQUE (`queue`, `unique_key`),
+    INDEX `jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_due` (`queue`, `processed_at`, `id`),
+    INDEX `jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_keys` (`queue`, `processed_at`, `partition_key`, `id`),
+    INDEX `jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_in_work` (`queue`, `partition_key`, `locked_until`)
+) ENGINE=InnoDB;
+
+-- standard inbox
+CREATE TABLE IF NOT EXISTS `seen` (
+    `consumer` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NOT NULL,
+    `message_id` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NOT NULL,
+    `processed_at` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    PRIMARY KEY (`consumer`, `message_id`),
+    INDEX `seen_age` (`processed_at`)
+) ENGINE=InnoDB;
+
+-- minimal inbox with a quoted name
+CREATE TABLE IF NOT EXISTS `main`.`My inbox` (
+    `user` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NOT NULL,
+    `select` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NOT NULL,
+    PRIMARY KEY (`user`, `select`)
+) ENGINE=InnoDB;
+
 -- minimal outbox
 CREATE TABLE IF NOT EXISTS `outbox` (
     `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,

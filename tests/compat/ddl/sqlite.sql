@@ -99,6 +99,169 @@ CREATE TABLE IF NOT EXISTS jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj
 CREATE INDEX IF NOT EXISTS jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_due ON jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj (queue, id);
 CREATE INDEX IF NOT EXISTS jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_in_work ON jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj (queue) WHERE lease IS NOT NULL;
 
+-- standard
+CREATE TABLE IF NOT EXISTS jobs (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    headers TEXT,
+    body BLOB NOT NULL
+);
+CREATE INDEX IF NOT EXISTS jobs_due ON jobs (due, id);
+CREATE TABLE IF NOT EXISTS dead_jobs (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    headers TEXT,
+    body BLOB NOT NULL
+);
+
+-- standard with text ids
+CREATE TABLE IF NOT EXISTS jobs (
+    id TEXT NOT NULL PRIMARY KEY,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    headers TEXT,
+    body BLOB NOT NULL
+);
+CREATE INDEX IF NOT EXISTS jobs_due ON jobs (due, id);
+CREATE TABLE IF NOT EXISTS dead_jobs (
+    id TEXT NOT NULL PRIMARY KEY,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    headers TEXT,
+    body BLOB NOT NULL
+);
+
+-- standard with UUIDs
+CREATE TABLE IF NOT EXISTS jobs (
+    id TEXT NOT NULL PRIMARY KEY,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    headers TEXT,
+    body BLOB NOT NULL
+);
+CREATE INDEX IF NOT EXISTS jobs_due ON jobs (due, id);
+CREATE TABLE IF NOT EXISTS dead_jobs (
+    id TEXT NOT NULL PRIMARY KEY,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    headers TEXT,
+    body BLOB NOT NULL
+);
+
+-- priorities and unique keys
+CREATE TABLE IF NOT EXISTS jobs (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    priority INTEGER NOT NULL DEFAULT 0,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    unique_key TEXT,
+    headers TEXT,
+    body BLOB NOT NULL,
+    UNIQUE (unique_key)
+);
+CREATE INDEX IF NOT EXISTS jobs_due ON jobs (priority, due, id);
+CREATE TABLE IF NOT EXISTS dead_jobs (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    priority INTEGER NOT NULL DEFAULT 0,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    unique_key TEXT,
+    headers TEXT,
+    body BLOB NOT NULL
+);
+
+-- unique keys in groups, with dead_at
+CREATE TABLE IF NOT EXISTS jobs (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    queue TEXT NOT NULL,
+    priority INTEGER NOT NULL DEFAULT 0,
+    retry_after REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    processed_at REAL,
+    dead_at REAL,
+    partition_key TEXT,
+    unique_key TEXT,
+    headers TEXT,
+    payload BLOB NOT NULL,
+    UNIQUE (queue, unique_key)
+);
+CREATE INDEX IF NOT EXISTS jobs_due ON jobs (queue, priority, retry_after, id) WHERE processed_at IS NULL AND dead_at IS NULL;
+
+-- ordered
+CREATE TABLE IF NOT EXISTS jobs (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    headers TEXT,
+    body BLOB NOT NULL
+);
+CREATE INDEX IF NOT EXISTS jobs_due ON jobs (due, id);
+CREATE INDEX IF NOT EXISTS jobs_keys ON jobs (partition_key, id);
+CREATE INDEX IF NOT EXISTS jobs_in_work ON jobs (partition_key) WHERE locked_until IS NOT NULL;
+CREATE INDEX IF NOT EXISTS jobs_no_key ON jobs (partition_key, due, id) WHERE partition_key IS NULL;
+CREATE TABLE IF NOT EXISTS dead_jobs (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    headers TEXT,
+    body BLOB NOT NULL
+);
+
+-- ordered with groups and a long name
+CREATE TABLE IF NOT EXISTS jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    queue TEXT NOT NULL,
+    locked_until REAL,
+    processed_at REAL,
+    partition_key TEXT,
+    unique_key TEXT,
+    headers TEXT,
+    payload BLOB NOT NULL,
+    UNIQUE (queue, unique_key)
+);
+CREATE INDEX IF NOT EXISTS jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_due ON jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj (queue, id) WHERE processed_at IS NULL;
+CREATE INDEX IF NOT EXISTS jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_keys ON jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj (queue, partition_key, id) WHERE processed_at IS NULL;
+CREATE INDEX IF NOT EXISTS jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_in_work ON jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj (queue, partition_key) WHERE locked_until IS NOT NULL;
+
+-- standard inbox
+CREATE TABLE IF NOT EXISTS seen (
+    consumer TEXT NOT NULL,
+    message_id TEXT NOT NULL,
+    processed_at REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    PRIMARY KEY (consumer, message_id)
+) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS seen_age ON seen (processed_at);
+
+-- minimal inbox with a quoted name
+CREATE TABLE IF NOT EXISTS main."My inbox" (
+    user TEXT NOT NULL,
+    "select" TEXT NOT NULL,
+    PRIMARY KEY (user, "select")
+) WITHOUT ROWID;
+
 -- minimal outbox
 CREATE TABLE IF NOT EXISTS outbox (
     id INTEGER PRIMARY KEY AUTOINCREMENT,

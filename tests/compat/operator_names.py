@@ -1,0 +1,103 @@
+"""Print the names that dashboards, probes and scripts use: metrics, routes, the command's arguments and JSON keys.
+
+PYTHONPATH=path/to/release python tests/compat/operator_names.py > tests/compat/names/RELEASE.txt
+"""
+
+import json
+import signal
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import chdir
+
+import click
+import httpx
+import trio
+from click.testing import CliRunner
+from prometheus_client import CollectorRegistry
+
+from actors import Schedule, Subscription, open_runtime
+from actors.cli.commands import command
+from actors.monitoring.metrics import Metrics
+from actors.monitoring.status import StatusApp
+from links.sql import SqlBroker, Table
+from settlement import DeadLetter, Policy
+
+JOBS = Table.standard("jobs", unique_key=True)
+ROUTES = ("/", "/live", "/ready", "/metrics", "/status.json")
+
+
+async def reject(delivery):
+    return DeadLetter("no stock")
+
+
+async def stop(delivery):
+    signal.raise_signal(signal.SIGTERM)
+
+
+def app(handler=stop) -> Subscription:
+    policy = Policy(max_attempts=2, dead_letter="dead_jobs", record_failure=True)
+    return Subscription(SqlBroker("sqlite:///db").queue(JOBS), handler, policy=policy)
+
+
+def keys(prefix: str, value: object) -> Iterator[str]:
+    if isinstance(value, list):
+        for each in value:
+            yield from keys(prefix, each)
+    elif isinstance(value, dict):
+        for key, each in value.items():
+            yield f"{prefix} {key}"
+            yield from keys(f"{prefix} {key}", each)
+
+
+def arguments(prefix: str, parent: click.Command) -> Iterator[str]:
+    for each in parent.params:
+        kind = "flag" if getattr(each, "is_flag", False) else each.param_type_name
+        names = [*each.opts, *each.secondary_opts] if isinstance(each, click.Option) else [each.metavar]
+        yield from (f"{kind} {prefix} {name}" for name in names)
+    for name, child in getattr(parent, "commands", {}).items():
+        yield from arguments(f"{prefix} {name}", child)
+
+
+def output(name: str, *options: str) -> Iterator[str]:
+    result = CliRunner().invoke(command, [*name.split(), "__main__:app", "--json", *options], catch_exceptions=False)
+    for prefix, text in ((name, result.stdout), ("diagnostics", result.stderr)):
+        yield from keys(f"key {prefix}:", [json.loads(line) for line in text.splitlines()])
+
+
+async def monitored() -> list[str]:
+    registry, subscription = CollectorRegistry(), app(reject)
+    metrics, publisher = Metrics(registry=registry), subscription.source.broker.publisher(JOBS)
+    status = StatusApp(metrics=metrics, depth_interval=0.01)
+    schedules = [Schedule("yearly", 366 * 86400, publisher)]
+    client = httpx.AsyncClient(transport=httpx.ASGITransport(status), base_url="http://localhost")
+    async with client, open_runtime(subscription, schedules=schedules, instruments=[metrics, status]) as runtime:
+        await publisher.publish(b"dead")
+        await runtime.wait_for("jobs", dead_lettered=1, within=30)
+        with trio.fail_after(30):
+            while not all(family.samples for family in registry.collect()):  # the queues are being counted
+                await trio.sleep(0.01)
+        names = [
+            f"{family.type} {sample.name} {sorted(sample.labels)} {sample.labels.get('status', '')}".rstrip()
+            for family in registry.collect()
+            for sample in family.samples
+        ]
+        for route in ROUTES:
+            response = await client.get(route)
+            kind = response.headers["content-type"].partition(";")[0]
+            names.append(f"route {route} {response.status_code} {kind}")
+            names += keys(f"key {route}:", response.json() if kind == "application/json" else None)
+    return names
+
+
+def main() -> None:
+    with tempfile.TemporaryDirectory() as folder, chdir(folder):
+        names = {*arguments("trio-settlement", command), *output("check"), *output("create"), *trio.run(monitored)}
+        for line in (["stats"], ["dead list"], ["dead show", "1"], ["dead delete", "--dry-run"], ["dead replay"]):
+            names.update(output(*line))
+        names.update(output("run"))  # until it handles the replayed message
+    sys.stdout.writelines(f"{name}\n" for name in sorted(names))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,21 @@
+"""The metrics, routes, command-line arguments and JSON keys of each recorded release still exist."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.programs import ROOT
+
+HERE = Path(__file__).parent
+
+
+@pytest.mark.sqlite
+def test_no_released_name_is_lost() -> None:
+    program = [sys.executable, HERE / "operator_names.py"]
+    current = subprocess.check_output(program, env={**os.environ, "PYTHONPATH": str(ROOT)}, text=True, timeout=100)
+    released = {line for path in (HERE / "names").glob("*.txt") for line in path.read_text().splitlines()}
+    assert released
+    assert released - set(current.splitlines()) == set()
