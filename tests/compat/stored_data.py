@@ -1,4 +1,4 @@
-"""Have a release write queue rows, outbox records and stored delays to SQLite, and dump the database as SQL.
+"""Have a release write each kind of data that it stores to SQLite, and dump the database as SQL.
 
     PYTHONPATH=path/to/release python tests/compat/stored_data.py > tests/compat/data/RELEASE.sql
 
@@ -6,7 +6,8 @@ Run it with the clock set to the past, as tests/compat/README.md shows.
 Never regenerate the dump of a release with newer code. The tests import the table descriptions from here.
 
 Format 1 is what 3d93e6e writes. Format 2, from e3fbd54, adds standard tables, `dead_at`, failure records, outbox
-receipts and the broker of a stored delay.
+receipts and the broker of a stored delay. Format 3, from 7aeceff, adds inbox records, the ids that `forward` makes,
+unique keys, priorities, ordered tables and schedule ticks.
 """
 
 import sqlite3
@@ -15,13 +16,16 @@ import tempfile
 from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
+from uuid import UUID
 
 import attrs
 import trio
 
+import actors
+import links.sql
 from actors import Subscription, connected, open_runtime
 from links.memory import MemoryBroker
-from links.sql import Outbox, OutboxTable, SqlBroker, Table, insert
+from links.sql import Outbox, OutboxTable, SqlBroker, Table, forward, insert
 from settlement import Ack, DeadLetter, Policy, Retry, RetryAfter, Stored
 
 HEADERS = {"text": "grüße".encode(), "binary": b"\xff\x00\xfe", "empty": b"", "json": b'{"base64": "AA=="}'}
@@ -169,10 +173,94 @@ async def write_owned_delays(url: str, database: sqlite3.Connection) -> None:
         await runtime.wait_for("orders", delayed=1)
 
 
+# --- format 3
+
+INBOX_IDS = {b"text": "Grüße \N{GRINNING FACE} ", b"bytes": "ü".encode(), b"integer": 7, b"UUID": UUID(int=0xABC)}
+FAR_AHEAD = datetime(2200, 1, 1, tzinfo=UTC)
+
+
+def job_table(name: str) -> Table[bytes]:
+    return Table.standard(name, priority=True, unique_key=True)
+
+
+def billed(broker: SqlBroker, handler, consumer: str = "billing"):
+    """Put a handler behind the inbox. A message's id is its header `event-id`, or else its entry in `INBOX_IDS`."""
+    inbox = links.sql.Inbox(links.sql.InboxTable.standard("seen"), broker)
+    return inbox.tracked(
+        handler, consumer=consumer, id=lambda each: each.headers.get("event-id") or INBOX_IDS[each.body]
+    )
+
+
+def schedules(publisher) -> list:
+    """Return schedules whose next ticks are the same on any day before `FAR_AHEAD`."""
+
+    class Distant(actors.Schedule):
+        def next_tick(self, after):
+            return super().next_tick(max(after, FAR_AHEAD))
+
+    return [
+        Distant("report", "0 3 * * *", publisher, lambda tick: tick.isoformat().encode(), zone="Europe/Berlin"),
+        Distant("poll", 7000.5, publisher, BINARY, HEADERS, priority=1),
+    ]
+
+
+async def write_inbox_records(url: str, database: sqlite3.Connection) -> None:
+    async def handler(delivery):
+        return None
+
+    async def relay(delivery):
+        await forward(memory.publisher("payments"), id_header="event-id")(delivery)
+        return RetryAfter(60.0)  # the row stays, as after a crash
+
+    broker, memory, table = SqlBroker(url), MemoryBroker(), Table.standard("outgoing")
+    await broker.create(table)
+    await broker.create(links.sql.InboxTable.standard("seen"))
+    memory.fill("payments", list(INBOX_IDS))
+    payments = Subscription(memory.queue("payments"), billed(broker, handler))
+    async with open_runtime(payments, Subscription(broker.queue(table), relay)) as runtime:
+        await broker.publisher(table).publish(BINARY, HEADERS, key="k")
+        await runtime.wait_for("payments", acked=len(INBOX_IDS) + 1)
+
+
+async def write_keys_and_priorities(url: str, database: sqlite3.Connection) -> None:
+    broker = SqlBroker(url)
+    keyed, ranked = broker.publisher(job_table("keyed")), broker.publisher(job_table("ranked"))
+    await broker.create(keyed.table)
+    await broker.create(ranked.table)
+    async with connected(broker):
+        await keyed.publish_unique("Kept \N{SNOWMAN}", BINARY, HEADERS, key="k")
+        await keyed.replace("replaced", b"old", due=FAR_AHEAD)
+        for body, priority in ((b"last", 5), (b"second", None), (b"first", -1), (b"third", 0)):
+            await ranked.publish(body, priority=priority)
+    insert(database, keyed.table, b"unwanted", unique_key="cancelled")
+    database.commit()
+
+
+async def write_ordered_rows(url: str, database: sqlite3.Connection) -> None:
+    async def handler(delivery):
+        return RetryAfter(60.0 if delivery.key == "a" else CENTURY)
+
+    broker, table = SqlBroker(url), Table.standard("postings", ordered=True)
+    await broker.create(table)
+    async with open_runtime(Subscription(broker.queue(table), handler)) as runtime:
+        for body in ("b1", "b2", "a1", "a2", "a3"):
+            await broker.publisher(table).publish(body.encode(), key=body[0])
+        await runtime.wait_for("postings", delayed=2)
+
+
+async def write_ticks(url: str, database: sqlite3.Connection) -> None:
+    broker, table = SqlBroker(url), job_table("ticks")
+    await broker.create(table)
+    async with open_runtime(schedules=schedules(broker.publisher(table))):
+        await until(lambda: database.execute("SELECT count(*) FROM ticks").fetchall() == [(2,)])
+
+
 def main() -> None:
     writers = [write_queue_rows, write_outbox_records, write_stored_delays]
     if hasattr(Table, "standard"):
         writers += [write_failure_records, write_receipts, write_owned_delays]
+    if hasattr(links.sql, "Inbox"):
+        writers += [write_inbox_records, write_keys_and_priorities, write_ordered_rows, write_ticks]
     with tempfile.TemporaryDirectory() as folder, closing(sqlite3.connect(Path(folder, "db"))) as database:
         for write in writers:
             trio.run(write, f"sqlite:///{folder}/db", database)

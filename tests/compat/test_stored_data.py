@@ -11,19 +11,24 @@ import pytest
 from actors import Subscription, connected, open_runtime
 from actors.admin import DeadLetters
 from links.memory import MemoryBroker
-from links.sql import Outbox, OutboxPublisher, SqlBroker
+from links.sql import Outbox, OutboxPublisher, SqlBroker, Table, forward
 from settlement import Delivery, FailFast, Letter, Policy, Stored
 from tests.compat.stored_data import (
     BINARY,
     DEAD_JOBS,
     DELAYS,
+    FAR_AHEAD,
     HEADERS,
+    INBOX_IDS,
     JOBS,
     OUTBOX,
     OWNED_DELAYS,
     REASON,
     RECEIPTS,
+    billed,
     consumers,
+    job_table,
+    schedules,
     standard_queues,
     until,
 )
@@ -34,6 +39,7 @@ STRICT = Policy(on_undecodable=FailFast())
 OUTBOX_ID = "x-ruststream-outbox-id"
 DUMPS = {path.stem: path for path in sorted((Path(__file__).parent / "data").glob("*.sql"))}
 format_2 = pytest.mark.parametrize("database", [name for name in DUMPS if name != "3d93e6e"], indirect=True)
+format_3 = pytest.mark.parametrize("database", sorted(DUMPS.keys() - {"3d93e6e", "e3fbd54"}), indirect=True)
 
 
 @pytest.fixture(params=DUMPS)
@@ -202,3 +208,75 @@ async def test_a_stored_delay_goes_only_to_its_broker(
         headers, key, attempt = (await consume(source(identity), 1))[BINARY]
     assert HEADERS.items() <= headers.items()
     assert (key, attempt) == ("k", 2)
+
+
+@format_3
+@pytest.mark.parametrize(("consumer", "expected"), [("billing", [b"new"]), ("audit", [*INBOX_IDS, b"new", BINARY])])
+async def test_only_the_consumer_with_an_inbox_record_skips_a_message(
+    consumer: str, expected: list[bytes], broker: SqlBroker
+) -> None:
+    """The last message is a row that the release has forwarded, but not finished."""
+    handled = []
+
+    async def handler(delivery: Delivery[bytes]) -> None:
+        handled.append(delivery.body)
+
+    memory = MemoryBroker()
+    memory.fill("payments", [*INBOX_IDS, Letter(b"new", {"event-id": b"8"})])
+    relay = forward(memory.publisher("payments"), id_header="event-id")
+    async with open_runtime(
+        Subscription(memory.queue("payments"), billed(broker, handler, consumer)),
+        Subscription(broker.queue(Table.standard("outgoing")), relay),
+    ) as runtime:
+        await until(lambda: runtime.ledger("payments").acked == len(INBOX_IDS) + 2)
+    assert handled == expected
+
+
+@format_3
+async def test_unique_keys(broker: SqlBroker, database: sqlite3.Connection) -> None:
+    publisher = broker.publisher(job_table("keyed"))
+    async with connected(broker):
+        assert not await publisher.publish_unique("Kept \N{SNOWMAN}", b"duplicate")
+        await publisher.replace("replaced", b"new")
+        assert await publisher.cancel("cancelled")
+    assert await consume(broker.queue(publisher.table), 2) == {BINARY: (HEADERS, "k", 1), b"new": ({}, None, 1)}
+    assert database.execute("SELECT body FROM keyed").fetchall() == []
+
+
+@format_3
+async def test_priorities(broker: SqlBroker) -> None:
+    table = job_table("ranked")
+    async with connected(broker):
+        await broker.publisher(table).publish(b"new", priority=1)
+    assert list(await consume(broker.queue(table), 5)) == [b"first", b"second", b"third", b"new", b"last"]
+
+
+@format_3
+async def test_order_by_key(broker: SqlBroker, database: sqlite3.Connection, caplog: pytest.LogCaptureFixture) -> None:
+    """The first row of each key was retried, and so is due after the others. That of "b" is not due yet."""
+    seen = await consume(broker.queue(Table.standard("postings", ordered=True)), 3)
+    assert list(seen.items()) == [(b"a1", ({}, "a", 2)), (b"a2", ({}, "a", 1)), (b"a3", ({}, "a", 1))]
+    assert database.execute("SELECT body FROM postings ORDER BY id").fetchall() == [(b"b1",), (b"b2",)]
+    assert "index" not in caplog.text.lower()
+
+
+@format_3
+async def test_a_stored_tick_is_not_doubled(broker: SqlBroker, database: sqlite3.Connection) -> None:
+    publisher, offered = broker.publisher(job_table("ticks")), []
+    publish_ahead = publisher.publish_ahead
+
+    async def noting(unique_key: str, message: Letter, due: Any) -> bool:
+        written = await publish_ahead(unique_key, message, due)
+        offered.append(due)
+        return written
+
+    publisher.publish_ahead = noting
+    async with open_runtime(schedules=schedules(publisher)):
+        await until(lambda: sum(due > FAR_AHEAD for due in offered) >= 2)
+    assert database.execute("SELECT count(*) FROM ticks").fetchone() == (2,)
+    with database:
+        database.execute("UPDATE ticks SET due = 0")
+    assert await consume(broker.queue(publisher.table), 2) == {
+        b"2200-01-01T03:00:00+01:00": ({}, None, 1),
+        BINARY: (HEADERS, None, 1),
+    }
