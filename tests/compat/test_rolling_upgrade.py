@@ -1,6 +1,6 @@
 """A worker process of a release and a current one share a table, as they do during a rolling upgrade.
 
-The latest release runs on every database. Unless `--long` is given, earlier ones run only on SQLite.
+Releases before the latest run only under `--long`.
 """
 
 import itertools
@@ -17,18 +17,27 @@ from typing import Any
 
 import pytest
 
-from links.sql import Table
+from links.sql import InboxTable, Table
 from tests.compat.worker import TIMEOUT
 from tests.support.outbox_fixtures import RECORDS, RecordTables
 from tests.support.programs import ROOT
 from tests.support.releases import unpack
-from tests.support.sql_databases import SERVERS, add_keyed, set_to_past, uncommitted, url_of, variants
+from tests.support.sql_databases import (
+    SERVERS,
+    add_keyed,
+    dialect_of,
+    run_script,
+    set_to_past,
+    uncommitted,
+    url_of,
+    variants,
+)
 from tests.support.sql_variants import Backend
 from tests.support.sqlite_fixtures import until
 
 pytestmark = pytest.mark.servers
 
-RELEASES = ("3d93e6e", "e3fbd54")
+RELEASES = ("3d93e6e", "e3fbd54", "7aeceff")
 SEVERAL_POLLS = 0.2
 
 
@@ -36,7 +45,7 @@ def pairs(databases: list[Any], releases: tuple[str, ...] = RELEASES) -> pytest.
     """Parametrize the fixtures `backend` and `release`."""
     cases = []
     for release, each in itertools.product(releases, databases):
-        long = release != RELEASES[-1] and not each.values[0].startswith("sqlite")
+        long = release != RELEASES[-1]
         cases.append(pytest.param(*each.values, release, marks=[*each.marks, *[pytest.mark.long] * long]))
     return pytest.mark.parametrize(("backend", "release"), cases, indirect=["backend"])
 
@@ -47,6 +56,7 @@ def backends(*strategies: str, **where: tuple[str, ...]) -> pytest.MarkDecorator
 
 each_shared_backend = pairs([*variants("lease", "row lock"), *variants("advisory", on=SERVERS)])
 format_2 = pairs(variants("lease", long=SERVERS), RELEASES[1:])
+format_3 = pairs(variants("lease", long=SERVERS), RELEASES[2:])
 each_order = pytest.mark.parametrize("workers", ["release first", "current first"], indirect=True)
 
 
@@ -299,3 +309,99 @@ def test_the_other_version_sends_a_stored_delay_only_to_its_broker(
     set_to_past(backend, due)
     second.consume_amqp(url=url, identity="shop")
     assert second.next() == ["a", 2]
+
+
+@each_order
+@pairs(variants("lease", long=("mariadb", "mysql")), RELEASES[2:])
+@pytest.mark.parametrize("source", ["memory", "table"])
+async def test_a_message_published_twice_takes_effect_once_in_a_shared_inbox(
+    source: str, backend: Backend, workers: list[WorkerProcess]
+) -> None:
+    """The second worker gets its copy of "0" while the first has not committed."""
+    first, second = workers
+    url, bodies = url_of(backend), [str(number) for number in range(10)]
+    run_script(backend, InboxTable.standard("seen").ddl(dialect_of(backend)))
+    backend.run("CREATE TABLE effects (number integer)")
+    for worker in workers:
+        worker.consume_once(url=url, bodies=bodies if source == "memory" else None)
+    if source == "table":
+        first.publisher(url=url, options={}, calls=[["publish", {"body": body}] for body in sorted(bodies * 2)])
+    first.unpause()
+    assert first.next() == ["0", 1]
+    second.unpause()
+    assert second.next(within=SEVERAL_POLLS) is None
+    for worker in workers:
+        worker.resume()
+    await until(lambda: first.acked() + second.acked() == 2 * len(bodies), TIMEOUT)
+    assert [str(number) for (number,) in backend.run("SELECT number FROM effects ORDER BY number")] == bodies
+
+
+@each_order
+@format_3
+def test_unique_keys_and_priorities_carry_across_versions(backend: Backend, workers: list[WorkerProcess]) -> None:
+    first, second = workers
+    tasks = {"url": url_of(backend), "options": {"unique_key": True, "priority": True}}
+    keys = ["kept \N{SNOWMAN}", "replaced", "cancelled", "running"]
+    calls = [["publish_unique", {"unique_key": key, "body": key, "priority": -rank}] for rank, key in enumerate(keys)]
+    assert first.publisher(**tasks, calls=calls) == [True] * 4
+    assert second.publisher(**tasks, calls=calls) == [False] * 4
+    first.consume_tasks(**tasks)
+    assert first.next() == ["running", 1]
+    calls = [
+        ["cancel", {"unique_key": "cancelled"}],
+        ["cancel", {"unique_key": "running"}],
+        ["replace", {"unique_key": "replaced", "body": "new", "priority": 1}],
+        ["replace", {"unique_key": "running", "body": "again", "priority": -1}],
+    ]
+    assert second.publisher(**tasks, calls=calls) == [True, False, None, None]
+    first.resume()
+    assert [first.next()[0] for _ in range(3)] == ["again", keys[0], "new"]
+    first.stop()
+    assert not backend.run("SELECT id FROM tasks")
+
+
+@each_order
+@format_3
+def test_a_key_of_an_ordered_table_excludes_the_other_version(backend: Backend, workers: list[WorkerProcess]) -> None:
+    first, second = workers
+    tasks = {"url": url_of(backend), "options": {"ordered": True}}
+    first.publisher(**tasks, calls=[["publish", {"body": "a1", "key": "a"}]])
+    first.consume_tasks(**tasks)
+    assert first.next() == ["a1", 1]
+    second.publisher(**tasks, calls=[["publish", {"body": body, "key": body[0]}] for body in ("a2", "b1")])
+    second.consume_tasks(**tasks)
+    second.resume()
+    assert [second.next(), second.next(within=SEVERAL_POLLS)] == [["b1", 1], None]
+    first.stop()
+    assert second.next() == ["a2", 1]
+
+
+@each_order
+@format_3
+async def test_both_versions_publish_each_tick_once(backend: Backend, workers: list[WorkerProcess]) -> None:
+    def ticks() -> list[bytes]:
+        return [bytes(body) for (body,) in backend.run("SELECT body FROM tasks")]
+
+    async def three_more() -> None:
+        count = len(ticks())
+        await until(lambda: len(ticks()) >= count + 3, TIMEOUT)
+
+    for worker in workers:
+        worker.schedule(url=url_of(backend), every=0.1)
+    await three_more()
+    workers[0].stop()
+    await three_more()
+    published = ticks()
+    assert len(published) == len(set(published))
+
+
+@each_order
+@pairs(variants("lease", on=("sqlite",)), RELEASES[2:])
+def test_both_versions_forward_a_row_and_its_copies_with_one_id(backend: Backend, workers: list[WorkerProcess]) -> None:
+    first, second = workers
+    url, headers, ids = url_of(backend), {"kind": "sale"}, []
+    for name, (one, other) in {"outgoing": workers, "middle": (second, first), "last": workers}.items():
+        headers = one.forward(url=url, name=name, publish=headers)
+        backend.run(f"UPDATE {name} SET due = 0")  # noqa: S608 -- a constant
+        ids += [headers["event-id"], other.forward(url=url, name=name)["event-id"]]
+    assert ids == ids[:1] * 6

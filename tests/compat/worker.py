@@ -1,7 +1,7 @@
 """A SQL worker that runs on any release since 3d93e6e, selected by PYTHONPATH.
 
 It reads one call of a `Worker` method per line of JSON, and prints the result as a line of JSON.
-The methods for format 2 need e3fbd54 or later.
+The methods for format 2 need e3fbd54 or later, and those for format 3 need 7aeceff or later.
 """
 
 import json
@@ -13,12 +13,13 @@ from contextlib import AsyncExitStack
 import attrs
 import trio
 
+import actors
 import links.sql
 from actors import Subscription, connected, open_runtime
 from links.abc import Publisher
 from links.errors import LinkRefused
 from links.memory import MemoryBroker
-from links.sql import AdvisoryLock, Lease, Outbox, OutboxTable, RowLock, SqlBroker, Table
+from links.sql import AdvisoryLock, Lease, Outbox, OutboxTable, RowLock, SqlBroker, Table, forward, transaction
 from settlement import Ack, DeadLetter, Policy, Retry, RetryAfter, Stored
 
 TIMEOUT = 60.0
@@ -41,6 +42,7 @@ class Worker:
         self._resumed = trio.Event()
         self._retries, self._delay = 0, None
         self._calls = []
+        self._runtime = None
 
     async def location(self):
         return links.sql.__file__
@@ -143,6 +145,72 @@ class Worker:
         await self._stack.enter_async_context(open_runtime(subscription, close_timeout=30.0))
         for body in publish:
             await broker.publisher("orders").publish(body.encode())
+
+    # --- format 3
+
+    async def _create(self, url, name="tasks", **options):
+        """Create a standard table if it is missing, and return its publisher on a new broker."""
+        broker, table = SqlBroker(url, poll_interval=0.03), Table.standard(name, **options)
+        await broker.create(table)
+        return broker.publisher(table)
+
+    async def publisher(self, url, options, calls):
+        """Call the publisher of "tasks" with each `[method, keywords]`, and return the results."""
+        publisher, results = await self._create(url, **options), []
+        async with connected(publisher.broker):
+            for method, keywords in calls:
+                body = {"body": keywords["body"].encode()} if "body" in keywords else {}
+                results.append(await getattr(publisher, method)(**keywords | body))
+        return results
+
+    async def consume_tasks(self, url, options):
+        publisher = await self._create(url, **options)
+        subscription = Subscription(publisher.broker.queue(publisher.table, limit=1), self._handle)
+        await self._stack.enter_async_context(open_runtime(subscription, close_timeout=30.0))
+
+    async def schedule(self, url, every):
+        """Publish the time of each tick to "tasks"."""
+        publisher = await self._create(url, unique_key=True)
+        schedule = actors.Schedule("poll", every, publisher, lambda tick: tick.isoformat().encode())
+        await self._stack.enter_async_context(open_runtime(schedules=[schedule], close_timeout=30.0))
+
+    async def consume_once(self, url, bodies=None):
+        """Insert each body, or else each of the table "tasks", into `effects` behind an inbox. Start paused."""
+
+        async def book(delivery):
+            async with transaction(delivery) as connection:
+                await connection.execute(f"INSERT INTO effects VALUES ({int(delivery.body)})")  # noqa: S608 -- a number
+            return await self._handle(delivery)
+
+        tasks = await self._create(url)
+        broker, memory = tasks.broker, MemoryBroker()
+        source = memory.queue("tasks") if bodies else broker.queue(tasks.table, limit=1)
+        inbox = links.sql.Inbox(links.sql.InboxTable.standard("seen"), broker)
+        handler = inbox.tracked(book, consumer="billing", id=lambda delivery: delivery.body)
+        runtime = open_runtime(Subscription(source, handler), close_timeout=30.0)
+        self._runtime = await self._stack.enter_async_context(runtime)
+        self._runtime.pause("tasks")
+        memory.fill("tasks", [body.encode() for body in bodies or ()])
+
+    async def unpause(self):
+        self._runtime.resume("tasks")
+
+    async def acked(self):
+        return self._runtime.ledger("tasks").acked
+
+    async def forward(self, url, name, publish=None):
+        """Forward a table's row, but leave it there. Return the message's headers. `publish` has those of a new row."""
+
+        async def relay(delivery):
+            await forward(memory.publisher("out"), id_header="event-id")(delivery)
+            return RetryAfter(3600.0)
+
+        memory, publisher = MemoryBroker(), await self._create(url, name)
+        async with open_runtime(Subscription(publisher.broker.queue(publisher.table), relay)) as runtime:
+            if publish is not None:
+                await publisher.publish(b"a", {name: value.encode() for name, value in publish.items()}, key="k")
+            await runtime.wait_for(name, delayed=1, within=TIMEOUT)
+        return {name: value.decode() for name, value in memory.ready("out")[0].headers.items()}
 
     # --- reports
 

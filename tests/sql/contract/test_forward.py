@@ -160,6 +160,7 @@ def ids_of(messages: Sequence[Any]) -> list[bytes]:
     return [message.headers[ID] for message in messages]
 
 
+@pytest.mark.costly
 async def test_an_inbox_handles_follow_ups_that_have_their_causes_headers(tables: Any) -> None:
     broker, memory, seen, handled = tables.broker(), MemoryBroker(), InboxTable.standard("seen"), []
     await broker.create(seen)
