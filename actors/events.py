@@ -30,6 +30,7 @@ __all__ = [
     "Disconnected",
     "DrainBegan",
     "DrainStarted",
+    "DuplicateSkipped",
     "Event",
     "GivenUp",
     "HandlerErred",
@@ -135,6 +136,19 @@ class GivenUp:
 
 
 @attrs.frozen
+class DuplicateSkipped:
+    """An inbox or outbox has a record of a message, so it is about to be acknowledged without a call of the handler.
+
+    Attributes:
+        subscription: The subscription's name.
+        delivery: The duplicate.
+    """
+
+    subscription: str
+    delivery: Delivery[Any]
+
+
+@attrs.frozen
 class Degraded:
     """Something that a subscription needs is failing or stuck, such as its link, dead-letter queue or handlers.
 
@@ -187,6 +201,7 @@ Event: TypeAlias = (
     | HandlerRaised
     | NoticeIssued
     | GivenUp
+    | DuplicateSkipped
     | Degraded
     | Recovered
     | StateChanged

@@ -103,7 +103,7 @@ class RunningSubscription:
             self._breaker,
         )
         self._supervisor = Supervisor(name, dispatch, limits, subscription=name)
-        self._restarts = 0
+        self._restarts, self._outage_timeout = 0, limits.outage_timeout
         self._session: LinkActor | None = None
         self._gate: trio.Event | None = None
         self._loop_scope = trio.CancelScope()
@@ -118,7 +118,8 @@ class RunningSubscription:
         self._gate = startup.gate
         try:
             async with trio.open_nursery() as nursery:
-                PROBLEMS.set(problems := HandlerProblems(self.recorder, nursery))  # for this task and its handlers
+                problems = HandlerProblems(self.recorder, nursery, self._outage_timeout, lambda: self.paused)
+                PROBLEMS.set(problems)  # for this task and its handlers
                 nursery.start_soon(self._timer.run)
                 try:
                     with self._loop_scope:
@@ -325,4 +326,5 @@ class RunningSubscription:
             reason=cause.value,
             oldest_handler=None if session is None else session.oldest_handler,
             breaker=None if self._breaker is None else self._throttle.phase.value,
+            duplicates=self.recorder.duplicates,
         )

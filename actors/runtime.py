@@ -13,6 +13,7 @@ from typing import cast
 
 import trio
 
+from actors._middleware import with_middleware
 from actors.events import DrainStarted, EventDispatcher, Observer
 from actors.reporting.blocking import BlockingWatch
 from actors.reporting.health import Health, Problem, Statistics
@@ -153,9 +154,7 @@ class Runtime:
 
     def _wrapped(self, subscription: AnySubscription) -> AnySubscription:
         """Return the subscription, or a copy whose handler includes the middleware and instruments."""
-        handler: AnyHandler = subscription.handler
-        for middleware in reversed(subscription.middleware):
-            handler = partial(middleware, handler)
+        handler = with_middleware(subscription)
         for instrument in reversed(self._instruments):
             handler = instrument.wrap(subscription, handler)
         if handler is not subscription.handler:

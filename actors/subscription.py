@@ -159,7 +159,7 @@ class Subscription(Generic[T]):
         )
         limit = in_flight_limit(self)  # raises if the source cannot serve this concurrency
         for resource in resources_of(handler):
-            resource.review(source, limit, batches=False)
+            resource.review(source, limit, 1)
 
 
 @attrs.frozen(init=False, eq=False)
@@ -285,7 +285,7 @@ class BatchSubscription(Generic[T]):
             raise ValueError(f"isolate_failures must be True or False, not {isolate_failures!r}")
         limit = in_flight_limit(self)  # raises if the source cannot serve this concurrency
         for resource in resources_of(handler):
-            resource.review(source, limit, batches=True)
+            resource.review(source, limit, size)
 
 
 AnySubscription: TypeAlias = Subscription[Any] | BatchSubscription[Any]

@@ -33,7 +33,7 @@ import trio
 from links.background import in_background
 from links.cleanup import CleanupLimit as CleanupLimit  # noqa: PLC0414 -- for the runtime and the transports
 from links.cleanup import cleaning_up as cleaning_up  # noqa: PLC0414 -- the same
-from links.errors import NotConnected, SettlementError
+from links.errors import NotConnected, RolledBack, SettlementError
 from links.logs import log, log_fields
 from links.sharing import ConnectionState, SharedConnection
 from settlement.aliases import AttributeAlias, InheritsKeywordAliases, ShadowableAlias, keyword_aliases, link_overrides
@@ -121,6 +121,8 @@ class Received(Generic[R]):
             independently.
         interrupted: Whether a drain's grace period ended during the message's last attempt, or a later one.
         sent_with: Private state of the runtime, for a settlement that the broker has yet to confirm.
+        commits: Internal. Whether the handler has a transaction that ends with the settlement.
+        rolled_back: Private state of the runtime, for an `Ack` that the link has rolled back.
     """
 
     delivery: Delivery[R]
@@ -131,6 +133,8 @@ class Received(Generic[R]):
     claim: object = None
     interrupted: bool = False
     sent_with: Any = attrs.field(default=None, init=False, repr=False)
+    commits: bool = attrs.field(default=False, init=False, repr=False)
+    rolled_back: RolledBack | None = attrs.field(default=None, init=False, repr=False)
 
     @property
     def counts(self) -> bool:
@@ -318,7 +322,7 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
     def will_handle_again(self, received: Received[R]) -> None:
         """Note that a handler has failed, and will be called again for the same delivery. Does nothing by default.
 
-        The SQL lease link rolls back the handler's transaction here, and the Pub/Sub link stops counting `max_lease`.
+        The SQL links roll back the handler's transaction here, and the Pub/Sub link stops counting `max_lease`.
 
         Args:
             received: A delivery of a failed batch, or one that a `Breaker` keeps.
@@ -494,6 +498,10 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
             The plan, or None by default. The runtime then keeps the delivery, and calls the handler again later.
         """
         return None
+
+    def _guarded(self, handler: F) -> F:
+        """Wrap the handler, or a middleware, so that its writes are undone unless it acknowledges. For the runtime."""
+        return handler
 
     def identify(self, delivery: Delivery[Any]) -> Hashable:
         """Return a small value by which a `Breaker` recognizes a returning message; `Delivery.id` by default."""
@@ -1051,7 +1059,7 @@ def keep_open(broker: Broker) -> None:
 
 
 class Problems(Protocol):
-    """Internal. The operations that make a subscription degraded."""
+    """Internal. What the library's code inside a handler reports to its subscription."""
 
     def degrade(self, operation: str, reason: object, reporter: object) -> None:
         """Note that an operation is failing for `reporter`."""
@@ -1064,6 +1072,15 @@ class Problems(Protocol):
 
     def linger(self, operation: str, reason: object, seconds: float) -> None:
         """Note that it is failing for `seconds`, unless it recovers sooner. A reason that is known already is kept."""
+
+    def unavailable(self, operation: str, reason: object) -> None:
+        """Note that it has failed for lack of a connection. The runtime stops if that lasts for `outage_timeout`."""
+
+    def available(self, operation: str) -> None:
+        """Note that it has had a connection."""
+
+    def skipped(self, delivery: Delivery[Any]) -> None:
+        """Note that a duplicate is acknowledged without a call of the handler."""
 
 
 PROBLEMS: ContextVar[Problems | None] = ContextVar("problems", default=None)
@@ -1078,11 +1095,16 @@ class Resource(Hashable, Protocol):
         """The broker that has it."""
         ...
 
-    def review(self, source: Source[Any], limit: int, *, batches: bool) -> None:
-        """Raise `TypeError` or `ValueError` if it cannot serve a subscription with `limit` deliveries in flight."""
+    def review(self, source: Source[Any], limit: int, size: int) -> None:
+        """Raise `ValueError` if it cannot serve a subscription with `limit` deliveries in flight, `size` per call."""
 
     async def check(self) -> None:
         """Wait for the broker, and raise `LinkRefused` if the table is unsuitable. Cancellation: no effect."""
+
+
+def guarded(source: Source[Any], handler: F) -> F:
+    """Internal. See `Source._guarded`."""
+    return source._guarded(handler)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 def resources_of(handler: object) -> tuple[Resource, ...]:

@@ -111,6 +111,25 @@ class NotApplied(SettlementError):
     gone: bool = False
 
 
+class RolledBack(NotApplied):
+    """Internal. An `Ack` was rolled back with its handler's writes, so the delivery needs another outcome.
+
+    Attributes:
+        failure: The error for the policy, if the handler is at fault. Otherwise the message is postponed.
+        delay: The seconds for which to postpone it.
+    """
+
+    failure: Exception | None = None
+    delay: float = 1.0
+
+
+class Unavailable(Exception):
+    """Internal. Marks an error that a handler got from the library for lack of a connection.
+
+    The runtime postpones the message instead of asking the policy.
+    """
+
+
 class SettlementUnknown(SettlementError):
     """The settlement was sent but not confirmed, so the message may be redelivered."""
 

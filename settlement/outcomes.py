@@ -7,9 +7,9 @@ cancelled or the process died.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
-from typing import TypeAlias, TypeGuard
+from typing import TypeAlias, TypeGuard, cast
 
 import attrs
 
@@ -135,6 +135,12 @@ WAITED = RetryAfter(1.0, counted=False)
 By its identity, the runtime knows that it can postpone the message as a breaker does, which is free on every transport.
 """
 
+UNDONE = RetryAfter(1.0, counted=False)
+"""The outcome that replaces an `Ack` whose batch's transaction does not commit, because of another delivery.
+
+By its identity, the runtime knows that it must call the handler again, for this delivery alone.
+"""
+
 
 @attrs.frozen
 class Drop:
@@ -175,6 +181,18 @@ _OUTCOMES = frozenset({Ack, Retry, RetryAfter, Drop, DeadLetter})
 def is_outcome(value: object) -> TypeGuard[Outcome]:
     """Return whether `value` is an instance of one of the outcome classes. Subclasses do not count."""
     return type(value) in _OUTCOMES
+
+
+def is_ack(result: object) -> bool:
+    """Return whether a handler's result acknowledges all of its deliveries."""
+    return result is None or type(result) is Ack
+
+
+def per_delivery(result: object, count: int) -> Sequence[object]:
+    """Return a batch handler's result as a sequence, whose length is wrong if the handler's was."""
+    if not isinstance(result, Sequence) or isinstance(result, str | bytes):
+        return [result] * count
+    return cast("Sequence[object]", result)
 
 
 def no_outcome(value: object, name: str | None = None) -> TypeError:

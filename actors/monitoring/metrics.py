@@ -34,6 +34,7 @@ _BUCKETS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 
 _FAMILIES = {
     "received": ("counter", "Deliveries received."),
     "deliveries": ("counter", "Deliveries that reached a final status."),
+    "duplicates_skipped": ("counter", "Duplicates that an inbox or outbox acknowledged without calling the handler."),
     "copies_published": ("counter", "Retry copies that the broker confirmed."),
     "copies_lost": ("counter", "Retry copies that were lost at shutdown."),
     "link_restarts": ("counter", "Restarts of the link after a failure."),
@@ -165,6 +166,7 @@ class Metrics(Instrument, Collector):
         yield "received", "_total", {}, ledger.received
         for status in (each.name.lower() for each in FinalStatus):
             yield "deliveries", "_total", {"status": status}, getattr(ledger, status)
+        yield "duplicates_skipped", "_total", {}, statistics.duplicates
         yield "copies_published", "_total", {}, ledger.published
         yield "copies_lost", "_total", {}, ledger.lost
         yield "link_restarts", "_total", {}, statistics.restarts

@@ -2,19 +2,34 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Final, NoReturn
+
 import trio
 
+from actors.errors import LinkGaveUp
 from actors.reporting.recorder import LedgerRecorder
 
 __all__ = ["HandlerProblems"]
+
+_STEADY: Final = 3.0
+"""The seconds without a failure after which a connection shows recovery. A full server refuses only some."""
+_FORGOTTEN: Final = 60.0
+"""The seconds after which an outage is over if nothing has been tried. It exceeds the time limit of connecting."""
 
 
 class HandlerProblems:
     """Passes reports to a subscription's recorder. The nursery times those that outlast their handler call."""
 
-    def __init__(self, recorder: LedgerRecorder, nursery: trio.Nursery) -> None:
+    def __init__(
+        self, recorder: LedgerRecorder, nursery: trio.Nursery, outage_timeout: float, paused: Callable[[], bool]
+    ) -> None:
         self.degrade, self.withdraw, self.recover = recorder.degrade, recorder.withdraw, recorder.recover
+        self.skipped = recorder.skipped
         self._recorder, self._nursery = recorder, nursery
+        self._outage_timeout, self._paused = outage_timeout, paused
+        self._outages: dict[str, tuple[float, float]] = {}
+        """For each operation that lacks connections, since when it has had none, and when it last failed."""
         self._timers: dict[str, trio.CancelScope] = {}
         self._closed = False
 
@@ -28,12 +43,42 @@ class HandlerProblems:
             self._nursery.start_soon(self._expire, operation)
         self._timers[operation].deadline = trio.current_time() + seconds
 
+    def unavailable(self, operation: str, reason: object) -> None:
+        """See `Problems.unavailable`."""
+        if self._closed:
+            return
+        now = trio.current_time()
+        since, latest = self._outages.get(operation, (now, now))
+        if self._paused() or now - latest > _FORGOTTEN:
+            since = now
+        self._outages[operation] = since, now
+        self.degrade(operation, reason, self)
+        self.linger(operation, reason, _FORGOTTEN)
+        if now - since > self._outage_timeout:
+            self._closed = True
+            why = f"{operation} has been impossible for {now - since:.0f} s (outage); last error: {reason}"
+            self._nursery.start_soon(self._give_up, why)
+
+    async def _give_up(self, why: str) -> NoReturn:
+        raise LinkGaveUp(self._recorder.subscription, why)
+
+    def available(self, operation: str) -> None:
+        """See `Problems.available`."""
+        if operation in self._outages:
+            now, (_, latest) = trio.current_time(), self._outages.pop(operation)
+            if now >= latest + _STEADY:
+                self.recover(operation)
+            elif operation in self._timers:
+                self._outages[operation] = now, latest
+                self._timers[operation].deadline = latest + _STEADY
+
     async def _expire(self, operation: str) -> None:
         try:
             with self._timers[operation]:
                 await trio.sleep_forever()
         finally:
             del self._timers[operation]
+            self._outages.pop(operation, None)
             self.withdraw(operation, self)
 
     def close(self) -> None:

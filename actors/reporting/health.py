@@ -72,6 +72,7 @@ class Statistics:
         reason: Why it is in that state. This is one of a few fixed texts, and never quotes an error.
         oldest_handler: The seconds for which the longest-running handler has run, or None if none is running.
         breaker: `"closed"`, `"open"`, `"probing"` or `"recovering"`, even during a pause. None without a `Breaker`.
+        duplicates: The deliveries that `Inbox.tracked` or `Outbox.tracked` has skipped, because they had a record.
     """
 
     attached: bool
@@ -85,6 +86,7 @@ class Statistics:
     reason: str = attrs.field(default="", eq=False)
     oldest_handler: float | None = attrs.field(default=None, eq=False)
     breaker: str | None = attrs.field(default=None, eq=False)
+    duplicates: int = attrs.field(default=0, eq=False)
 
     @property
     def in_flight(self) -> int:

@@ -12,7 +12,16 @@ from typing import Any
 
 import trio
 
-from actors.events import Degraded, EventDispatcher, GivenUp, HandlerRaised, NoticeIssued, Recorded, Recovered
+from actors.events import (
+    Degraded,
+    DuplicateSkipped,
+    EventDispatcher,
+    GivenUp,
+    HandlerRaised,
+    NoticeIssued,
+    Recorded,
+    Recovered,
+)
 from actors.reporting.rapid_retries import RapidRetries
 from links.abc import Received, log, log_fields
 from settlement.delivery import Delivery
@@ -53,6 +62,8 @@ class LedgerRecorder:
     def __init__(self, subscription: str, dispatch: EventDispatcher) -> None:
         self.subscription = subscription
         self.ledger = Ledger()
+        self.duplicates = 0
+        """How many deliveries an inbox or outbox has skipped."""
         self.rapid_retries = RapidRetries(subscription)
         self.degraded: dict[str, str] = {}
         """The latest error of each failing operation."""
@@ -96,6 +107,14 @@ class LedgerRecorder:
         """Report a handler's or decoder's exception, and the policy's response, to the observers."""
         if self._dispatch:
             self._dispatch(HandlerRaised(self.subscription, delivery, error, answer))
+
+    def skipped(self, delivery: Delivery[Any]) -> None:
+        """Count, log and report a duplicate."""
+        self.duplicates += 1
+        name = self.subscription
+        log.debug("%s: delivery %s is a duplicate, and is skipped", name, delivery.id, extra=log_fields(name, delivery))
+        if self._dispatch:
+            self._dispatch(DuplicateSkipped(name, delivery))
 
     def decided(self, delivery: Delivery[Any], plan: Plan[Any], ending: Ending, cause: Exception | None) -> None:
         """Log and report a plan that has a notice, or that drops or dead-letters the delivery."""

@@ -7,11 +7,12 @@ from typing import Any, cast
 
 from actors.session.collector import BatchCollector
 from actors.session.task_context import TaskContext
-from actors.session.worker import ACK, Handled, Worker, WorkerContext, describe
+from actors.session.worker import ACK, COMMITTING, Handled, Worker, WorkerContext, describe, lacks_connection
 from actors.subscription import BatchSubscription
 from links.abc import Received, Settlement, log, log_fields
+from links.errors import RolledBack
 from settlement.delivery import Delivery
-from settlement.outcomes import Ack, Retry, is_outcome, no_outcome
+from settlement.outcomes import SKIPPED, UNDONE, WAITED, Ack, Retry, is_ack, is_outcome, no_outcome, per_delivery
 from settlement.policy import Ending
 
 __all__ = ["BatchWorker"]
@@ -61,13 +62,36 @@ class BatchWorker(Worker):
             await self._apply_outcomes(undecodable)
             return
         result, failure = called
-        if failure is not None and self._isolates(held):
-            self._split(held, failure)
+        if failure is not None and (self._isolates(held) or (len(held) > 1 and lacks_connection(failure))):
+            self._split(held, "the handler failed", failure)
             await self._apply_outcomes(undecodable)
         elif undecodable or failure is not None or not (result is None or type(result) is Ack):
-            await self._apply_outcomes([*undecodable, *self._outcomes(held, result, failure)])
+            outcomes = self._outcomes(held, result) if failure is None else self._failed(held, failure)
+            if undone := [each.received for each in outcomes if each.ending is UNDONE]:
+                self._split(undone, "another delivery of the batch was not acknowledged, so nothing was committed")
+            await self._apply_outcomes([*undecodable, *(each for each in outcomes if each.ending is not UNDONE)])
         else:
             await self._acknowledge(held, result or ACK)
+        if rolled_back := [each for each in held if each.rolled_back is not None]:
+            await self._apply_outcomes(self._after_rollbacks(rolled_back))
+
+    def _after_rollbacks(self, batch: list[Received[Any]]) -> list[Handled]:
+        """Return the outcomes that replace acks. Deliveries that shared a transaction have the same verdict."""
+        shared: dict[RolledBack, list[Received[Any]]] = {}
+        for received in batch:
+            shared.setdefault(cast("RolledBack", received.rolled_back), []).append(received)
+        outcomes: list[Handled] = []
+        for verdict, members in shared.items():
+            if len(members) == 1:
+                outcomes += self._after_rollback(members[0])
+                continue
+            for received in members:
+                received.rolled_back = None
+            if verdict.failure is None or self._isolates(members):  # one row may be what refuses the ack
+                self._split(members, f"{COMMITTING} failed", verdict.failure or verdict)
+            else:
+                outcomes += self._apply_policy(self._policy.failed, members, verdict.failure, COMMITTING)
+        return outcomes
 
     async def _acknowledge(self, held: list[Received[Any]], ack: Ack) -> None:
         """Do what `_apply_outcomes` would, with fewer objects for each delivery."""
@@ -81,12 +105,12 @@ class BatchWorker(Worker):
     def _isolates(self, batch: Sequence[Received[Any]]) -> bool:
         return self._subscription.isolate_failures and len(batch) > 1
 
-    def _split(self, batch: list[Received[Any]], failure: Exception) -> None:
+    def _split(self, batch: list[Received[Any]], why: str, failure: Exception | None = None) -> None:
         """Return the deliveries of a failed batch to the backlog, each to be handled alone."""
         name = self._subscription.name
         log.warning(
-            "%s: the handler failed for %s; each is now handled alone, without using an attempt",
-            *(name, describe(batch)),
+            "%s: %s for %s; each is now handled alone, without using an attempt",
+            *(name, why, describe(batch)),
             exc_info=failure,
             extra=log_fields(name),
         )
@@ -97,29 +121,23 @@ class BatchWorker(Worker):
         if not isinstance(result, Sequence):
             return super()._acked(batch, result)
         results = cast("Sequence[object]", result)
-        return [each for each, one in zip(batch, results, strict=False) if one is None or type(one) is Ack]
+        return [each for each, one in zip(batch, results, strict=False) if is_ack(one) and one is not SKIPPED]
 
-    def _outcomes(self, held: list[Received[Any]], result: object, failure: Exception | None) -> list[Handled]:
-        """Return an outcome per delivery, asking the policy about those that failed. Raises `HandlerFailed`."""
-        results = [None] * len(held) if failure is not None else self._per_delivery(result, len(held))
-        invalid = [n for n, each in enumerate(results) if not (each is None or is_outcome(each))]
-        failed = dict.fromkeys(range(len(held)) if failure is not None else invalid)
+    def _outcomes(self, held: list[Received[Any]], result: object) -> list[Handled]:
+        """Return an outcome per delivery, asking the policy about invalid results. Raises `HandlerFailed`."""
+        results = self._per_delivery(result, len(held))
         outcomes = [
-            Handled(received, cast("Ending", each or ACK)) for received, each in zip(held, results, strict=True)
+            Handled(received, cast("Ending", each or ACK), spared=each is WAITED)
+            for received, each in zip(held, results, strict=True)
         ]
-        if failed:
-            name = self._subscription.name
-            error = failure if failure is not None else no_outcome(results[invalid[0]], name)
-            responses = self._apply_policy(self._policy.failed, [held[n] for n in failed], error)
-            for n, handled in zip(failed, responses, strict=True):
+        if invalid := [n for n, each in enumerate(results) if not (each is None or is_outcome(each))]:
+            error = no_outcome(results[invalid[0]], self._subscription.name)
+            for n, handled in zip(invalid, self._failed([held[n] for n in invalid], error), strict=True):
                 outcomes[n] = handled
         return outcomes
 
     def _per_delivery(self, result: object, count: int) -> Sequence[object]:
-        if not isinstance(result, Sequence) or isinstance(result, str | bytes):
-            return [result] * count
-        results = cast("Sequence[object]", result)
-        if len(results) == count:
+        if len(results := per_delivery(result, count)) == count:
             return results
         name = self._subscription.name
         log.error(

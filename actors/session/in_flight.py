@@ -8,6 +8,7 @@ its ledger entry. Only the methods of `InFlight` change a delivery's state:
 `start`, `hand_over`   A worker has it, then perhaps the pre-settlement or the retrier.
 `restart`              It is to be handled again, and counts as not started.
 `sending`              Its settlement is on the way to the broker.
+`roll_back`            The link has undone that settlement, and the worker must choose another.
 `sent`                 That settlement awaits confirmation, so the delivery is only counted.
 `ended` and the like   It has a final status. `close` ends whatever remains of the session.
 =====================  =====================================================================
@@ -25,6 +26,7 @@ from actors.messages import AwaitingConfirmation, Republish
 from actors.reporting.recorder import LedgerRecorder
 from actors.supervision.delay_timer import DelayTimer
 from links.abc import Link, Received, Settlement
+from links.errors import RolledBack
 from settlement.ledger import FinalStatus
 
 __all__ = ["Holder", "InFlight"]
@@ -202,6 +204,12 @@ class InFlight:
     def sending(self, settlement: Settlement) -> None:
         """Note that a settlement is about to be passed to the link."""
         self._states[settlement.received] = settlement
+
+    def roll_back(self, received: Received[Any], verdict: RolledBack) -> None:
+        """Return a delivery to the worker that waits for its commit."""
+        self._states[received], received.rolled_back = None, verdict
+        self._will_handle_again(received)
+        self.unblock_worker(received)
 
     def sent(self, status: FinalStatus, batch: Sequence[Received[Any]]) -> AwaitingConfirmation:
         """Note that settlements await confirmation, except for deliveries that the broker has revoked meanwhile."""

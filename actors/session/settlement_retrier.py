@@ -62,7 +62,8 @@ class SettlementRetrier:
             wait = min(wait, DRAIN_RETRY_DELAY)
         self._retries[received] = _Retry(settlement, trio.current_time() + wait, wait)
         self._in_flight.hand_over(received, self)
-        self._in_flight.unblock_worker(received)
+        if not received.commits:  # otherwise the worker is needed if the commit fails
+            self._in_flight.unblock_worker(received)
         self._recorder.degrade(OPERATION, error, self)
         self._wake()
         return wait

@@ -23,7 +23,7 @@ from actors.session.in_flight import InFlight
 from actors.session.settlement_retrier import SettlementRetrier
 from actors.supervision.drain import Drain
 from links.abc import Link, Received, Settlement, SettlementMode, log, log_fields
-from links.errors import AlreadySettled, LeaseLost, NotApplied, SettlementError, SettlementUnknown
+from links.errors import AlreadySettled, LeaseLost, NotApplied, RolledBack, SettlementError, SettlementUnknown
 from settlement.ledger import FinalStatus
 
 __all__ = ["Settler"]
@@ -153,6 +153,8 @@ class Settler:
                 for settlement, verdict in zip(outgoing, verdicts, strict=True):
                     if verdict is None:
                         self._done(settlement, sent)
+                    elif isinstance(verdict, RolledBack):
+                        in_flight.roll_back(settlement.received, verdict)
                     else:
                         failures.append((settlement, verdict, self._failed(settlement, verdict, ended)))
                 self._warn(failures)

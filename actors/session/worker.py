@@ -32,10 +32,11 @@ from actors.subscription import AnySubscription, Subscription
 from actors.supervision.breaker import BreakerMember
 from actors.supervision.drain import Drain
 from links.abc import Received, Settlement, log, log_fields
+from links.errors import Unavailable
 from settlement.circuit import Charge
 from settlement.delivery import Delivery
 from settlement.failures import failure_of
-from settlement.groups import raise_bare
+from settlement.groups import leaves, raise_bare
 from settlement.ledger import FinalStatus
 from settlement.outcomes import SKIPPED, WAITED, Ack, DeadLetter, Drop, Retry, RetryAfter, is_outcome, no_outcome
 from settlement.plans import DelayIgnored, Plan, Wait, counted_anyway
@@ -51,6 +52,7 @@ _ALWAYS_VALID = frozenset({Ack, Retry, Drop})
 
 _UNDECODABLE = "it cannot be decoded: fix the decoder or the message, or change on_undecodable in the Policy"
 _SPARED = "the service may be down, so the message will be tried again without using an attempt"
+COMMITTING = "committing the handler's writes"
 _BROKEN_POLICY = "fix the Policy function (on_error, on_undecodable or failures) that raised or returned a wrong value"
 
 
@@ -237,6 +239,29 @@ class Worker:
         )
         return outcomes
 
+    def _failed(self, batch: Sequence[Received[Any]], error: Exception) -> list[Handled]:
+        """Return the outcomes for a handler's exception. Raises `HandlerFailed`."""
+        if lacks_connection(error):
+            return self._postponed(batch, WAITED.delay, leaves(error)[0])
+        return self._apply_policy(self._policy.failed, batch, error)
+
+    def _after_rollback(self, received: Received[Any]) -> list[Handled]:
+        """Return the outcome that replaces an `Ack` that the link has rolled back. Raises `HandlerFailed`."""
+        verdict, received.rolled_back = received.rolled_back, None
+        if verdict is None:
+            return []
+        if verdict.failure is None:
+            return self._postponed([received], verdict.delay, verdict)
+        return self._apply_policy(self._policy.failed, [received], verdict.failure, COMMITTING)
+
+    def _postponed(self, batch: Sequence[Received[Any]], delay: float, reason: object) -> list[Handled]:
+        log.warning(
+            "%s: %s will be tried again without using an attempt: %s",
+            *(self._subscription.name, describe(batch), reason),
+            extra=self._log_fields(batch),
+        )
+        return [Handled(received, RetryAfter(delay, counted=False), spared=True) for received in batch]
+
     def _after_breaker(self, received: Received[Any], answer: Answer) -> tuple[Answer, bool]:
         """Return the answer to an exception, and whether the breaker spares the delivery's attempt."""
         if self._breaker is None or (charge := self._charges.pop(received, None)) is None:
@@ -298,7 +323,8 @@ class Worker:
         if not ready:
             return []
         self._settler.submit(*ready)
-        events = [self._in_flight.unblocked(each.received) for each in ready] if self._awaits_settlement else []
+        awaited = ready if self._awaits_settlement else [each for each in ready if each.received.commits]
+        events = [self._in_flight.unblocked(each.received) for each in awaited]
         ready.clear()
         return events
 
@@ -516,7 +542,7 @@ class SingleWorker(Worker):
                 if type(ending) not in _ALWAYS_VALID and not (type(ending) is RetryAfter and ending.counted):
                     break
                 plan = decide(ending, received.delivery, policy)
-                if not (batched and plan.plain):
+                if not (batched and plan.plain) or received.commits:
                     break
                 self._settler.submit(Settlement(received, plan))
                 self._current = ()
@@ -553,8 +579,15 @@ class SingleWorker(Worker):
         if failure is None:
             handled = Handled(received, cast("Ending", result or ACK), None, plan, spared=result is WAITED)
         else:
-            (handled,) = self._apply_policy(self._policy.failed, [received], failure)
+            (handled,) = self._failed([received], failure)
         await self._apply_outcomes([handled])
+        if received.rolled_back is not None:
+            await self._apply_outcomes(self._after_rollback(received))
+
+
+def lacks_connection(error: Exception) -> bool:
+    """Return whether a handler has failed only because the library could not give it a connection."""
+    return all(isinstance(each, Unavailable) for each in leaves(error))
 
 
 def _consequences(outcomes: Sequence[Handled]) -> str:

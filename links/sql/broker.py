@@ -23,7 +23,7 @@ from links.sql.engine.tables import Purge
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue
 from links.sql.table import InboxTable, OutboxTable, Table, check_table
-from links.sql.transaction import SqlConnection, own_transaction
+from links.sql.transaction import SqlConnection, check_isolation, own_transaction
 from links.sql.urls import Url, dialect_for, url_text
 from settlement.aliases import ShadowableAlias
 from settlement.callables import sync_call_problem
@@ -163,7 +163,7 @@ class SqlBroker(Broker):
             raise ValueError(f"table {table.name!r} has no payload column; add your columns to its ddl() and run that")
         await create_tables(self._database.dialect, table)
 
-    def transaction(self) -> AbstractAsyncContextManager[SqlConnection]:
+    def transaction(self, *, isolation: str | None = None) -> AbstractAsyncContextManager[SqlConnection]:
         """Run an `async with` block in a transaction, which commits when the block ends. An exception rolls it back.
 
         For example::
@@ -174,13 +174,19 @@ class SqlBroker(Broker):
 
         The broker must be open, except in a handler, whose runtime opens it. The call waits its turn for one of
         `pool_size` connections, and waits while the database is unavailable. Use a cancel scope to limit the wait.
-        The isolation level is read committed. On SQLite, the block locks the whole database.
+        On SQLite, the block locks the whole database.
+
+        Args:
+            isolation: The isolation level: "read committed", which is the default, "repeatable read", "serializable"
+                or, except on PostgreSQL, "read uncommitted". SQLite's transactions are always serializable.
 
         Returns:
             A context manager that yields the connection. Using that after the block raises `TransactionUsageError`.
 
         Raises:
-            OperationFailed: The transaction could not commit, and nothing was written.
+            ValueError: The database has no such isolation level.
+            OperationFailed: The transaction could not commit, and nothing was written. The driver's error, such as a
+                serialization failure, is its `__cause__`.
             LinkBroken: The connection was lost during the commit, which may or may not have taken effect.
             TransactionUsageError: The block is nested in other transactions so that it could only deadlock, one of its
                 statements ended the transaction, or an `insert` was not awaited.
@@ -189,7 +195,8 @@ class SqlBroker(Broker):
         Cancellation:
             The transaction is rolled back. A commit that has begun may still take effect.
         """
-        return own_transaction(self._database)
+        check_isolation(self._database.dialect, isolation)
+        return own_transaction(self._database, isolation)
 
     def queue(
         self,

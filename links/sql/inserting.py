@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypedDict, Unpack
 import attrs
 
 from links.errors import TransactionUsageError
-from links.sql.connections import Awaited, Blocking
+from links.sql._connection_types import Awaited, Blocking
 from links.sql.engine.codec import dump_headers, name_of
 from links.sql.engine.explicit_ids import review_insert
 from links.sql.engine.inbox_ids import MessageId, Unstorable, as_text, text_problem

@@ -17,8 +17,8 @@ import trio
 
 from links.abc import Publisher, log
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused, OperationFailed, PublishNotAccepted
+from links.sql._connection_types import Awaited, Blocking
 from links.sql.broker import SqlBroker
-from links.sql.connections import Awaited, Blocking
 from links.sql.engine.codec import name_of
 from links.sql.engine.dialect import OutboxMutex
 from links.sql.engine.outbox_store import RECEIPTS, OutboxStore, Record, RecordContent, fingerprint_header

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Has
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from types import MappingProxyType
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import attrs
 import trio
@@ -20,13 +20,14 @@ from links.sql.engine.custom import check_custom
 from links.sql.engine.database import Connections, Database, LinkContext
 from links.sql.engine.dialect import Dialect, Store
 from links.sql.engine.executor import Call, Job
-from links.sql.engine.handler_tx import ClaimHandle, LinkPool, handle_of
+from links.sql.engine.handler_tx import ClaimHandle, guarded, handle_of
 from links.sql.engine.lease import LeaseStore
 from links.sql.engine.lease_link import LeaseLink
 from links.sql.engine.lock_holder import DedicatedHolder, LockHolder, SharedHolder
 from links.sql.engine.lock_link import LockLink
-from links.sql.engine.outages import Losses, uncounted
+from links.sql.engine.outages import Losses, held_for_a_pause, uncounted
 from links.sql.engine.polling import AUTOMATIC, PollSchedule
+from links.sql.engine.pool import TransactionPool
 from links.sql.engine.row_replay import publishable_row
 from links.sql.engine.session import Session, StatementFailed, caused_by
 from links.sql.engine.statements import QueueSpec
@@ -49,6 +50,7 @@ from settlement.plans import Plan, Publish, Step
 from settlement.policy import Ending, Policy, positive
 
 R = TypeVar("R")
+F = TypeVar("F", bound=Callable[..., Any])
 
 
 def _choose_strategy(dialect: Dialect, claim: sql.ClaimStrategy | None, table: Table[Any]) -> sql.ClaimStrategy:
@@ -173,6 +175,7 @@ class SqlQueue(Source[R]):
         self._prepared: PreparedQueue[Any] | None = None
         """The validated table of the latest link."""
         self._losses = Losses()
+        self._warned: set[str] = set()
         self._stores = False
         """Whether the rows are another transport's delayed messages."""
         self._facts = sql.Facts(
@@ -232,9 +235,20 @@ class SqlQueue(Source[R]):
             return attrs.evolve(plan, before=tuple(map(self._for_row_mode, plan.before)))
         return plan
 
-    def postpone(self, delivery: Delivery[Any], delay: float) -> Plan[sql.SettlementAction]:  # noqa: ARG002
+    def postpone(self, delivery: Delivery[Any], delay: float) -> Plan[sql.SettlementAction]:
         """Return the plan for `links.abc.Source.postpone`. A FIFO row gets no delay, which would reorder its group."""
-        return sql.postpone(delay if self._facts.has_retry_after and not self.table.fifo else 0.0)
+        if self._facts.has_retry_after and not self.table.fifo:
+            return sql.postpone(delay)
+        forgiven = type(handle := handle_of(delivery)) is ClaimHandle and handle.forgiven
+        return held_for_a_pause() if forgiven else sql.postpone(0.0)
+
+    def _guarded(self, handler: F) -> F:
+        return cast("F", guarded(handler))
+
+    def _first_warning(self, subject: str) -> bool:
+        first = subject not in self._warned
+        self._warned.add(subject)
+        return first
 
     def _for_row_mode(self, step: Step) -> Step:
         """Keep the types of a row's values if it is published to another table in row mode."""
@@ -444,14 +458,15 @@ class SqlQueue(Source[R]):
         await self._refuse_loop(spec, policy)
         await self.broker.until_up()  # last, because the connections may be replaced during any wait
         connections, store = database.connections, dialect.store(spec)
-        pool = LinkPool(dialect, limit)
         checking = CHECKING.get() is not None
         schedule = PollSchedule(self._poll_interval, None if checking else self._schedule, handover=self._stores)
         if not checking:
             self._schedule = schedule
         reader, waits = RowReader(self.table, self.name, policy), connections.claim_waits[self.table.name]
         context = LinkContext(
-            store.queue, connections, schedule, database.wake, reader, as_seconds(close_timeout), limit, waits
+            *(store.queue, connections, schedule, database.wake, reader, as_seconds(close_timeout), limit, waits),
+            size=size,
+            first_warning=self._first_warning,
         )
         async with AsyncExitStack() as stack:
             stack.enter_context(database.attached(store.queue, schedule))
@@ -461,12 +476,12 @@ class SqlQueue(Source[R]):
             self._prepared = store.queue
             link: LeaseLink[R] | LockLink[R]
             if isinstance(store, LeaseStore):
-                link = LeaseLink(context, store, pool, self._losses)
+                link = LeaseLink(context, store, self._losses)
             else:
                 new_holder: Callable[[], LockHolder] = partial(DedicatedHolder, dialect, store)
                 if dialect.single_writer and isinstance(store, AdvisoryStore):
-                    new_holder = partial(SharedHolder, connections.queues, store, pool)
-                link = LockLink(context, new_holder, lost, size)
+                    new_holder = partial(SharedHolder, connections.queues, store, TransactionPool(dialect))
+                link = LockLink(context, new_holder, lost)
                 if checking:
                     link.stop()  # or its slots would claim rows
                 await stack.enter_async_context(in_background(link.run))

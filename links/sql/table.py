@@ -11,7 +11,7 @@ from uuid import UUID
 
 import attrs
 
-from links.sql.connections import Awaited, Blocking, Fetching
+from links.sql._connection_types import Awaited, Blocking, Fetching
 from links.sql.ids import new_text_id
 from links.sql.times import NOW, TimeFormat, parse_format
 from settlement.aliases import AttributeAlias

@@ -4,18 +4,28 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
-from links.abc import keep_open, log, log_fields
-from links.errors import LinkBroken, OperationFailed, TransactionUsageError
+import trio
+
+from links.abc import PROBLEMS, keep_open, log, log_fields, require_trio
+from links.errors import LinkBroken, OperationFailed, TransactionUsageError, Unavailable
 from links.sql.engine.database import Database
-from links.sql.engine.handler_tx import transaction_handle
-from links.sql.engine.pool import PooledTransaction, let_go
+from links.sql.engine.dialect import Dialect
+from links.sql.engine.handler_tx import ClaimHandle, InboxTransaction, batch_of, handle_of, transaction_handle
+from links.sql.engine.pool import PooledTransaction, held, let_go
 from links.sql.engine.runner import BlockScoped
-from links.sql.engine.session import SessionError, StatementFailed
+from links.sql.engine.session import SessionError, WritesFailed
+from links.sql.engine.writes import End, Transaction, moment
 from settlement.delivery import Delivery
+from settlement.sql import ISOLATIONS
 
-_UNAWAITED = "insert(…) or Outbox.record(…) was never awaited and wrote nothing; await it inside the transaction block"
+_BEGINNING = "beginning a handler transaction"
+_UNAWAITED = "insert(…) or record(…) was never awaited and wrote nothing; await it inside the transaction block"
+
+
+class NoConnection(OperationFailed, Unavailable):
+    """A handler transaction could not begin."""
 
 
 class SqlConnection(Protocol):
@@ -46,25 +56,30 @@ class SqlConnection(Protocol):
 
 
 @asynccontextmanager
-async def transaction(delivery: Delivery[Any]) -> AsyncGenerator[Any, None]:
+async def transaction(delivery: Delivery[Any] | Sequence[Delivery[Any]]) -> AsyncGenerator[Any, None]:
     """Give a handler a connection whose writes commit together with the delivery's `Ack`.
 
-    Leaving the block does not commit. The writes commit when the row is acknowledged, in the same transaction. Any
-    other outcome, an exception or a cancellation rolls them back::
+    Leaving the block does not commit. Its writes commit exactly when the block ended normally and the handler returned
+    `Ack` or None::
 
         async def ship(delivery: Delivery[bytes]) -> Outcome:
             async with links.sql.transaction(delivery) as connection:
                 await connection.execute("INSERT INTO shipments (body) VALUES (%s)", [delivery.body])
             return Ack()
 
-    In a handler that `Inbox.tracked` wraps, this is the inbox's transaction, whatever the delivery's transport.
+    An exception or a cancellation that leaves a block undoes that block. Earlier blocks stay, and the handler may open
+    another. If the writes cannot commit, as when they break a deferred constraint, the policy gets the driver's error.
+
+    Given a batch, or a part of one, this is one transaction for the whole batch, which commits only if all of its
+    deliveries are acknowledged. In a handler that `Inbox.tracked` wraps, it is the inbox's transaction, whatever the
+    transport.
 
     The connection is a `SqlConnection`. What else it can do depends on the database:
 
     * On PostgreSQL it is a `psycopg.AsyncConnection`. Use `connection.transaction()` for savepoints. `commit`,
       `rollback` and `close` raise `TransactionUsageError`.
     * On MySQL and MariaDB `await execute(statement, parameters)` returns a list of rows.
-      Avoid DDL, which commits implicitly. A deadlock rolls back all writes, and the message is redelivered.
+      Avoid DDL, which commits implicitly. A deadlock rolls back all blocks.
     * On SQLite `execute` does the same. The whole database is locked from the start of the first block until
       settlement, so the subscription must have `concurrency=1`.
 
@@ -73,36 +88,98 @@ async def transaction(delivery: Delivery[Any]) -> AsyncGenerator[Any, None]:
     settlement fails with `TransactionEnded` and the delivery's final status is unknown.
 
     Args:
-        delivery: The delivery that the handler received.
+        delivery: The delivery or the batch that the handler received.
 
     Yields:
         The connection. Using it after the block raises `TransactionUsageError`.
 
     Raises:
-        ValueError: The delivery has neither a SQL queue nor an inbox, is part of a batch claimed with `RowLock` or
-            `AdvisoryLock`, or is from a SQLite subscription that allows several deliveries in flight.
+        TypeError: `delivery` is neither a delivery nor a list of them.
+        ValueError: The delivery has neither a SQL queue nor an inbox, is one of a batch claimed with `RowLock` or
+            `AdvisoryLock`, or is from a SQLite subscription that allows other deliveries in flight.
         TransactionUsageError: The delivery is no longer in flight, or already has an open block. Also raised at the
-            end of the block if an `insert` or `Outbox.record` on the connection was not awaited.
-        OperationFailed: No connection could be opened, or a SQLite database stayed locked for 10 seconds.
+            end of the block if an `insert` or a `record` on the connection was not awaited.
+        OperationFailed: No connection could be opened, or a SQLite database stayed locked for 10 seconds. If the
+            handler lets this error through, the message is postponed without using an attempt. Also raised if the
+            transaction has lost its connection.
+        Exception: The driver's error that has aborted or rolled back the transaction in an earlier block.
 
     Cancellation:
-        If the handler is cancelled, its writes are rolled back and the delivery stays unsettled.
+        The block is undone. If the handler is cancelled, so are all others, and the delivery stays unsettled.
     """
-    handle = transaction_handle(delivery)
-    if handle is None:
+    require_trio("transaction(delivery)")
+    since = moment()
+    first, handle, current = await enter_block(delivery)
+    connection = current.connection
+    try:
+        try:
+            yield connection
+        finally:
+            if forgotten := _close_unawaited(connection):  # the block may be ending with an exception that is caught
+                log.error("%s: delivery %s: %s", first.source, first.id, _UNAWAITED, extra=log_fields(None, first))
+        if forgotten:
+            raise TransactionUsageError(_UNAWAITED)
+    except BaseException as error:
+        connection.end()
+        current.undo_since(since)
+        if isinstance(error, Exception) and current.connection is connection:
+            await current.undo_now()  # noqa: ASYNC102, ASYNC120 -- after a cancellation, it is undone later
+        raise
+    finally:
+        handle.owner.exit_block(current)
+
+
+def _claim_of(argument: object) -> tuple[Delivery[Any], ClaimHandle, Sequence[ClaimHandle] | None]:
+    """Return a delivery of `transaction`'s argument, its handle and, for a batch, those of all of its deliveries."""
+    given = cast("Sequence[object]", argument) if isinstance(argument, list | tuple) else [argument]
+    if not all(isinstance(each, Delivery) for each in given):
+        raise TypeError(f"transaction() needs the handler's delivery or batch, not {type(argument).__name__}")
+    if not (deliveries := cast("Sequence[Delivery[Any]]", given)):
+        raise ValueError("transaction() was given an empty list; pass the handler's whole batch")
+    first = deliveries[0]
+    if (handle := transaction_handle(first)) is None:
         raise ValueError(
-            f"delivery {delivery.id} of {delivery.source!r} has no transaction: it did not come from a SQL queue "
+            f"delivery {first.id} of {first.source!r} has no transaction: it did not come from a SQL queue "
             "table; wrap the handler with Inbox.tracked(…), or use broker.transaction()"
         )
-    connection = await handle.enter_block(delivery)
+    if given is not argument or isinstance(handle.owner, InboxTransaction):
+        return first, handle, None
+    batch: list[Any] = [*map(handle_of, batch_of(first) or deliveries)]
+    if not {*map(id, batch)}.issuperset(id(handle_of(each)) for each in deliveries):
+        raise ValueError(f"{first.source!r}: transaction(batch) was given deliveries of several handler calls")
+    if any(getattr(each, "transaction", None) is not handle.transaction for each in batch):
+        raise TransactionUsageError(
+            f"{first.source!r}: transaction(batch) cannot begin, because transaction(delivery) has given one of its "
+            "deliveries a transaction of its own; use only transaction(batch)"
+        )
+    return first, handle, batch
+
+
+async def enter_block(argument: object) -> tuple[Delivery[Any], ClaimHandle, Transaction]:
+    """Open a block, and report whether a connection can be had. Raises as `transaction`. Cancellation: none is open."""
+    delivery, handle, batch = _claim_of(argument)
+    begins = handle.transaction is None or not (handle.transaction.is_open or handle.transaction.entered)
+    problems = PROBLEMS.get() if begins else None
     try:
-        yield connection
-    finally:
-        handle.owner.exit_block(handle)
-        if forgotten := _close_unawaited(connection):  # the block may be ending with an exception that is caught
-            log.error("%s: delivery %s: %s", delivery.source, delivery.id, _UNAWAITED, extra=log_fields(None, delivery))
-    if forgotten:
-        raise TransactionUsageError(_UNAWAITED)
+        current = await handle.owner.enter_block(delivery, batch)
+    except SessionError as error:
+        if isinstance(error, WritesFailed) and error.__cause__ is not None:
+            raise error.__cause__ from None
+        if not begins:
+            raise OperationFailed(f"the handler transaction cannot go on: {error}") from error.__cause__
+        for each in batch or [handle]:
+            each.forgiven = True
+        if problems is not None:
+            problems.unavailable(_BEGINNING, error)
+        raise NoConnection(f"cannot begin the handler transaction: {error}") from error.__cause__
+    if problems is not None:
+        problems.available(_BEGINNING)
+    if handle.callbacks is None:
+        for each in batch or [handle]:
+            each.callbacks, each.forgiven = [], False
+    if isinstance(current, PooledTransaction) and current.dialect.single_writer and current not in held():
+        current.hold()
+    return delivery, handle, current
 
 
 def _close_unawaited(connection: BlockScoped) -> bool:
@@ -111,17 +188,26 @@ def _close_unawaited(connection: BlockScoped) -> bool:
     return bool(forgotten)
 
 
+def check_isolation(dialect: Dialect, isolation: str | None) -> None:
+    """Raise `ValueError` unless a database has this level. SQLite's transactions satisfy all of them."""
+    if isolation is not None and isolation not in (levels := dialect.isolation_levels or ISOLATIONS):
+        known = ", ".join(map(repr, levels))
+        raise ValueError(f"isolation must be one of {known} on {dialect.title}, not {isolation!r}")
+
+
 @asynccontextmanager
-async def own_transaction(database: Database) -> AsyncGenerator[SqlConnection, None]:
+async def own_transaction(database: Database, isolation: str | None) -> AsyncGenerator[SqlConnection, None]:
     """See `SqlBroker.transaction`."""
-    current, name = PooledTransaction(database.pool), database.dialect.name
+    current, name = PooledTransaction(database.pool, isolation), database.dialect.name
     keep_open(database.broker)
     try:
         try:
             await database.patiently(current.begin, "broker.transaction()")
         except SessionError as error:
             raise OperationFailed(f"{name}: cannot begin a transaction: {error}") from error.__cause__
-        connection, token = current.connection(), current.hold()
+        current.in_block = True
+        await current.enter()
+        connection, token = current.connection, current.hold()
         try:
             try:
                 yield connection
@@ -132,7 +218,7 @@ async def own_transaction(database: Database) -> AsyncGenerator[SqlConnection, N
             if forgotten:
                 raise TransactionUsageError(_UNAWAITED)
         except Exception:
-            await current.rollback()  # noqa: ASYNC120 -- a cancellation rolls back too
+            await current.finish(keep=False)  # noqa: ASYNC120 -- a cancellation rolls back too
             raise
         await _commit(current, name)
     finally:
@@ -140,18 +226,18 @@ async def own_transaction(database: Database) -> AsyncGenerator[SqlConnection, N
 
 
 async def _commit(current: PooledTransaction, name: str) -> None:
-    if current.is_lost:
+    await trio.lowlevel.checkpoint_if_cancelled()
+    end, error = await current.finish(keep=True)
+    if end is End.LOST:
         raise OperationFailed(f"{name}: the connection was lost before COMMIT; nothing was written, so try again")
-    try:
-        intact = await current.commit()
-    except StatementFailed as error:
+    if end in (End.FAILED, End.REFUSED):
         raise OperationFailed(f"{name}: cannot commit: {error}; nothing was written") from error.__cause__
-    except SessionError as error:
+    if end is End.UNKNOWN:
         raise LinkBroken(
             f"{name}: the connection was lost during COMMIT: {error}; the writes may or may not have been committed, "
             "so look for them before repeating them"
         ) from error.__cause__
-    if not intact:
+    if end is End.BY_HANDLER:
         raise TransactionUsageError(
             f"{name}: a statement ended the transaction, so some of its writes may be committed; do not run statements "
             "that commit or roll back, such as DDL on MySQL, inside broker.transaction()"

@@ -4,7 +4,7 @@ import pytest
 import sqlalchemy
 import sqlalchemy.orm
 
-from actors import Subscription, open_runtime
+from actors import BatchSubscription, Subscription, open_runtime
 from links.sql import insert_statement, transaction
 from tests.support.manual_pages import Page, statements
 from tests.support.outbox_fixtures import BOTH, made
@@ -25,6 +25,19 @@ def tables(dialect, tmp_path, request):
 @pytest.mark.servers
 def test_example_commits_only_the_acknowledged_attempt(database, tmp_path):
     assert PAGE.run(tmp_path, database) == "[('a lamp', 2)]\n"
+
+
+@pytest.mark.postgres
+@pytest.mark.servers
+@pytest.mark.parametrize("dialect", ["postgresql"])
+async def test_a_batch_commits_in_one_transaction(tables):
+    tables.run("CREATE TABLE shipments (item text, attempt integer)")
+    tables.run("INSERT INTO orders (body) VALUES ('a'), ('b')")
+    page = PAGE.load()
+    queue = tables.broker().queue(page["ORDERS"])
+    async with open_runtime(BatchSubscription(queue, page["ship_all"], size=2, wait=5)) as runtime:
+        await runtime.wait_for("orders", acked=2, within=30)
+    assert tables.run("SELECT count(*), count(DISTINCT xmin::text) FROM shipments") == [(2, 1)]
 
 
 @pytest.mark.parametrize("dialect", BOTH)

@@ -20,11 +20,8 @@ WITH_BUG = """
 import sys
 sys.path.insert(0, {root!r})
 from examples import own_table
-from links.sql.engine.lock_holder import DedicatedHolder
-settle = DedicatedHolder.settle
-async def roll_back(self, actions, rest, *, keep, then):
-    return await settle(self, actions, rest, keep=False, then=then)
-DedicatedHolder.settle = roll_back
+from links.sql.engine.writes import Transaction
+Transaction.has_writes = False
 sys.exit(own_table.main(sys.argv[1:]))
 """
 

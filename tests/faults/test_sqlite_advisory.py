@@ -113,7 +113,7 @@ class World(SqliteWorld, LockWorld):
 
     def holder_of(self, delivery: Delivery[bytes]) -> Any:
         """Return the claim."""
-        return delivery._handle  # pyright: ignore[reportPrivateUsage] -- no public accessor
+        return delivery._handle.owner.claim  # pyright: ignore[reportPrivateUsage] -- no public accessor
 
     def is_excused(self, item: WorkItem) -> bool:
         """A key is freed before its handler ends only if the runtime is cancelled, which stops both concurrently."""

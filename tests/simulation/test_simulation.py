@@ -14,6 +14,7 @@ from links.abc import Depth
 from links.errors import LinkRefused
 from links.sql.engine.handler_tx import InboxTransaction
 from links.sql.engine.inbox_store import InboxStore
+from links.sql.engine.writes import Transaction
 from settlement import FinalStatus, OutgoingMessage
 from settlement.memory import Accept, PutBack
 from settlement.plans import Plan
@@ -189,23 +190,23 @@ def test_a_planted_bug_is_found_in_an_outage(check: str, monkeypatch: pytest.Mon
     assert play(History(0, 2, steps), [check]).check == check
 
 
-async def no_record(_store: object, _id: str, session: Any) -> bool:
+async def no_record(_store: object, ids: Any, session: Any) -> list[str]:
     await session.enter_handler()
-    return True
+    return [*ids]
 
 
-async def commit_nothing(transaction: InboxTransaction) -> bool:
-    return await transaction.rollback()
+async def commit_nothing(transaction: InboxTransaction, *, keep: bool) -> Any:
+    return await Transaction.finish(transaction, keep=False)
 
 
-async def commit_anyway(transaction: InboxTransaction) -> bool:
-    return await transaction.commit()
+async def commit_anyway(transaction: InboxTransaction, *, keep: bool) -> Any:
+    return await Transaction.finish(transaction, keep=True)
 
 
 PLANTED_IN_INBOX = {
     "a_write_commits_at_most_once": (InboxStore, "record", no_record),
-    "an_acknowledged_message_has_its_write": (InboxTransaction, "commit", commit_nothing),
-    "only_an_ack_commits_a_write": (InboxTransaction, "rollback", commit_anyway),
+    "an_acknowledged_message_has_its_write": (InboxTransaction, "finish", commit_nothing),
+    "only_an_ack_commits_a_write": (InboxTransaction, "finish", commit_anyway),
     "records_agree_with_the_writes": (InboxStore, "record", no_record),
 }
 

@@ -186,6 +186,15 @@ class AdvisoryClaim(LockClaim):
         await self._session.rollback()
         await self._unlock([*self._keys], everything=True)
 
+    async def resume(self, over: Sequence[ClaimedRow], rest: Sequence[ClaimedRow]) -> Sequence[ClaimedRow]:
+        if self._session.transaction_failed:  # otherwise the settlement joins it, before a handler's SET takes effect
+            await self._session.rollback()
+        if over:
+            await self._unlock([row.id for row in over])
+        if not rest:
+            await self._session.clean()
+        return rest if self._session.closed else ()
+
     async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
         await self._session.rollback()
         uncounted = [row for row, counts in rows.items() if not counts or row in self._gave_up]
@@ -246,12 +255,11 @@ class AdvisoryClaim(LockClaim):
             first, since = next(iter(self._lock_waits.items()))
             if time.monotonic() > since + TIMING.statement / 2:  # a wait for each part would exceed the time limit
                 return first
-        session, kept = self._session, self._kept_since is not None
-        checked = self._queue.statements.schema.suppresses_writes or (kept and self._store.ack_needs_row)
+        session, checked = self._session, self._queue.statements.schema.suppresses_writes
         try:
             await self._shorten_waits()
             if batchable(actions) and not checked and "lock" not in self._queue.spec.custom:
-                await self._commit_and_unlock(actions, kept=kept)
+                await self._commit_and_unlock(actions)
             else:
                 if not session.in_transaction:
                     await session.batch(session.begin)
@@ -261,7 +269,6 @@ class AdvisoryClaim(LockClaim):
             failure = error
         else:
             return None
-        self._kept_since = None
         await session.rollback()
         if actions.keys() <= self.verdicts.keys():
             return None
@@ -272,7 +279,7 @@ class AdvisoryClaim(LockClaim):
             self._lock_waits[verdict] = time.monotonic()
         return verdict
 
-    async def _commit_and_unlock(self, actions: Actions, *, kept: bool) -> None:
+    async def _commit_and_unlock(self, actions: Actions) -> None:
         """Settle in one round trip."""
         statements: Statements[Any] = self._queue.statements
         writes = {row: each for row, action in actions.items() for each in statements.settlements([(row.id, action)])}
@@ -282,5 +289,5 @@ class AdvisoryClaim(LockClaim):
         if not _all_true(unlocked):
             self._session.close()
         for row, result in zip(writes, written, strict=True):
-            if not result.rowcount and not kept:
+            if not result.rowcount:
                 self.verdicts[row] = lock_lost(LOCK_RELEASED, NoRowsAffected(ROW_DELETED))

@@ -18,11 +18,11 @@ from links.sql.engine.codec import RowReader
 from links.sql.engine.dialect import Consumers, Dialect, Wake
 from links.sql.engine.executor import Call, Executor, Job, WriterMutex
 from links.sql.engine.look_ahead import LookAhead
-from links.sql.engine.outages import is_contention, is_passing
+from links.sql.engine.outages import Refusals, is_contention, is_passing
 from links.sql.engine.polling import PollSchedule
 from links.sql.engine.pool import TransactionPool, self_deadlock
 from links.sql.engine.publish import TableWriter
-from links.sql.engine.session import Operation, Session, SessionError
+from links.sql.engine.session import Disconnected, Operation, Session, SessionError
 from links.sql.engine.statements import QueueSpec
 from links.sql.engine.tables import PreparedQueue
 from links.sql.engine.timing import TIMING, backoff, jitter
@@ -132,12 +132,12 @@ class Connections:
                 executor.abort(deadline)
 
     async def until_broken(
-        self, queue: PreparedQueue[Any], link: Link[Any], waiting: Callable[[], set[Any]]
+        self, queue: PreparedQueue[Any], link: Link[Any], waiting: Callable[[], set[Any]], refusals: Refusals
     ) -> NoReturn:
         """Wait until links must close, and raise `ConnectionBroken` with the reason. Cancellation: no effect.
 
         Meanwhile, report the link as degraded while one of the operations that it is `waiting` for does not end, or
-        while its queue has a `slowdown`.
+        while its queue has a `slowdown`, and let its `refusals` expire.
         """
         spec, previous, stalled_for, slowdown = queue.spec, set[Any](), 0, None
         try:
@@ -152,6 +152,7 @@ class Connections:
                     link.degraded(_WAITING, None)
                 if queue.slowdown != slowdown:
                     link.degraded(_REMOVING, slowdown := queue.slowdown)
+                refusals.expire(trio.current_time())
         finally:
             if stalled_for and not (self._closing.is_set() or waiting()):
                 link.degraded(_WAITING, None)
@@ -180,6 +181,10 @@ class LinkContext(NamedTuple):
     close_timeout: float
     limit: int
     waits: ClaimWaits
+    size: int = 1
+    """The most deliveries of one handler call."""
+    first_warning: Callable[[str], bool] = bool
+    """Returns whether the queue has not warned of a subject yet, on this link or an earlier one."""
 
     @property
     def spec(self) -> QueueSpec:
@@ -270,14 +275,18 @@ class Database:
                 if not is_contention(failure) or trio.current_time() >= started + TIMING.statement:
                     if problems is not None:
                         problems.degrade(doing, failure, reporter)
+                        if isinstance(failure, Disconnected):
+                            problems.unavailable(doing, failure)
                     elif not reported:
                         log.warning("%s: %s is waiting for the database: %s", self.dialect.name, doing, failure)
                     reported = True
                     with suppress(OperationFailed):  # like `probe`, but the next attempt waits for the reconnection
                         await self.call(_ping, doing)
                 await trio.sleep(jitter(pause := backoff(pause, 0.05, TIMING.reconnect_interval)))
-            if problems is not None and reported:
-                problems.recover(doing)
+            if problems is not None:
+                problems.available(doing)
+                if reported:
+                    problems.recover(doing)
         finally:
             if problems is not None and reported:
                 problems.withdraw(doing, reporter)

@@ -1,76 +1,53 @@
-"""Handler transactions that run on a connection of their own, separately from the row's claim.
+"""Connects deliveries to the transactions of their handlers, whatever the claim strategy.
 
-The row is not locked unless the handler locks it, so its lease is still renewed. The ack is applied in the handler's
-transaction: the writes commit only with it, and anything uncertain is rolled back.
+The writes of a block commit exactly when the block ended normally and the handler returned `Ack`. `guarded` undoes
+those of a call that did not, so a link commits whatever writes remain together with their deliveries' acks.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
-from typing import Any, Final, Protocol, TypeAlias, TypeVar
+from contextvars import ContextVar
+from functools import partial, wraps
+from typing import Any, Final, Protocol, TypeAlias, TypeVar, cast
 
 import trio
 
-from links.abc import Settlement, Verdict, log, log_fields
-from links.errors import (
-    LeaseLost,
-    LinkError,
-    NotApplied,
-    OperationFailed,
-    SettlementUnknown,
-    TransactionUsageError,
-)
+from links.abc import Received, Settlement, Verdict, log, log_fields
+from links.errors import LeaseLost, OperationFailed, RolledBack, TransactionUsageError
 from links.sql.engine.dialect import Dialect
-from links.sql.engine.lease import RESULT_UNKNOWN
-from links.sql.engine.locks import WRITES_DISCARDED, is_lock_wait, lock_lost, transaction_ended, unconfirmed
+from links.sql.engine.locks import lock_lost, transaction_ended, unconfirmed
+from links.sql.engine.outages import Refusals
 from links.sql.engine.polling import SettleDeadline
 from links.sql.engine.pool import PooledTransaction, TransactionPool, held, let_go
-from links.sql.engine.session import (
-    Disconnected,
-    Failure,
-    Session,
-    SessionError,
-    Statement,
-    StatementFailed,
-    TimedOut,
-    caused_by,
-)
+from links.sql.engine.session import caused_by
+from links.sql.engine.writes import End, Finished, Transaction, moment
 from links.sql.table import Table
 from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
+from settlement.outcomes import UNDONE, Ack, is_ack, per_delivery
 
 T = TypeVar("T")
 Callback: TypeAlias = Callable[[FinalStatus], Awaitable[None]]
-_ROLLED_BACK: Final = "the handler's writes were rolled back"
-_SAVEPOINT: Final = "SAVEPOINT settling"
+Handler: TypeAlias = Callable[[Any], Awaitable[Any]]
+ROLLED_BACK: Final = "the handler's writes were rolled back"
+INCOMPLETE: Final = Finished(End.REFUSED, OperationFailed("the transaction cannot commit with all of its deliveries"))
+_BATCH: Final = ContextVar[Sequence[Delivery[Any]]]("batch", default=())
 
 
 class ClaimHandle:
     """Connects a delivery to its claim. A later claim of the same row has another handle."""
 
-    __slots__ = ("callbacks", "forgiven", "owner", "row_id", "unfinished_record")
+    __slots__ = ("callbacks", "forgiven", "owner", "row_id", "transaction")
 
     def __init__(self, owner: TransactionOwner, row_id: Any = None) -> None:
         self.owner, self.row_id = owner, row_id
+        self.transaction: Transaction | None = None
+        """It stays after an early end, so that the delivery is not acknowledged without its writes."""
         self.callbacks: list[tuple[Callback, str]] | None = None
         """See `after_transaction`. None until the handler begins a transaction."""
         self.forgiven = False
         """Whether the database has failed the handler's transaction, so that a retry uses no attempt."""
-        self.unfinished_record = False
-        """Whether the transaction has an inbox record whose handler has not returned `Ack`."""
-
-    async def enter_block(self, delivery: Delivery[Any]) -> Any:
-        """See `TransactionOwner.enter_block`."""
-        try:
-            connection = await self.owner.enter_block(delivery, self)
-        except OperationFailed:
-            self.forgiven = self.forgiven or self.callbacks is None  # no statement of the handler can be the cause
-            raise
-        if self.callbacks is None:
-            self.callbacks, self.forgiven = [], False
-        return connection
 
 
 class TransactionOwner(Protocol):
@@ -86,12 +63,20 @@ class TransactionOwner(Protocol):
         """The table that has a row for each delivery."""
         ...
 
-    async def enter_block(self, delivery: Delivery[Any], handle: ClaimHandle) -> Any:
-        """Return the handler's connection. Raises as `links.sql.transaction`. Cancellation: no block is open."""
+    @property
+    def isolation(self) -> str | None:
+        """The level of the transactions, if not read committed."""
         ...
 
-    def exit_block(self, handle: ClaimHandle) -> None:
-        """Invalidate the handler's connection, if it has one."""
+    async def enter_block(self, delivery: Delivery[Any], batch: Sequence[ClaimHandle] | None) -> Transaction:
+        """Open a block in a delivery's transaction. If it has none, begin one, which `batch` shares if it is given.
+
+        Raises `SessionError`, or as `links.sql.transaction` does. Cancellation: no block is open.
+        """
+        ...
+
+    def exit_block(self, current: Transaction) -> None:
+        """End the block that `enter_block` has opened."""
         ...
 
     def is_settling(self, handle: ClaimHandle) -> bool:
@@ -104,6 +89,12 @@ def handle_of(delivery: Delivery[Any]) -> Any:
     return delivery._handle  # noqa: SLF001 # pyright: ignore[reportPrivateUsage] -- the transport's own handle
 
 
+def attach(members: Sequence[Received[Any]], current: Transaction | None) -> None:
+    """Make a transaction that of some deliveries, or with None let them be settled without one."""
+    for received in members:
+        handle_of(received.delivery).transaction, received.commits = current, current is not None
+
+
 def not_in_flight(delivery: Delivery[Any]) -> TransactionUsageError:
     """Return the error for a transaction that is requested too late."""
     return TransactionUsageError(
@@ -112,69 +103,140 @@ def not_in_flight(delivery: Delivery[Any]) -> TransactionUsageError:
     )
 
 
-def block_already_open(delivery: Delivery[Any]) -> TransactionUsageError:
-    """Return the error for nested or concurrent blocks."""
-    return TransactionUsageError(
-        f"{delivery.source!r}: delivery {delivery.id} already has an open transaction(delivery) block; use that "
-        "block's connection"
-    )
+def reserve_block(current: Transaction, delivery: Delivery[Any]) -> None:
+    """Set `in_block`. Raises `TransactionUsageError` for nested or concurrent blocks."""
+    if current.in_block:
+        raise TransactionUsageError(
+            f"{delivery.source!r}: delivery {delivery.id} already has an open transaction(delivery) block; use that "
+            "block's connection"
+        )
+    current.in_block = True
 
 
-def check_one_delivery(dialect: Dialect, limit: int) -> None:
-    """Raise `ValueError` if a handler transaction would keep a link's other deliveries from being settled."""
-    if dialect.single_writer and limit != 1:
+def check_one_call(dialect: Dialect, limit: int, size: int) -> None:
+    """Raise `ValueError` if a transaction for `size` deliveries would keep a link's others from being settled."""
+    if dialect.single_writer and limit > size:
         raise ValueError(
-            f"transaction(delivery) locks the whole {dialect.title} database, so only one delivery may be in "
-            f"flight, but this subscription allows {limit}; use a Subscription with concurrency=1 and a "
+            f"transaction(…) locks the whole {dialect.title} database, so only one delivery, or one batch that shares "
+            f"transaction(batch), may be in flight, but this subscription allows {limit}; use concurrency=1 and a "
             "queue without limit="
         )
 
 
-class LinkPool(TransactionPool):
-    """The connections for the handlers of a link that has at most `limit` deliveries in flight."""
+# --- handler calls
 
-    def __init__(self, dialect: Dialect, limit: int) -> None:
-        super().__init__(dialect)
-        self.limit = limit
+
+def guarded(handler: Handler) -> Handler:
+    """Wrap a handler, so that the writes of a call are undone unless it returns `Ack`, whatever its caller does."""
+
+    @wraps(handler, updated=())
+    async def call(argument: Any) -> Any:
+        if not isinstance(argument, Delivery):
+            return await _call_with_batch(handler, argument)
+        delivery: Delivery[Any] = argument  # pyright: ignore[reportUnknownVariableType] -- any message
+        since = moment()
+        try:
+            result = await handler(argument)
+        except BaseException:
+            _undo(delivery, since, failed=True)
+            raise
+        if result is not None and type(result) is not Ack:
+            _undo(delivery, since)
+        return result
+
+    return call
+
+
+async def _call_with_batch(handler: Handler, argument: Any) -> Any:
+    """If the writes of a whole batch are undone, replace its acks with `UNDONE`."""
+    given = cast("Sequence[object]", argument) if isinstance(argument, list | tuple) else ()
+    if not (batch := cast("list[Delivery[Any]]", [each for each in given if isinstance(each, Delivery)])):
+        return await handler(argument)  # middleware passes something of its own
+    token, since = _BATCH.set(batch_of(batch[0]) or batch), moment()
+    try:
+        result = await handler(argument)
+    except BaseException:
+        for delivery in batch:
+            _undo(delivery, since, failed=True)
+        raise
+    finally:
+        _BATCH.reset(token)
+    if is_ack(result):
+        return result
+    results = [*per_delivery(result, len(batch))]
+    undone = {_undo(each, since) for n, each in enumerate(batch) if n >= len(results) or not is_ack(results[n])}
+    undone.discard(None)
+    for n, each in enumerate(batch[: len(results)] if undone else ()):
+        if is_ack(results[n]) and getattr(handle_of(each), "transaction", None) in undone:
+            results[n] = UNDONE
+    return results if any(each is UNDONE for each in results) else result
+
+
+def _undo(delivery: Delivery[Any], since: int, *, failed: bool = False) -> Transaction | None:
+    """Return the delivery's transaction if it had writes to undo."""
+    if type(handle := handle_of(delivery)) is not ClaimHandle or handle.transaction is None:
+        return None
+    if failed and handle.callbacks:
+        handle.callbacks.clear()
+    return handle.transaction if handle.transaction.undo_since(since) else None
+
+
+def batch_of(delivery: Delivery[Any]) -> Sequence[Delivery[Any]]:
+    """In a batch handler of a SQL queue, return the whole batch to which a delivery belongs."""
+    batch, handle = _BATCH.get(), handle_of(delivery)
+    return batch if any(handle_of(each) is handle for each in batch) else ()
+
+
+# --- inboxes
+
+
+def _identity(delivery: Delivery[Any]) -> tuple[str, str, int]:
+    """Middleware may have replaced a delivery's message."""
+    return delivery.source, delivery.id, id(handle_of(delivery))
 
 
 class InboxTransaction(PooledTransaction):
-    """The transaction that an inbox has begun for a delivery. It is its own `TransactionOwner`."""
+    """The transaction that an inbox has begun for a delivery or a batch. It is its own `TransactionOwner`."""
 
-    def __init__(self, pool: TransactionPool, table: Table[Any], delivery: Delivery[Any]) -> None:
-        super().__init__(pool)
-        self.dialect, self.table, self._delivery = pool.dialect, table, delivery
+    def __init__(
+        self, pool: TransactionPool, isolation: str | None, table: Table[Any], deliveries: Sequence[Delivery[Any]]
+    ) -> None:
+        super().__init__(pool, isolation)
+        self.table, self._deliveries = table, {*map(_identity, deliveries)}
         self._handling = False
         self._callbacks: list[tuple[Callback, str]] = []
 
-    async def call(self, handler: Callable[[Delivery[Any]], Awaitable[T]]) -> T:
-        """Call a handler, in which `transaction(delivery)` uses this transaction. Cancellation: call `abort`."""
+    async def call(self, handler: Callable[[], Awaitable[T]]) -> T:
+        """Call a handler, in which `transaction` uses this transaction. Cancellation: call `abort`."""
         token, self._handling = self.hold(), True
         try:
-            return await handler(self._delivery)
+            return await handler()
         finally:
             self._handling = False
-            self.exit()
+            self.cut_short()
             let_go(token)
 
     def handle_for(self, delivery: Delivery[Any]) -> ClaimHandle | None:
-        """Return a handle if this is the delivery's transaction. Middleware may have replaced its message."""
-        ours = self._delivery
-        if (delivery.source, delivery.id) != (ours.source, ours.id) or handle_of(delivery) is not handle_of(ours):
+        """Return a handle if this is the delivery's transaction."""
+        if _identity(delivery) not in self._deliveries:
             return None
         handle = ClaimHandle(self)
-        handle.callbacks = self._callbacks
+        handle.transaction, handle.callbacks = self, self._callbacks
         return handle
 
-    async def enter_block(self, delivery: Delivery[Any], handle: ClaimHandle) -> Any:
-        await trio.lowlevel.checkpoint_if_cancelled()
+    async def enter_block(self, delivery: Delivery[Any], batch: Sequence[ClaimHandle] | None) -> Transaction:
         if not self._handling:
             raise not_in_flight(delivery)
-        if self._connection is not None:
-            raise block_already_open(delivery)
-        return self.connection()
+        reserve_block(self, delivery)
+        try:
+            if not await self.enter():
+                raise not_in_flight(delivery)
+        except BaseException:
+            self.exit()
+            raise
+        return self
 
-    def exit_block(self, handle: ClaimHandle) -> None:
+    def exit_block(self, current: Transaction) -> None:
         self.exit()
 
     def is_settling(self, handle: ClaimHandle) -> bool:
@@ -196,124 +258,59 @@ def transaction_handle(delivery: Delivery[Any]) -> ClaimHandle | None:
     return own if isinstance(own, ClaimHandle) else None
 
 
-class HandlerTransaction(PooledTransaction):
-    """A transaction that commits with a row's settlement. If `settle` or `undo` is cancelled, call `abandon`."""
+# --- settlements
 
-    def __init__(self, pool: LinkPool) -> None:
-        super().__init__(pool)
-        self._limit = pool.limit
-        self._committing = False
-        self._refused_since: float | None = None
-        self.judged = False
-        """Whether it was `interrupted`, and that has been forgiven or not."""
-        self.waited = False
-        """Whether its settlement has given up on a lock or on the server, which is no fault of the message."""
-        self.holds_row = False
-        """Whether the latest renewal found the delivery's row locked, and so left the stored lease as it was."""
 
-    async def enter(self) -> Any:
-        """Return a connection for the handler. The first call begins the transaction. Cancellation: no effect."""
-        if self.is_open:
-            await trio.lowlevel.checkpoint_if_cancelled()
-        else:
-            check_one_delivery(self.pool.dialect, self._limit)
-            try:
-                await self.begin()
-            except SessionError as error:
-                raise OperationFailed(f"cannot begin the handler transaction: {error}") from error.__cause__
-        if self.pool.dialect.single_writer:
-            self.hold()
-        return self.connection()
+def by_transaction(settlements: Sequence[Settlement]) -> dict[Transaction, list[Settlement]]:
+    """Group the settlements of the deliveries that have transactions."""
+    groups: dict[Transaction, list[Settlement]] = {}
+    for each in settlements:
+        if each.received.commits:
+            groups.setdefault(handle_of(each.received.delivery).transaction, []).append(each)
+    return groups
 
-    async def settle(
-        self, ack: Callable[[Any], Awaitable[None]], *first: Statement, keep: bool = True, quick: str | None = None
-    ) -> Verdict:
-        """Keep or undo the handler's writes and run `first` in the same round trip. Then run `ack` and commit.
 
-        `quick` is a statement that has the effect of `ack` or else fails. It is tried first, together with COMMIT.
-        Only after `NotApplied` is the transaction still open.
-        """
-        runner = self._runner
-        if runner is None or runner.session.is_lost():
-            self.abort()
-            return LeaseLost(f"the handler transaction lost its connection; {_ROLLED_BACK}")
-        if runner.session.statement_running:
-            self.abort()
-            return LeaseLost(f"a statement was still running when the handler returned, so {_ROLLED_BACK}")
-        try:
-            verdict = await runner.run_own(partial(self._commit, runner.session, ack, *first, keep=keep, quick=quick))
-        except Disconnected as error:
-            verdict, self.waited = lock_lost(_ROLLED_BACK, error), isinstance(error, TimedOut)
-            if self._committing:
-                verdict = None if runner.session.committed else unconfirmed("COMMIT", error)
-        if not isinstance(verdict, NotApplied):
-            self._release()
-        return verdict
+def acks_with_writes(current: Transaction, settlements: Sequence[Settlement]) -> list[Settlement]:
+    """Return the settlements that must not be applied unless the transaction commits."""
+    return [each for each in settlements if each.plan.line is FinalStatus.ACKED] if current.has_writes else []
 
-    async def _commit(
-        self, session: Session, ack: Callable[[Any], Awaitable[None]], *first: Statement, keep: bool, quick: str | None
-    ) -> Verdict:
-        verdict: Verdict
-        try:
-            if quick is None or self._refused_since or session.transaction_failed:
-                intact = await session.leave_handler(*first, _SAVEPOINT, keep=keep)
-            elif (intact := await self._commit_quickly(session, quick)) and session.committed:
-                return None
-            verdict = await self._ack(session, ack) if intact else transaction_ended()
-            if verdict is None:
-                self._committing = True
-                await session.commit()
-                await session.clean()
-                return None
-        except StatementFailed as error:
-            verdict = caused_by(LeaseLost(str(error)), error)
-            if self._committing:
-                verdict = None if session.committed else lock_lost(f"COMMIT failed and {_ROLLED_BACK}", error)
-        if not isinstance(verdict, NotApplied):
-            await session.rollback()
-            await session.clean()
-        return verdict
 
-    async def _commit_quickly(self, session: Session, quick: str) -> bool:
-        """Return False if the handler has ended the transaction. If `quick` fails, it is open again afterwards."""
-        self._committing, intact = True, True
-        try:
-            intact = await session.commit_handler(_SAVEPOINT, quick)
-        except StatementFailed:
-            if session.committed or not session.in_transaction:
-                raise
-        self._committing = session.committed
-        if intact and not session.committed:
-            await session.batch(f"ROLLBACK TO {_SAVEPOINT}")
-        return intact
+def failure_for_handler(error: Exception) -> Exception:
+    """Return the driver's error that has kept a handler's writes from committing, or else one that describes it."""
+    if not isinstance(failure := error.__cause__, Exception):
+        return OperationFailed(f"{ROLLED_BACK}: {error}")
+    note = ROLLED_BACK if str(error) in str(failure) else f"{ROLLED_BACK}: {error}"
+    if note not in getattr(failure, "__notes__", ()):
+        failure.add_note(note)
+    return failure
 
-    async def _ack(self, session: Session, ack: Callable[[Any], Awaitable[None]]) -> Verdict:
-        try:
-            await ack(session)
-        except (StatementFailed, LinkError) as error:
-            failure = error
-        else:
+
+def verdict_for(finished: Finished, rows: Sequence[Received[Any]], refusals: Refusals) -> Verdict:
+    """Return the verdict that the deliveries of a transaction share."""
+    end, error = finished
+    only = rows[0] if len(rows) == 1 else None
+    if only is not None and end is not End.REFUSED:
+        refusals.forget(only.token.id)
+    match end:
+        case End.COMMITTED | End.ROLLED_BACK:
             return None
-        aborted = isinstance(failure, StatementFailed) and Failure.TX_ABORTED in failure.failure
-        if aborted or isinstance(failure, LeaseLost) or not session.refused_ack_timeout:
-            return caused_by(LeaseLost(f"{failure}; {_ROLLED_BACK}"), failure)
-        self._refused_since = self._refused_since or time.monotonic()
-        if time.monotonic() > self._refused_since + session.refused_ack_timeout:
-            self.waited = is_lock_wait(failure)
-            return caused_by(LeaseLost(f"{failure}; {WRITES_DISCARDED}"), failure)
-        await session.batch(f"ROLLBACK TO {_SAVEPOINT}", f"RELEASE {_SAVEPOINT}")
-        await session.enter_handler()
-        message = f"{failure}; the handler's writes stay uncommitted while the settlement is retried"
-        return caused_by(NotApplied(message), failure)
-
-    async def undo(self) -> Verdict:
-        """Discard the writes. Returns a verdict only if the handler has ended the transaction itself."""
-        return None if await self.rollback() else transaction_ended()
-
-    def abandon(self) -> Verdict:
-        """Close the connection, which rolls back. Returns a verdict only if COMMIT may have been sent."""
-        self.abort()
-        return SettlementUnknown(f"COMMIT was interrupted; {RESULT_UNKNOWN}") if self._committing else None
+        case End.BY_HANDLER:
+            return transaction_ended()
+        case End.UNKNOWN:
+            return unconfirmed("COMMIT", error)
+        case End.LOST:
+            return lock_lost(ROLLED_BACK, error)
+        case End.FAILED:
+            verdict = caused_by(RolledBack(f"{ROLLED_BACK}: {error}"), error)
+            verdict.failure = failure_for_handler(error)
+        case End.REFUSED if only is not None and isinstance(error, LeaseLost):
+            return LeaseLost(f"{error}; {ROLLED_BACK}")
+        case _:
+            verdict = caused_by(RolledBack(f"the ack was not applied, so {ROLLED_BACK}: {error}"), error)
+            if only is not None:  # those of a batch are handled again one by one
+                handle_of(only.delivery).forgiven = True
+                verdict.delay = refusals.add(only.token.id, f"row {only.delivery.id}: {verdict}", trio.current_time())
+    return verdict
 
 
 def after_transaction(delivery: Delivery[Any], callback: Callback, warning: str) -> bool:

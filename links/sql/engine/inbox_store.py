@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
 from typing import Any, Final, NamedTuple
 
 from links.errors import LinkRefused
@@ -20,10 +21,35 @@ _SAVEPOINT: Final = "SAVEPOINT recording"
 
 
 class _Statements(NamedTuple):
+    """The statements for the records of one consumer."""
+
     schema: TableSchema[Column]
-    insert: str
-    find: str
-    delete: str
+    table: InboxTable
+
+    def parameters(self, consumer: str, ids: Sequence[str]) -> Parameters:
+        exact = self.schema.exact_text
+        return {"consumer": exact(consumer), **{f"id{n}": exact(each) for n, each in enumerate(ids)}}
+
+    def insert(self, count: int) -> str:
+        schema, table = self.schema, self.table
+        consumer, key = schema[table.consumer].exact("consumer"), [table.consumer, table.message_id]
+        stamp = {table.processed_at: schema[table.processed_at].time.stamp} if table.processed_at else {}
+        rows = ", ".join(f"({', '.join([consumer, each, *stamp.values()])})" for each in self._ids(count))
+        return schema.insert([*key, *stamp], f"VALUES {rows}") + schema.unless_duplicate(key)
+
+    def find(self, count: int) -> str:
+        columns = ", ".join(self.schema[name].as_name for name in self.table.key.values())
+        return f"SELECT {columns} FROM {self.schema.sql} AS j WHERE {self._where(count)}"
+
+    def delete(self, count: int) -> str:
+        return f"DELETE FROM {self.schema.sql} WHERE {self._where(count)}"
+
+    def _ids(self, count: int) -> list[str]:
+        return [self.schema[self.table.message_id].exact(f"id{n}") for n in range(count)]
+
+    def _where(self, count: int) -> str:
+        consumer, message_id = self.schema[self.table.consumer], self.schema[self.table.message_id]
+        return f"{consumer.sql} = {consumer.exact('consumer')} AND {message_id.sql} IN ({', '.join(self._ids(count))})"
 
 
 def _validator(catalog: Catalog[Any, Any], table: InboxTable, session: Session) -> Validator:
@@ -47,16 +73,11 @@ class InboxStore:
         schema = await validator.inbox(table)
         if problem := length_problem(self._consumer, schema[table.consumer]):
             raise LinkRefused(f"inbox table {table.name!r}: the consumer name {problem}; shorten it, or widen that")
-        key = {name: schema[name].exact(role) for role, name in table.key.items()}
-        stamp = {table.processed_at: schema[table.processed_at].time.stamp} if table.processed_at else {}
-        row = key | stamp
-        where = all_of(*(f"{schema[name].sql} = {value}" for name, value in key.items()))
-        insert = schema.insert(row, f"VALUES ({', '.join(row.values())})") + schema.unless_duplicate([*key])
-        find = f"SELECT {', '.join(schema[name].as_name for name in key)} FROM {schema.sql} AS j WHERE {where}"
-        await validator.permitted(insert, self._parameters(schema, ""))
-        await validator.permitted(find, self._parameters(schema, ""))
-        self._statements = _Statements(schema, insert, find, f"DELETE FROM {schema.sql} WHERE {where}")
-        return self._statements
+        statements = _Statements(schema, table)
+        await validator.permitted(statements.insert(1), statements.parameters(self._consumer, [""]))
+        await validator.permitted(statements.find(1), statements.parameters(self._consumer, [""]))
+        self._statements = statements
+        return statements
 
     @property
     def checked(self) -> bool:
@@ -67,46 +88,48 @@ class InboxStore:
         """Make the next call check the table again."""
         self._statements = None
 
-    def _parameters(self, schema: TableSchema[Column], message_id: str) -> Parameters:
-        return {"consumer": schema.exact_text(self._consumer), "message_id": schema.exact_text(message_id)}
+    async def record(self, ids: Collection[str], session: Session, then: str | None = None) -> list[str]:
+        """Insert the records that do not exist, in one statement if none does, and return their ids.
 
-    async def record(self, message_id: str, session: Session) -> bool:
-        """Insert a record into a handler's transaction, or begin one with it. Returns False if it exists.
-
-        It waits for another transaction that has inserted the same record. If that commits, none has begun here.
+        With `then`, a statement to run afterwards, they join the handler's open transaction. Otherwise they begin one,
+        unless all exist. It waits for other transactions that have inserted the same records.
         """
         if self._catalog.cheap_fingerprint and await self._catalog.fingerprint(session, ()) != self._fingerprint:
             self._statements = None
-        schema, insert, find, _ = self._statements or await self.validate(session)
-        if problem := length_problem(message_id, schema[self._table.message_id]):
+        statements = self._statements or await self.validate(session)
+        column, new = statements.schema[self._table.message_id], sorted(ids)  # in one order, against deadlocks
+        if problem := next(filter(None, (length_problem(each, column) for each in new)), None):
             raise Unstorable(f"it {problem}")
-        parameters, joined = self._parameters(schema, message_id), session.in_handler
-        failure = StatementFailed("a trigger, rule or policy suppressed the insert")
-        try:
-            statement = insert, parameters
-            results = await (session.batch(_SAVEPOINT, statement) if joined else session.enter_handler(statement))
-            if results[-1].rowcount > 0:
-                return True
-        except StatementFailed as error:
-            if Failure.DUPLICATE not in error.failure or session.transaction_failed:
-                raise
-            failure = error
-        # Compared here too, so that no message is ever skipped because of a collation that was changed later.
-        (found,) = await session.batch((find + schema.latest, parameters))
-        if (self._consumer, message_id) not in {tuple(map(_text, row)) for row in found.rows}:
-            raise failure
-        if not joined:
-            await session.rollback()
-        return False
+        while new:
+            parameters = statements.parameters(self._consumer, new)
+            insert, inserted = (statements.insert(len(new)), parameters), 0
+            failure = StatementFailed("a trigger, rule or policy suppressed the insert")
+            try:
+                if then is None:
+                    inserted = (await session.enter_handler(insert))[0].rowcount
+                else:
+                    inserted = (await session.batch(_SAVEPOINT, insert, then))[1].rowcount
+            except StatementFailed as error:
+                if Failure.DUPLICATE not in error.failure or session.transaction_failed:
+                    raise
+                failure = error
+            if inserted >= len(new):
+                return new
+            # Compared here too, so that no message is ever skipped because of a collation that was changed later.
+            find = statements.find(len(new)) + statements.schema.latest, parameters
+            undo = [] if then is None else [f"ROLLBACK TO {_SAVEPOINT}", then]
+            if then is None:
+                await session.rollback()
+            found = {tuple(map(_text, row)) for row in (await session.batch(*undo, find))[-1].rows}
+            if len(rest := [each for each in new if (self._consumer, each) not in found]) == len(new):
+                raise failure
+            new = rest
+        return new
 
-    async def undo(self, session: Session) -> None:
-        """Roll back a record that was inserted into a handler's transaction, and all that has followed it."""
-        await session.batch(f"ROLLBACK TO {_SAVEPOINT}")
-
-    async def delete(self, message_id: str, session: Session) -> None:
-        """Delete a committed record."""
-        schema, _, _, delete = self._statements or await self.validate(session)
-        await session.execute(delete, self._parameters(schema, message_id))
+    async def delete(self, ids: Sequence[str], session: Session) -> None:
+        """Delete committed records."""
+        statements = self._statements or await self.validate(session)
+        await session.execute(statements.delete(len(ids)), statements.parameters(self._consumer, ids))
 
 
 def _text(value: object) -> object:

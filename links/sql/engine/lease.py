@@ -40,7 +40,7 @@ from links.sql.engine.session import (
 from links.sql.engine.settlement_sizes import SettlementSizes
 from links.sql.engine.statements import Statements
 from links.sql.engine.tables import SUPPRESSED, ClaimFilter, EveryRowFails, PreparedQueue, halves, retrying
-from links.sql.engine.timing import TIMING
+from links.sql.engine.timing import TIMING, backoff
 from settlement.sql import Custom, Delay, MoveToTable, PutBack, RecordFailure, SettlementAction, lease_of
 
 N = TypeVar("N", bound=Session)
@@ -294,19 +294,28 @@ async def _move_unless_locked(
 
 
 async def settle_in_transaction(
-    store: LeaseStore[Any, Any], token: Token, action: SettlementAction, session: Session
+    store: LeaseStore[Any, Any], tokens: Sequence[Token], action: SettlementAction, patience: float, session: Session
 ) -> None:
-    """Apply an action in a handler's transaction. Raises `LeaseLost` if the token is gone."""
+    """Apply an action in a handler's transaction, trying locked rows again for `patience` seconds.
+
+    It does not wait on the server, which could end the other transaction as a deadlock. Raises `LeaseLost` if a token
+    is gone.
+    """
     if store.queue.catalog.cheap_fingerprint:
         await store.queue.refresh(session)
-    for pause in (0.0, *TIMING.locked_row):
-        if pause:
-            await session.sleep(pause)
-        if await _apply(session, store, [action], [token]):
+    size, pause, deadline = 1 if isinstance(action, Custom) else _MAX_WRITTEN, 0.0, math.inf
+    while True:
+        missed: list[Token] = []
+        for part in (tokens[start : start + size] for start in range(0, len(tokens), size)):
+            changed = {*await _apply(session, store, [action] * len(part), part)}
+            missed += [token for index, token in enumerate(part) if index not in changed]
+        if not (tokens := missed):
             return
-        if not await store.held(session, [token]):
+        if len(await store.held(session, missed)) < len(missed):
             raise LeaseLost(LEASE_LOST)
-    raise RowLocked
+        if time.monotonic() >= (deadline := min(deadline, time.monotonic() + patience)):
+            raise RowLocked
+        await session.sleep(pause := backoff(pause, TIMING.locked_row[0], TIMING.tick))
 
 
 class Claim(Operation):

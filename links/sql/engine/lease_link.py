@@ -21,12 +21,7 @@ from links.errors import ConnectionBroken, LeaseLost, NotApplied, OperationFaile
 from links.sql.engine.codec import any_large
 from links.sql.engine.database import LinkContext
 from links.sql.engine.executor import Job
-from links.sql.engine.handler_tx import (
-    ClaimHandle,
-    LinkPool,
-    handle_of,
-    run_callbacks,
-)
+from links.sql.engine.handler_tx import ClaimHandle, attach, handle_of, run_callbacks
 from links.sql.engine.key_turns import KeyTurns, OrderedClaim
 from links.sql.engine.lease import (
     RESULT_UNKNOWN,
@@ -41,7 +36,7 @@ from links.sql.engine.lease_renewals import LeaseRenewals
 from links.sql.engine.lease_transactions import LeaseTransactions
 from links.sql.engine.leased_rows import LeasedRows
 from links.sql.engine.moves import is_refused_dead_letter
-from links.sql.engine.outages import Losses
+from links.sql.engine.outages import Losses, Refusals
 from links.sql.engine.polling import SettleDeadline, SkippedRows
 from links.sql.engine.session import Disconnected, Operation, StatementFailed, caused_by, is_read_only
 from links.sql.engine.tables import ClaimFilter
@@ -71,7 +66,7 @@ class LeaseLink(Link[R]):
 
     spreads = True
 
-    def __init__(self, context: LinkContext, store: LeaseStore[Any, Any], pool: LinkPool, losses: Losses) -> None:
+    def __init__(self, context: LinkContext, store: LeaseStore[Any, Any], losses: Losses) -> None:
         def degraded(what: str, why: str | None) -> None:
             self.degraded(what, why)  # which is assigned after construction
 
@@ -79,8 +74,9 @@ class LeaseLink(Link[R]):
         self._executor, self._schedule = context.connections.queues, context.schedule
         self._name, self._close_timeout = context.spec.subscription, max(context.close_timeout, _MIN_CLOSE_TIMEOUT)
         self._rows = LeasedRows(store.duration, degraded)
-        self._transactions = LeaseTransactions(pool, store, self._rows, losses)
-        self.settle_alone, self._transactions.refund = self._transactions.deliveries, self._refund
+        self._refusals = Refusals(degraded)
+        self._transactions = LeaseTransactions(context, store, self._rows, losses, self._refusals)
+        self.settle_alone = self._transactions.deliveries
         self._renewals = LeaseRenewals(
             self._executor, store, self._rows, self._transactions, new_job=self._job, release=self._release
         )
@@ -119,7 +115,7 @@ class LeaseLink(Link[R]):
         def waiting() -> set[Any]:  # weak, so that a finished job's payloads are freed before the next check
             return {weakref.ref(each) for each in (*self._jobs, *(self._transactions.deliveries & self._rows.settling))}
 
-        await self._context.connections.until_broken(self._context.queue, self, waiting)
+        await self._context.connections.until_broken(self._context.queue, self, waiting, self._refusals)
 
     # --- claiming
 
@@ -272,7 +268,7 @@ class LeaseLink(Link[R]):
                 why = "a lease extension was still running"
                 return [NotApplied(f"settlement for {self._name!r}: {why}") for _ in settlements]
             ended: dict[Received[Any], Verdict] = {}
-            if self._transactions.active:
+            if self._transactions.deliveries:
                 ended = await self._transactions.end(settlements, deadline)
                 deadline.restart(_lease_end(actions))
             if remaining := {each: actions[each] for each in actions if each not in ended} if ended else actions:
@@ -428,6 +424,7 @@ class LeaseLink(Link[R]):
 
     def will_handle_again(self, received: Received[R]) -> None:
         self._transactions.discard(received)
+        attach([received], None)
         handle_of(received.delivery).callbacks = None
 
     async def give_back(self, unsettled: Sequence[Received[R]]) -> None:
@@ -450,10 +447,6 @@ class LeaseLink(Link[R]):
                 result = job.operation.results.get(received)
                 if isinstance(result, StatementFailed) and not self._trigger_waited(result):
                     raise OperationFailed(f"{doing}, row {received.delivery.id}: {result}") from result.__cause__
-
-    def _refund(self, received: Received[Any]) -> None:
-        self._uncounted.add(received)
-        self._release([received])
 
     def _release(self, deliveries: list[Received[Any]], pause: float = 0.0) -> Job[Release] | None:
         """Release rows in the background. They join a job that is waiting, since a drain returns them one by one."""

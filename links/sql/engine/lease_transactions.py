@@ -1,166 +1,259 @@
-"""Handler transactions under leases, each on a connection that it borrows from a pool."""
+"""Handler transactions under leases, each on a connection that it borrows from a pool.
+
+The row is not locked unless the handler locks it, so its lease is still renewed.
+"""
 
 from __future__ import annotations
 
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, cast
 
 import trio
 
-from links.abc import Received, Settlement, Verdict
-from links.errors import LeaseLost, NotApplied, SettlementUnknown
+from links.abc import Received, Settlement, Verdict, log, log_fields
+from links.errors import OperationFailed, RolledBack
 from links.sql.engine.codec import Token
+from links.sql.engine.database import LinkContext
 from links.sql.engine.handler_tx import (
+    INCOMPLETE,
+    ROLLED_BACK,
     ClaimHandle,
-    HandlerTransaction,
-    LinkPool,
-    block_already_open,
+    acks_with_writes,
+    attach,
+    batch_of,
+    by_transaction,
+    check_one_call,
     handle_of,
     not_in_flight,
+    reserve_block,
+    verdict_for,
 )
-from links.sql.engine.lease import (
-    LeaseStore,
-    settle_in_transaction,
-)
+from links.sql.engine.lease import LeaseStore, settle_in_transaction
 from links.sql.engine.leased_rows import LeasedRows
-from links.sql.engine.outages import Losses
+from links.sql.engine.outages import FORGIVEN, Losses, Refusals
 from links.sql.engine.polling import SettleDeadline
+from links.sql.engine.pool import PooledTransaction, TransactionPool
+from links.sql.engine.session import Disconnected, caused_by
+from links.sql.engine.timing import TIMING
+from links.sql.engine.writes import End, Finished, Settling, Transaction
 from settlement.delivery import Delivery
-from settlement.ledger import FinalStatus
 from settlement.sql import Finish
+
+_CLOSED = "the link was closed before the handler transaction reached COMMIT"
+
+
+class _Members:
+    """The deliveries of a transaction that has not ended."""
+
+    def __init__(self, deliveries: Sequence[Received[Any]]) -> None:
+        self.deliveries = deliveries
+        self.locked: set[Received[Any]] = set()
+        """Those whose rows the latest renewal found locked, so that it left their stored leases as they were."""
+        self.forgiven: bool | None = None
+        """If the transaction was interrupted, whether that costs no attempt."""
 
 
 class LeaseTransactions:
     """The `TransactionOwner` of a lease link."""
 
-    def __init__(self, pool: LinkPool, store: LeaseStore[Any, Any], rows: LeasedRows, losses: Losses) -> None:
-        self._pool, self._store, self._rows, self._losses = pool, store, rows, losses
-        self.dialect, self.table = pool.dialect, store.queue.table
-        self.active: dict[ClaimHandle, HandlerTransaction] = {}
-        self._in_block: dict[ClaimHandle, HandlerTransaction] = {}
+    isolation = None
+
+    def __init__(
+        self, context: LinkContext, store: LeaseStore[Any, Any], rows: LeasedRows, losses: Losses, refusals: Refusals
+    ) -> None:
+        self.dialect, self.table = context.connections.dialect, store.queue.table
+        self._context, self._store, self._rows, self._losses, self._refusals = context, store, rows, losses, refusals
+        self._pool = TransactionPool(self.dialect)
+        self._active: dict[Transaction, _Members] = {}
+        self._discarded: set[Transaction] = set()
+        """Those that are aborted as soon as their handlers have left the block."""
         self.deliveries = weakref.WeakSet[Received[Any]]()
         """Those whose handlers have had a transaction."""
-        self.refund: Callable[[Received[Any]], None]
-        """Releases a row and restores its attempt. The link sets it."""
 
-    async def enter_block(self, delivery: Delivery[Any], handle: ClaimHandle) -> Any:
+    async def enter_block(self, delivery: Delivery[Any], batch: Sequence[ClaimHandle] | None) -> Transaction:
+        handle: ClaimHandle = handle_of(delivery)
+        self._held(delivery, handle)
+        if (current := handle.transaction) is None:
+            current = self._new_transaction(delivery, batch)
+        elif current not in self._active:
+            raise not_in_flight(delivery)
+        reserve_block(current, delivery)
+        try:
+            if self.dialect.single_writer:  # the settlement would wait for an extension that waits for our lock
+                await self._rows.until_extended(self._active[current].deliveries)
+            if not await current.enter() or current not in self._active:
+                raise not_in_flight(delivery)
+        except BaseException:
+            self.exit_block(current)
+            if not current.is_open and (members := self._active.pop(current, None)):
+                attach(members.deliveries, None)
+            raise
+        return current
+
+    def _held(self, delivery: Delivery[Any], handle: ClaimHandle) -> Received[Any]:
         received = self._rows.held.get(handle.row_id)
         if received is None or handle_of(received.delivery) is not handle or received in self._rows.settling:
             raise not_in_flight(delivery)
-        if handle in self._in_block:
-            raise block_already_open(delivery)
-        current = self._in_block[handle] = self.active.setdefault(handle, HandlerTransaction(self._pool))
-        self.deliveries.add(received)
-        try:
-            if self._pool.dialect.single_writer:  # the settlement would wait for an extension that waits for our lock
-                await self._rows.until_extended([received])
-            connection = await current.enter()
-            if self.active.get(handle) is not current:
-                raise not_in_flight(delivery)
-        except BaseException:
-            if self.active.get(handle) is not current:  # settled or forgotten meanwhile
-                current.abort()
-            elif not current.is_open:
-                del self.active[handle]
-            self.exit_block(handle)
-            raise
-        return connection
+        return received
 
-    def exit_block(self, handle: ClaimHandle) -> None:
-        if (current := self._in_block.pop(handle, None)) is not None:
-            current.exit()
-            if current.interrupted and not current.judged:
-                current.judged, handle.forgiven = True, self._losses.forgive(handle.row_id, time.monotonic())
-            if self.active.get(handle) is not current:
-                current.abort()
+    def _new_transaction(self, delivery: Delivery[Any], batch: Sequence[ClaimHandle] | None) -> Transaction:
+        members = [self._held(delivery, each) for each in batch or [handle_of(delivery)]]
+        check_one_call(self.dialect, self._context.limit, self._context.size if batch else 1)
+        if batch is None and batch_of(delivery) and self._context.first_warning("a transaction per delivery"):
+            name = self._context.spec.subscription
+            log.warning(
+                "%s: the batch handler calls transaction(delivery), which takes a connection for each delivery until "
+                "the handler returns, and waits for ever if two of them write the same row; call transaction(batch)",
+                name,
+                extra=log_fields(name),
+            )
+        current = PooledTransaction(self._pool)
+        self._active[current] = _Members(members)
+        self.deliveries.update(members)
+        attach(members, current)
+        return current
+
+    def exit_block(self, current: Transaction) -> None:
+        current.exit()
+        if (members := self._active.get(current)) is None:  # settled or forgotten meanwhile
+            self._discarded.discard(current)
+            current.abort()
+        elif current.interrupted:
+            self._forgive(members)
+
+    def _forgive(self, members: _Members) -> bool:
+        """Count an interruption once, and return whether it is free."""
+        if members.forgiven is None:
+            handles: list[ClaimHandle] = [handle_of(each.delivery) for each in members.deliveries]
+            for handle in handles:
+                handle.forgiven = self._losses.forgive(handle.row_id, time.monotonic())
+            members.forgiven = all(handle.forgiven for handle in handles)
+        return members.forgiven
 
     def is_settling(self, handle: ClaimHandle) -> bool:
         return any(handle_of(each.delivery) is handle for each in self._rows.settling)
 
+    def _transaction_of(self, received: Received[Any]) -> Transaction | None:
+        current: Transaction | None = handle_of(received.delivery).transaction
+        return current if current in self._active else None
+
     def needs_extension(self, received: Received[Any]) -> bool:
         """Return False if the handler's transaction locks the database, so that nobody else can claim the row."""
-        current = self.active.get(handle_of(received.delivery)) if self._pool.dialect.single_writer else None
+        current = self._transaction_of(received) if self.dialect.single_writer else None
         if current is not None and current.is_open:
             received.expires = trio.current_time() + self._store.duration
         return current is None
 
     def is_open(self, received: Received[Any]) -> bool:
         """Return whether a delivery's handler has begun a transaction that has not ended."""
-        return (current := self.active.get(handle_of(received.delivery))) is not None and current.is_open
+        return (current := self._transaction_of(received)) is not None and current.is_open
 
     def extended(self, received: Received[Any], token: Token, *, self_locked: bool) -> None:
         """Note the result of `Extend` for a delivery."""
-        if current := self.active.get(handle_of(received.delivery)):
-            current.holds_row = self_locked
+        if current := self._transaction_of(received):
+            locked = self._active[current].locked
+            (locked.add if self_locked else locked.discard)(received)
+            current.holds_row = bool(locked)
         received.token = token
+
+    # --- ending
 
     async def end(self, settlements: Sequence[Settlement], deadline: SettleDeadline) -> dict[Received[Any], Verdict]:
         """Commit the transactions that were acked, and roll back the others.
 
-        Returns the verdicts of the deliveries that need no further settlement. Cancellation: shielded within
-        `deadline`.
+        Returns the verdicts of the deliveries that need no other statement. Cancellation: shielded within `deadline`.
         """
-        ending = {each: found for each in settlements if (found := self.active.get(handle_of(each.received.delivery)))}
-        # These settlements are part of their handlers' transactions.
-        joined = {each for each, current in ending.items() if each.plan.line is FinalStatus.ACKED and current.is_open}
-        verdicts: dict[Settlement, Verdict] = {}
+        verdicts: dict[Received[Any], Verdict] = {}
+        if groups := by_transaction(settlements):
+            await deadline.run(*(partial(self._end, *each, verdicts) for each in groups.items()), patient=True)
+        return verdicts
 
-        async def end(each: Settlement, current: HandlerTransaction) -> None:
-            token, schema = each.received.token, self._store.queue.statements.schema
-            settle = partial(settle_in_transaction, self._store, token, cast("Any", each.plan.verb))
-            if each not in joined and current.holds_row:
-                # The stored lease may have expired. After a rollback, another consumer could claim the row first.
-                relock = schema.exists(self._store.queue.table.id) + schema.skip_locked, {"id": token.id}
-                verdict = await current.settle(settle, relock, keep=False)
-                if verdict is None or isinstance(verdict, SettlementUnknown):
-                    joined.add(each)
-                    verdicts[each] = verdict
-                    return
-            if each in joined:
-                quick = self._store.finish_or_fail(token) if type(each.plan.verb) is Finish else None
-                verdicts[each] = await current.settle(settle, quick=quick)
-            else:
-                verdicts[each] = await current.undo()
+    async def _end(
+        self, current: Transaction, settlements: Sequence[Settlement], verdicts: dict[Received[Any], Verdict]
+    ) -> None:
+        """Add to `verdicts`, even if cancelled."""
+        members, acks = self._active.get(current) or _Members(()), acks_with_writes(current, settlements)
+        keep = bool(acks) and len(acks) == len(members.deliveries)
+        # After a rollback, another consumer could claim the row first, since its stored lease may have expired.
+        carried = acks if keep else settlements if current.holds_row and len(members.deliveries) == 1 else ()
+        finished: Finished | None = None
+        try:
+            finished = await current.finish(keep=keep, settlement=self._settling(carried, keep=keep))
+        finally:
+            self._active.pop(current, None)
+            lost = finished is not None and finished.end is End.LOST
+            finished = finished or current.abandon(Disconnected(_CLOSED))
+            decided = acks
+            if finished.end in (End.COMMITTED, End.UNKNOWN, End.BY_HANDLER):
+                decided = [*settlements]
+            elif not keep:
+                finished = INCOMPLETE
+            rows = [each.received for each in decided]
+            verdict: Verdict = self._after_loss(members, finished.error) if lost else None
+            if rows:
+                verdict = verdict or verdict_for(finished, rows, self._refusals)
+                verdicts.update(dict.fromkeys(rows, verdict))
+            if members.forgiven is None:
+                for each in settlements:
+                    self._losses.forget(each.received.token.id)
+            self._conclude([each.received for each in settlements], rows, verdict)
 
-        for each in ending:
-            self.exit_block(handle_of(each.received.delivery))
-        if ending:
-            await deadline.run(*(partial(end, *each) for each in ending.items()), patient=True)
-        late = "the link was closed before the handler transaction reached COMMIT; its writes were rolled back"
-        for each, current in ending.items():
-            if each not in verdicts:
-                verdicts[each] = current.abandon() or (LeaseLost(late) if each in joined else None)
-            if isinstance(verdicts[each], NotApplied):
-                continue
-            self.active.pop(handle_of(each.received.delivery), None)
-            if not current.judged:
-                self._losses.forget(each.received.token.id)
-            if verdicts[each] is not None:  # the lease may still be ours
-                self._rows.abandon([each.received])
-                if current.waited:
-                    self.refund(each.received)
-            elif each in joined:
-                self._rows.remove(each.received)
-        return {each.received: verdict for each, verdict in verdicts.items() if each in joined or verdict is not None}
+    def _conclude(self, settled: Sequence[Received[Any]], decided: Sequence[Received[Any]], verdict: Verdict) -> None:
+        if isinstance(verdict, RolledBack):  # they keep their transaction until they are handled again
+            attach([*{*settled}.difference(decided)], None)
+            return
+        attach(settled, None)
+        if verdict is not None:  # the lease may still be ours
+            self._rows.abandon(decided)
+        else:
+            for received in decided:
+                self._rows.remove(received)
+
+    def _settling(self, settlements: Sequence[Settlement], *, keep: bool) -> Settling | None:
+        if not settlements:
+            return None
+        store, tokens = self._store, [each.received.token for each in settlements]
+        action = cast("Any", settlements[0].plan.verb)
+        patience = 0.0 if self.dialect.single_writer else TIMING.refused_ack
+        apply = partial(settle_in_transaction, store, tokens, action, patience)
+        if not keep:
+            schema = store.queue.statements.schema
+            return Settling(apply, first=[(schema.exists(self.table.id) + schema.skip_locked, {"id": tokens[0].id})])
+        quick = store.finish_or_fail(tokens[0]) if len(tokens) == 1 and type(action) is Finish else None
+        return Settling(apply, [quick] if quick else ())
+
+    def _after_loss(self, members: _Members, error: Exception) -> RolledBack:
+        """The leases have outlived the connection, so the rows need not wait for them to expire."""
+        verdict = caused_by(RolledBack(f"the transaction lost its connection, so {ROLLED_BACK}: {error}"), error)
+        if not self._forgive(members):
+            problem = (
+                f"the handler's transaction has lost its connection {FORGIVEN + 1} times in a row, so this counts as "
+                f"its own failure, and {ROLLED_BACK}: {error}; look for what ends it in the server's log"
+            )
+            verdict.failure = caused_by(OperationFailed(problem), error)
+        return verdict
 
     def undo(self, received: Received[Any]) -> None:
         """Abort a delivery's transaction, unless its lock must protect the row until the settlement."""
-        if (current := self.active.get(handle_of(received.delivery))) and not current.holds_row:
+        if (current := self._transaction_of(received)) and not current.holds_row:
             self.discard(received)
 
     def discard(self, received: Received[Any]) -> None:
         """Abort a delivery's transaction, as soon as its handler has left the block."""
-        handle = handle_of(received.delivery)
-        if (current := self.active.pop(handle, None)) is not None and handle not in self._in_block:
-            current.abort()
+        if current := self._transaction_of(received):
+            del self._active[current]
+            if current.in_block:
+                self._discarded.add(current)
+            else:
+                current.abort()
 
     def close(self) -> None:
         """Abort all transactions."""
-        for current in {*self.active.values(), *self._in_block.values()}:
+        for current in (*self._active, *self._discarded):
             current.abort()
-        self.active.clear()
-        self._in_block.clear()
+        self._active.clear()
+        self._discarded.clear()
         self._pool.close()

@@ -11,7 +11,7 @@ from typing import Any, Final, Protocol, TypeVar
 import trio
 
 from links.abc import Verdict, cleaning_up
-from links.errors import ConnectionBroken, LeaseLost, LinkRefused, NotApplied, OperationFailed, TransactionUsageError
+from links.errors import ConnectionBroken, LeaseLost, LinkRefused, NotApplied, OperationFailed
 from links.sql.engine.advisory_locks import (
     AdvisoryClaim,
     AdvisoryStore,
@@ -22,13 +22,14 @@ from links.sql.engine.advisory_locks import (
 from links.sql.engine.codec import ClaimedRow
 from links.sql.engine.dialect import Dialect
 from links.sql.engine.executor import Call, Executor, Job
-from links.sql.engine.handler_tx import HandlerTransaction, LinkPool
-from links.sql.engine.locks import Actions, LockClaim, Settled, ended, unconfirmed
+from links.sql.engine.locks import Actions, LockClaim, Settled, apply_actions, batchable, ended, unconfirmed
+from links.sql.engine.pool import PooledTransaction, TransactionPool
 from links.sql.engine.row_locks import RowLockClaim, RowLockStore
 from links.sql.engine.runner import Runner
 from links.sql.engine.session import Disconnected, Operation, Session, SessionError, TimedOut
 from links.sql.engine.tables import ClaimFilter
 from links.sql.engine.timing import TIMING
+from links.sql.engine.writes import Settling, Transaction
 from settlement.sql import PutBack
 
 T = TypeVar("T")
@@ -38,8 +39,11 @@ CONNECTION_CLOSED: Final = "the connection that held the row's lock was closed; 
 class LockHolder(Protocol):
     """Holds claimed rows until they are settled, released or lost. One task uses it at a time.
 
-    After a cancellation of any method but `enter_block` and `until_lost`, call `close`, which ends the claim.
+    After a cancellation of any method but `until_lost`, call `close`, which ends the claim.
     """
+
+    isolation: str | None
+    """The level of its handlers' transactions, if not read committed."""
 
     @property
     def verdicts(self) -> Mapping[ClaimedRow, Verdict]:
@@ -54,15 +58,12 @@ class LockHolder(Protocol):
         """
         ...
 
-    async def settle(
-        self, actions: Actions, rest: Sequence[ClaimedRow], *, keep: bool, then: ClaimFilter | None
-    ) -> Settled:
+    async def settle(self, actions: Actions, rest: Sequence[ClaimedRow], *, then: ClaimFilter | None) -> Settled:
         """Commit actions.
 
         Args:
             actions: What to do with some or all rows of the claim.
             rest: The other rows, which stay claimed.
-            keep: Whether to commit the handler's writes too.
             then: If given, the next claim may follow at once, with this filter.
         """
         ...
@@ -71,16 +72,16 @@ class LockHolder(Protocol):
         """Release rows, each mapped to whether a handler has seen it. `last` means that no others remain."""
         ...
 
-    async def enter_block(self) -> Any:
-        """Return a connection for the handler."""
+    def new_transaction(self) -> Transaction:
+        """Return a transaction for a handler. It must end before any other method but `settling` and `is_lost`."""
         ...
 
-    def exit_block(self) -> None:
-        """Invalidate that connection."""
+    def settling(self, acks: Actions) -> Settling:
+        """Return what acknowledges rows in that transaction."""
         ...
 
-    async def undo(self) -> None:
-        """Roll back the handler's writes, and keep the claim."""
+    async def resume(self, over: Sequence[ClaimedRow], rest: Sequence[ClaimedRow]) -> Sequence[ClaimedRow]:
+        """After that transaction, unlock the rows that are `over`, and keep the `rest`. Returns those that are lost."""
         ...
 
     def is_lost(self) -> bool:
@@ -96,6 +97,28 @@ class LockHolder(Protocol):
         ...
 
 
+class _DedicatedTransaction(Transaction):
+    """A handler's transaction on the connection that holds its claim."""
+
+    def __init__(self, dialect: Dialect, isolation: str | None, runner: Runner) -> None:
+        super().__init__(dialect, isolation)
+        self._dedicated = runner
+
+    async def begin(self) -> None:
+        runner = self._runner = self._dedicated
+        try:
+            await runner.run_own(runner.session.enter_handler, keep_locks=True)
+        finally:
+            if not runner.session.in_handler:
+                self._release()
+
+    def abort(self) -> None:
+        self.cut_short()
+        if self._runner is not None:
+            self._runner.close()
+        self._release()
+
+
 class DedicatedHolder:
     """A `LockHolder` whose connection holds the locks. It connects at its first claim."""
 
@@ -105,7 +128,8 @@ class DedicatedHolder:
     def __init__(self, dialect: Dialect, store: RowLockStore[Any, Any] | AdvisoryStore[Any, Any]) -> None:
         self._dialect, self._store = dialect, store
         self._connected = False
-        self._handler_connection: Any = None
+        level = store.isolation if isinstance(store, RowLockStore) else None
+        self.isolation = None if level == "READ COMMITTED" else level
 
     @property
     def verdicts(self) -> Mapping[ClaimedRow, Verdict]:
@@ -141,15 +165,13 @@ class DedicatedHolder:
             AdvisoryClaim(session, store) if isinstance(store, AdvisoryStore) else RowLockClaim(session, store)
         )
 
-    async def settle(
-        self, actions: Actions, rest: Sequence[ClaimedRow], *, keep: bool, then: ClaimFilter | None
-    ) -> Settled:
+    async def settle(self, actions: Actions, rest: Sequence[ClaimedRow], *, then: ClaimFilter | None) -> Settled:
         self._claim.verdicts = {}
         if self._runner.session.is_lost():
             self.close()
             return Settled(dict.fromkeys(actions, LeaseLost(CONNECTION_CLOSED)), rest, transient=True)
         then = None if self._runner.session.read_only else then
-        settle = partial(self._claim.settle, actions, rest, keep=keep, then=then)
+        settle = partial(self._claim.settle, actions, rest, then=then)
         try:
             return await self._runner.run_own(settle, partial(self._claim.after_interruption, [*actions, *rest]))
         except Disconnected as error:
@@ -165,27 +187,25 @@ class DedicatedHolder:
         except Disconnected:
             self.close()
 
-    async def enter_block(self) -> Any:
-        session = self._runner.session
-        if not self._connected:
-            raise TransactionUsageError(CONNECTION_CLOSED)
-        try:
-            if not session.in_handler:
-                await self._runner.run_own(session.enter_handler, keep_locks=True)
-        except SessionError as error:
-            raise OperationFailed(f"cannot begin the handler transaction: {error}") from error.__cause__
-        self._handler_connection = self._dialect.handler_connection(self._runner)
-        return self._handler_connection
+    def new_transaction(self) -> Transaction:
+        return _DedicatedTransaction(self._dialect, self.isolation, self._runner)
 
-    def exit_block(self) -> None:
-        connection, self._handler_connection = self._handler_connection, None
-        if connection is not None:
-            connection.end()
+    def settling(self, acks: Actions) -> Settling:
+        queue = self._store.queue
+        needs_row = isinstance(self._store, AdvisoryStore) and self._store.ack_needs_row
+        if batchable(acks) and not (needs_row or queue.statements.schema.suppresses_writes):
+            writes = queue.statements.settlements((row.id, action) for row, action in acks.items())
+            statements = [each for write in writes if (each := self._runner.session.after_handler(write)) is not None]
+            if len(statements) == len(writes):
+                return Settling(statements=statements)
+        return Settling(lambda session: apply_actions(session, queue, acks))
 
-    async def undo(self) -> None:
-        if self._runner.session.in_handler and not self._runner.session.closed:
-            with contextlib.suppress(Disconnected):  # the slot notices
-                await self._runner.run_own(self._runner.session.undo_handler)
+    async def resume(self, over: Sequence[ClaimedRow], rest: Sequence[ClaimedRow]) -> Sequence[ClaimedRow]:
+        with contextlib.suppress(Disconnected):
+            if not self._runner.session.is_lost():
+                return await self._runner.run_own(partial(self._claim.resume, over, rest))
+        self.close()
+        return rest
 
     def is_lost(self) -> bool:
         return not self._runner.session.statement_running and self._runner.session.is_lost()
@@ -207,12 +227,12 @@ class SharedHolder:
     """
 
     verdicts: Mapping[ClaimedRow, Verdict] = MappingProxyType({})
+    isolation: str | None = None
 
-    def __init__(self, executor: Executor, store: AdvisoryStore[Any, Any], pool: LinkPool) -> None:
+    def __init__(self, executor: Executor, store: AdvisoryStore[Any, Any], pool: TransactionPool) -> None:
         self._executor, self._store, self._pool = executor, store, pool
         self._keys: dict[Any, Any] = {}
         self._job: Job[Any] | None = None
-        self._transaction: HandlerTransaction | None = None
 
     async def _execute(self, function: Callable[[Session], Awaitable[None]]) -> Job[Any]:
         async def atomically(session: Session) -> None:
@@ -239,16 +259,9 @@ class SharedHolder:
             job.check(f"claiming rows from table {self._store.queue.table.name!r}")
         return claim.rows
 
-    async def settle(
-        self, actions: Actions, rest: Sequence[ClaimedRow], *, keep: bool, then: ClaimFilter | None
-    ) -> Settled:
-        if keep and self._transaction is not None and self._transaction.is_open:
-            verdicts = dict.fromkeys(actions, await self._transaction.settle(partial(self._store.apply, actions)))
-            self._transaction = None
-        else:
-            await self.undo()
-            verdicts = await together_or_in_parts(actions, self._attempt)
-            await self._refund(refused_dead_letters(verdicts))
+    async def settle(self, actions: Actions, rest: Sequence[ClaimedRow], *, then: ClaimFilter | None) -> Settled:
+        verdicts = await together_or_in_parts(actions, self._attempt)
+        await self._refund(refused_dead_letters(verdicts))
         self._unlock(ended(verdicts))
         return Settled(verdicts)
 
@@ -264,7 +277,6 @@ class SharedHolder:
         return unconfirmed("settlement", job.error) if job.uncertain else lock_released(actions, job.error)
 
     async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
-        await self.undo()
         await self._refund([row for row, counts in rows.items() if not counts])
         self._unlock(rows)
 
@@ -277,22 +289,16 @@ class SharedHolder:
     def _unlock(self, rows: Iterable[ClaimedRow]) -> None:
         self._store.forget([self._keys.pop(row.id) for row in rows if row.id in self._keys])
 
-    async def enter_block(self) -> Any:
-        current = self._transaction = self._transaction or HandlerTransaction(self._pool)
-        try:
-            return await current.enter()
-        finally:
-            if self._transaction is not current:  # the claim has ended meanwhile, which the caller will notice
-                current.abort()
+    def new_transaction(self) -> Transaction:
+        return PooledTransaction(self._pool)
 
-    def exit_block(self) -> None:
-        if self._transaction is not None:
-            self._transaction.exit()
+    def settling(self, acks: Actions) -> Settling:
+        return Settling(partial(self._store.apply, acks))
 
-    async def undo(self) -> None:
-        if self._transaction is not None:
-            await self._transaction.rollback()
-            self._transaction = None
+    async def resume(self, over: Sequence[ClaimedRow], rest: Sequence[ClaimedRow]) -> Sequence[ClaimedRow]:
+        self._unlock(over)
+        await trio.lowlevel.checkpoint()
+        return ()
 
     def is_lost(self) -> bool:
         return False
@@ -301,9 +307,6 @@ class SharedHolder:
         await trio.sleep_forever()
 
     def close(self) -> None:
-        current, self._transaction = self._transaction, None
-        if current is not None:
-            current.abort()
         keys, self._keys = self._keys, {}
         job, self._job = self._job, None
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 import copy
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeVar, cast
 
 import trio
 
@@ -30,14 +30,28 @@ from links.errors import (
 from links.sql.engine.codec import ClaimedRow, UnreadableHeaders, any_large
 from links.sql.engine.database import LinkContext
 from links.sql.engine.dialect import Dialect
-from links.sql.engine.handler_tx import ClaimHandle, block_already_open, not_in_flight, run_callbacks
+from links.sql.engine.handler_tx import (
+    INCOMPLETE,
+    ClaimHandle,
+    acks_with_writes,
+    attach,
+    by_transaction,
+    check_one_call,
+    handle_of,
+    not_in_flight,
+    reserve_block,
+    run_callbacks,
+    verdict_for,
+)
 from links.sql.engine.lease import RESULT_UNKNOWN
 from links.sql.engine.lock_holder import CONNECTION_CLOSED, LockHolder
-from links.sql.engine.locks import DeadLetterRefused, Settled
+from links.sql.engine.locks import NOT_RELOCKED, DeadLetterRefused, Settled, lock_lost
+from links.sql.engine.outages import Refusals
 from links.sql.engine.polling import SettleDeadline, SkippedRows
 from links.sql.engine.session import caused_by
 from links.sql.engine.tables import ClaimFilter
 from links.sql.engine.timing import TIMING, backoff
+from links.sql.engine.writes import End, Finished, Transaction
 from links.sql.table import Table
 from settlement.delivery import Delivery
 from settlement.ledger import FinalStatus
@@ -56,12 +70,14 @@ _LARGE_CLAIMS: Final = 3
 
 
 class _Request:
-    """Asks a slot to settle rows, release those whose action is None or, with no rows, undo a handler's writes."""
+    """Asks a slot to settle rows, and to release those whose action is None."""
 
-    def __init__(self, actions: Mapping[Received[Any], SettlementAction | None], *, keep: bool = False) -> None:
-        self.actions, self.keep = actions, keep
+    def __init__(self, actions: Mapping[Received[Any], SettlementAction | None]) -> None:
+        self.actions = actions
         self.verdicts: dict[Received[Any], Verdict] = {}
         """A delivery that was no longer held has none."""
+        self.settling: Collection[Received[Any]] = ()
+        """For the end of a transaction, all of its deliveries whose settlements are waiting."""
         self.done = trio.Event()
         self._waiter: trio.lowlevel.Task | None = None
 
@@ -91,7 +107,7 @@ class _Joined(_Request):
     def __init__(self) -> None:
         self._actions: dict[Received[Any], SettlementAction | None] = {}
         self._parts: list[_Request] = []
-        super().__init__(self._actions, keep=True)
+        super().__init__(self._actions)
 
     def add(self, request: _Request) -> bool:
         """Include a request if that is possible."""
@@ -100,7 +116,6 @@ class _Joined(_Request):
             return False
         self._actions.update(actions)
         self._parts.append(request)
-        self.keep &= request.keep
         return True
 
     def finish(self) -> None:
@@ -114,13 +129,19 @@ class Slot:
 
     def __init__(self, link: LockLink[Any], holder: LockHolder) -> None:
         self._link, self.holder = link, holder
-        self.handle: ClaimHandle | None = None
+        self.claim = object()
+        """Identifies the claim whose rows it holds."""
         self.claiming: ClaimFilter | None = None
         """Identifies the running claim."""
         self._rows: dict[Received[Any], ClaimedRow] = {}
         self._requests: deque[_Request] = deque()
         self._changed = trio.lowlevel.ParkingLot()
-        self._stopped = self._in_block = self._had_block = self._monitored = False
+        self._transaction: Transaction | None = None
+        """That of a handler. The rows of a split batch take turns, and their requests wait until it has ended."""
+        self._members: Sequence[Received[Any]] = ()
+        self._ending: _Request | None = None
+        """Asks to end the transaction: to commit it with these acks or, without any, to roll it back."""
+        self._stopped = self._monitored = False
         self._monitor: trio.CancelScope | None = None
         self._serving: trio.CancelScope | None = None
         self._deadline = math.inf
@@ -128,26 +149,43 @@ class Slot:
     # --- called by the link
 
     def submit(self, request: _Request) -> _Request:
-        """Queue a request, and invalidate the handler's connection."""
-        if not self._requests:
+        """Queue a request."""
+        if not (self._requests or self._ending):
             self._deadline = math.inf
         self._requests.append(request)
-        self.exit_block(self.handle)
+        self._wake()
+        return request
+
+    def end_transaction(self, acks: Mapping[Received[Any], SettlementAction | None]) -> _Request | None:
+        """Invalidate the handler's connection, and return the request that ends its transaction, if it has one."""
+        if self._transaction is not None and self._ending is None:
+            if not self._requests:
+                self._deadline = math.inf
+            self._transaction.cut_short()
+            self._ending = _Request(acks)
+            self._wake()
+        return self._ending
+
+    def has(self, current: Transaction | None) -> bool:
+        """Return whether a transaction has not ended."""
+        return current is not None and current is self._transaction
+
+    def undo(self, deliveries: Iterable[Received[Any]]) -> None:
+        """Roll back the handler's writes, if they belong to any of these deliveries."""
+        if self._transaction and any(self.has(handle_of(each.delivery).transaction) for each in deliveries):
+            self.end_transaction({})
+
+    def _wake(self) -> None:
         if self._stopped:
             self._drop_requests()
         elif self._monitor is not None:
             self._monitor.cancel()
         else:
             self._changed.unpark_all()
-        return request
-
-    def undo(self) -> None:
-        """Roll back the handler's writes, if it has had the connection."""
-        if self._had_block:
-            self.submit(_Request({}))
 
     def hurry(self) -> None:
         """Give the requests so far one close timeout. After that they are interrupted, which closes the connection."""
+        self.end_transaction({})
         self._deadline = min(self._deadline, trio.current_time() + self._link.close_timeout)
         if self._serving is not None:
             self._serving.deadline = min(self._serving.deadline, self._deadline)
@@ -167,9 +205,9 @@ class Slot:
         """Whether rows are held, and a lost connection would go unnoticed."""
         return bool(self._rows) and not self._monitored
 
-    def monitor(self, handle: ClaimHandle | None) -> None:
+    def monitor(self, claim: object) -> None:
         """Start monitoring the connection, if this claim still lasts."""
-        if self.handle is handle and self._rows:
+        if self.claim is claim and self._rows:
             self._monitored = True
             self._changed.unpark_all()
 
@@ -183,40 +221,61 @@ class Slot:
     def table(self) -> Table[Any]:
         return self._link.context.spec.table
 
-    async def enter_block(self, delivery: Delivery[Any], handle: ClaimHandle) -> Any:
-        if self._link.size > 1:
-            raise ValueError(
-                f"{delivery.source!r}: transaction(delivery) is not available in a batch handler with RowLock or "
-                "AdvisoryLock, because the rows of a batch share one transaction; use Subscription(…)"
-            )
-        self._check_held(delivery, handle)
-        if self._in_block:
-            raise block_already_open(delivery)
-        self._in_block = self._had_block = True
+    @property
+    def isolation(self) -> str | None:
+        return self.holder.isolation
+
+    @property
+    def _in_block(self) -> bool:
+        return self._transaction is not None and self._transaction.in_block
+
+    async def enter_block(self, delivery: Delivery[Any], batch: Sequence[ClaimHandle] | None) -> Transaction:
+        handle: ClaimHandle = handle_of(delivery)
+        if (current := handle.transaction) is None:
+            current = await self._new_transaction(delivery, batch)
+        if not self.has(current) or self._ending is not None:
+            raise not_in_flight(delivery)
+        reserve_block(current, delivery)
         try:
             while self._monitor is not None:
                 self._monitor.cancel()
                 await self._changed.park()
-            self._check_held(delivery, handle)
-            connection = await self.holder.enter_block()
-            self._check_held(delivery, handle)
+            if not (current.in_block and await current.enter()):
+                raise not_in_flight(delivery)
         except BaseException:
-            self.exit_block(handle)
+            self.exit_block(current)
             raise
-        return connection
+        return current
 
-    def _check_held(self, delivery: Delivery[Any], handle: ClaimHandle) -> None:
-        if not self._rows or self.handle is not handle or self._requests:
-            raise not_in_flight(delivery)
+    async def _new_transaction(self, delivery: Delivery[Any], batch: Sequence[ClaimHandle] | None) -> Transaction:
+        if batch is None and self._link.size > 1:
+            raise ValueError(
+                f"{delivery.source!r}: transaction(delivery) is not available in a batch handler with RowLock or "
+                "AdvisoryLock, because the rows of a batch share one transaction; use transaction(batch)"
+            )
+        check_one_call(self.dialect, self._link.context.limit, self._link.size)
+        handle: ClaimHandle = handle_of(delivery)
+        while handle.transaction is None:
+            held = {handle_of(received.delivery): received for received in self._rows}
+            members = [held[each] for each in batch or [handle] if each in held]
+            if len(members) < len(batch or [handle]) or self.is_settling(handle):
+                raise not_in_flight(delivery)
+            if self._transaction is not None or self._requests:
+                await self._changed.park()
+            else:
+                self._transaction, self._members = self.holder.new_transaction(), members
+                attach(members, self._transaction)
+        return handle.transaction
 
-    def exit_block(self, handle: ClaimHandle | None) -> None:
-        if self._in_block and handle is self.handle:
-            self._in_block = False
-            self.holder.exit_block()
-            self._changed.unpark_all()
+    def exit_block(self, current: Transaction) -> None:
+        current.exit()
+        if not self.has(current):  # it has ended meanwhile
+            current.abort()
+        self._changed.unpark_all()
 
     def is_settling(self, handle: ClaimHandle) -> bool:
-        return handle is self.handle and bool(self._requests)
+        requests = [*self._requests, *([self._ending] if self._ending else [])]
+        return any(handle_of(each.delivery) is handle for request in requests for each in request.actions)
 
     # --- the slot's task
 
@@ -251,9 +310,8 @@ class Slot:
                 await trio.sleep(pause)
 
     def _start_holding(self, rows: Sequence[ClaimedRow], skip: ClaimFilter) -> None:
-        self.exit_block(self.handle)
-        self._had_block = self._monitored = False
-        self.handle = ClaimHandle(self)
+        self._drop_transaction()
+        self._monitored, self.claim = False, object()
         self._rows = self._link.claimed(self, rows, skip)
 
     async def _hold(self) -> None:
@@ -261,12 +319,14 @@ class Slot:
             while self._rows:
                 if self._in_block and self._monitored:
                     await self._watch_block()
-                elif self._in_block or not (self._requests or self._monitored):
-                    await self._changed.park()
-                elif self._requests:
+                elif self._ending is not None:
+                    await self._finish(self._ending)
+                elif self._requests and self._transaction is None:
                     await self._serve(self._next_request())
-                else:
+                elif self._monitored:
                     await self._watch()
+                else:
+                    await self._changed.park()
         finally:
             self._drop_requests()
             rows = {row: received.counts for received, row in self._rows.items()}
@@ -276,12 +336,15 @@ class Slot:
                 self.holder.close()
             elif not (self._in_block or all(rows.values())):
                 with trio.move_on_after(self._link.close_timeout, shield=True):
+                    if self._transaction is not None:
+                        await self._transaction.finish(keep=False)
                     await self.holder.release(rows, last=True)
+            self._drop_transaction()
 
     def _next_request(self) -> _Request:
         """Join waiting settlements. Under row locks, each commit must lock the rest of the batch again."""
         requests = self._requests
-        if len(requests) > 1 and self._link.size > 1:  # so there are no handler's writes to keep
+        if len(requests) > 1 and self._link.size > 1:
             joined = _Joined()
             while requests and joined.add(requests[0]):
                 requests.popleft()
@@ -306,8 +369,58 @@ class Slot:
             self._lose([*self._rows], "the connection was closed")
 
     def _drop_requests(self) -> None:
+        ending, self._ending = self._ending, None
+        if ending is not None:
+            ending.finish()
         while self._requests:
             self._requests.popleft().finish()
+
+    def _drop_transaction(self) -> None:
+        current, self._transaction, self._members = self._transaction, None, ()
+        if current is not None:
+            current.abort()
+        if self._changed:
+            self._changed.unpark_all()
+
+    async def _finish(self, request: _Request) -> None:
+        """End the handler's transaction. Cancellation: the result is unknown; the caller must close the connection."""
+        current, members = cast("Transaction", self._transaction), [x for x in self._members if x in self._rows]
+        acks = {self._rows[each]: action for each in members if (action := request.actions.get(each))}
+        keep = bool(acks) and len(acks) == len(self._members)
+        decided = [each for each in members if each in request.actions]
+        request.verdicts.update(dict.fromkeys(decided, _INTERRUPTED))
+        finished: Finished | None = None
+        lost: Sequence[ClaimedRow] = [*self._rows.values()]
+        with trio.CancelScope(deadline=self._deadline) as self._serving:
+            finished = await current.finish(keep=keep, settlement=self.holder.settling(acks) if keep else None)
+            held = finished.end in (End.ROLLED_BACK, End.FAILED, End.REFUSED)
+            over = set[ClaimedRow]() if held else {self._rows[each] for each in members}
+            lost = await self.holder.resume([*over], [row for row in lost if row not in over])
+        interrupted, self._serving = self._serving.cancelled_caught, None
+        finished = finished or current.abandon()
+        if interrupted:
+            self.holder.close()
+        if finished.end is End.BY_HANDLER:
+            decided = [each for each in members if each in request.settling]
+        elif not keep:
+            finished = INCOMPLETE
+        gone = {*lost} if finished.end is not End.BY_HANDLER else {*lost, *map(self._rows.__getitem__, members)}
+        verdict = verdict_for(finished, decided, self._link.refusals) if decided else None
+        for received in decided:
+            row, result = self._rows[received], verdict
+            if isinstance(result, NotApplied) and row in gone:
+                result = lock_lost(NOT_RELOCKED, result)
+            if isinstance(result, LeaseLost | TransactionEnded):
+                self._link.postpone(row.id, transient=finished.end is End.LOST)
+            if not isinstance(result, NotApplied):
+                self._end(received)
+            request.verdicts[received] = result
+        attach([each for each in members if not (current.has_writes and each in self._rows)], None)
+        reason = "the lock ended with the transaction of a handler"
+        self._lose([received for received, row in self._rows.items() if row in gone], reason)
+        self._ending = None
+        self._drop_transaction()
+        request.finish()
 
     async def _serve(self, request: _Request) -> None:
         """Cancellation: the result is unknown, and the caller must close the connection."""
@@ -319,13 +432,11 @@ class Slot:
         for received, row in held.items():  # in case the slot stops first
             request.verdicts[received] = _INTERRUPTED if row in actions else None
         with trio.CancelScope(deadline=self._deadline) as self._serving:
-            if not request.actions:
-                await self.holder.undo()
             if released:
                 await self.holder.release({row: each.counts for row, each in released.items()}, last=not self._rows)
             if actions:
                 rest = [row for row in self._rows.values() if row not in actions]
-                settled = await self.holder.settle(actions, rest, keep=request.keep, then=then)
+                settled = await self.holder.settle(actions, rest, then=then)
         reason = "the row could not be locked again after part of its batch was settled"
         interrupted, self._serving = self._serving.cancelled_caught, None
         if interrupted:
@@ -343,6 +454,8 @@ class Slot:
         if settled.lost:
             self._lose([received for received, row in self._rows.items() if row in settled.lost], reason)
         self._requests.popleft().finish()
+        if self._changed:  # a handler is waiting for its turn
+            self._changed.unpark_all()
         if settled.claimed is not None and then is not None:
             self._drop_requests()
             self._start_holding(settled.claimed, then)
@@ -368,10 +481,10 @@ _INTERRUPTED: Final = SettlementUnknown(f"connection closed during settlement; {
 class LockLink(Link[R]):
     """Consumes a queue with locks, until the broker's connections end. `lost` is told of locks that were lost."""
 
-    def __init__(self, context: LinkContext, new_holder: Callable[[], LockHolder], lost: Lost, size: int) -> None:
+    def __init__(self, context: LinkContext, new_holder: Callable[[], LockHolder], lost: Lost) -> None:
         self.context, self._schedule, self._lost = context, context.schedule, lost
         self.name, self.close_timeout = context.spec.subscription, context.close_timeout
-        self.size = min(size, context.limit)
+        self.size = min(context.size, context.limit)
         self._slots = [Slot(self, new_holder()) for _ in range(context.limit // self.size)]
         self._slot_of: dict[Received[R], Slot] = {}
         self._ready: deque[Received[R]] = deque()
@@ -393,13 +506,12 @@ class LockLink(Link[R]):
         """By id, the operation and error of those that could not be dead-lettered, or have failed repeatedly."""
         self._reported_refusals = True
         """True at first, because the previous link may have reported some."""
-        # `degraded` is assigned after construction.
-        self._skipped = SkippedRows(
-            context.spec,
-            context.schedule,
-            context.waits,
-            lambda what, why: self.degraded(what, why),  # noqa: PLW0108
-        )
+
+        def degraded(what: str, why: str | None) -> None:
+            self.degraded(what, why)  # which is assigned after construction
+
+        self._skipped = SkippedRows(context.spec, context.schedule, context.waits, degraded)
+        self.refusals = Refusals(degraded)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the slots, and finally close their connections.
@@ -420,13 +532,13 @@ class LockLink(Link[R]):
 
     async def _monitor_long_claims(self) -> None:
         while True:
-            claims = [(slot, slot.handle) for slot in self._slots if slot.unmonitored]
+            claims = [(slot, slot.claim) for slot in self._slots if slot.unmonitored]
             if not claims:
                 await self._monitor.park()
                 continue
             await trio.sleep(TIMING.watch)
-            for slot, handle in claims:
-                slot.monitor(handle)
+            for slot, claim in claims:
+                slot.monitor(claim)
 
     async def receive(self, limit: int) -> Sequence[Received[R]]:
         """Return rows that slots have claimed. Cancellation: they stay available.
@@ -453,20 +565,31 @@ class LockLink(Link[R]):
 
     async def until_broken(self) -> NoReturn:
         await self.context.connections.until_broken(
-            self.context.queue, self, lambda: {slot.busy_with for slot in self._slots} - {None}
+            self.context.queue, self, lambda: {slot.busy_with for slot in self._slots} - {None}, self.refusals
         )
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
         """Apply each settlement through its row's slot. Cancellation: shielded for one close timeout."""
         deadline = SettleDeadline(self.close_timeout)
-        plans = {each.received: each.plan for each in settlements}
-        requests: dict[Slot, _Request] = {}
-        for slot, deliveries in self._by_slot(plans).items():
-            keep = all(plans[each].line is FinalStatus.ACKED for each in deliveries)
-            requests[slot] = slot.submit(_Request({each: plans[each].verb for each in deliveries}, keep=keep))
+        actions: dict[Received[Any], Any] = {each.received: each.plan.verb for each in settlements}
+        slots = self._by_slot(actions)
+        requests: list[_Request] = []
         results: dict[Received[Any], Verdict] = {}
-        for request in requests.values():
-            await request.wait(partial(_hurry, requests))
+        for current, group in by_transaction(settlements).items():
+            slot: Slot = handle_of(group[0].received.delivery).owner
+            acks = {each.received: actions.pop(each.received) for each in acks_with_writes(current, group)}
+            if slot.has(current) and (ending := slot.end_transaction(acks)):
+                ending.settling = {each.received for each in group}
+                requests.append(ending)
+                if ending.actions is acks:
+                    continue
+            if held := [each for each in acks if each in self._slot_of]:  # their writes were rolled back earlier
+                results.update(dict.fromkeys(held, verdict_for(INCOMPLETE, held, self.refusals)))
+        for slot, deliveries in slots.items():
+            if own := {each: actions[each] for each in deliveries if each in actions}:
+                requests.append(slot.submit(_Request(own)))
+        for request in requests:
+            await request.wait(partial(_hurry, slots))
             results.update(request.verdicts)
         verdicts = [self._verdict(each, results) for each in settlements]
         await run_callbacks(settlements, verdicts, deadline, self.name)
@@ -518,14 +641,23 @@ class LockLink(Link[R]):
         return grouped
 
     def _release(self, deliveries: Iterable[Received[R]]) -> list[_Request]:
-        return [slot.submit(_Request(dict.fromkeys(held))) for slot, held in self._by_slot(deliveries).items()]
+        requests: list[_Request] = []
+        for slot, held in self._by_slot(deliveries).items():
+            slot.undo(held)
+            requests.append(slot.submit(_Request(dict.fromkeys(held))))
+        return requests
 
     def forget(self, received: Received[R]) -> None:
         self._release([received])
 
     def settlement_deferred(self, received: Received[R]) -> None:
         if (slot := self._slot_of.get(received)) is not None:
-            slot.undo()
+            slot.undo([received])
+
+    def will_handle_again(self, received: Received[R]) -> None:
+        self.settlement_deferred(received)
+        attach([received], None)
+        handle_of(received.delivery).callbacks = None
 
     async def give_back(self, unsettled: Sequence[Received[R]]) -> None:
         """Release rows. Cancellation: they are released anyway."""
@@ -602,7 +734,7 @@ class LockLink(Link[R]):
 
     def claimed(self, slot: Slot, rows: Sequence[ClaimedRow], skip: ClaimFilter) -> dict[Received[Any], ClaimedRow]:
         """Turn a slot's new rows into deliveries, and let the next slot claim."""
-        found = {self.context.reader.read(row, None, slot.handle): row for row in rows}
+        found = {self.context.reader.read(row, None, ClaimHandle(slot, row.id)): row for row in rows}
         unreadable = self._skipped.update(skip, found)
         if self._reported_refusals:
             self._forget_refusals(skip, rows)
@@ -619,7 +751,7 @@ class LockLink(Link[R]):
         if self._monitor:
             self._monitor.unpark()
         for received in found:
-            received.claim = slot.handle
+            received.claim = slot.claim
             self._slot_of[received] = slot
         if unwanted := found if self._stopped else unreadable:
             self._release(unwanted)

@@ -32,7 +32,6 @@ from settlement.sql import Custom, MoveToTable, RecordFailure, SettlementAction
 
 Actions: TypeAlias = Mapping[ClaimedRow, SettlementAction]
 
-WRITES_DISCARDED: Final = "the settlement kept failing, so the handler's writes were rolled back"
 NOT_RELOCKED: Final = (
     "the settlement failed and the row could not be locked again; another consumer may have claimed it"
 )
@@ -172,8 +171,6 @@ class LockClaim(ABC):
     def __init__(self, session: Session, queue: PreparedQueue[Any]) -> None:
         self._session, self._queue = session, queue
         self._limit = 1
-        self._kept_since: float | None = None
-        """When the handler acked, if its writes are still uncommitted."""
         self.verdicts: dict[ClaimedRow, Verdict] = {}
         """What is certain about the current settlement, in case it is interrupted."""
         self._known_blocked: set[ClaimedRow] = set()
@@ -196,6 +193,10 @@ class LockClaim(ABC):
     async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
         """See `LockHolder.release`. Never raises."""
 
+    @abstractmethod
+    async def resume(self, over: Sequence[ClaimedRow], rest: Sequence[ClaimedRow]) -> Sequence[ClaimedRow]:
+        """See `LockHolder.resume`."""
+
     def abandon(self) -> None:  # noqa: B027 -- optional
         """Note that the connection has been closed. Called in trio."""
 
@@ -204,7 +205,7 @@ class LockClaim(ABC):
 
     async def claim(self, limit: int, skip: ClaimFilter) -> Sequence[ClaimedRow]:
         """Claim up to `limit` rows. After an error, nothing is held."""
-        self._limit, self._kept_since = limit, None
+        self._limit = limit
         self.verdicts, self._known_blocked, self._gave_up = {}, set(), set()  # frees the previous rows
         await self._queue.refresh(self._session)
         return await retrying(self._session, partial(self._try_claim, skip), self._queue)
@@ -217,24 +218,9 @@ class LockClaim(ABC):
         await self._end()
         raise failure
 
-    async def settle(
-        self, actions: Actions, rest: Sequence[ClaimedRow], *, keep: bool, then: ClaimFilter | None
-    ) -> Settled:
+    async def settle(self, actions: Actions, rest: Sequence[ClaimedRow], *, then: ClaimFilter | None) -> Settled:
         """See `LockHolder.settle`."""
         self._impatient = False
-        if self._session.in_handler:
-            verdict: Verdict
-            transient = False
-            try:
-                verdict = None if await self._session.leave_handler(keep=keep) else transaction_ended()
-            except StatementFailed as error:
-                verdict, transient = caused_by(LeaseLost(str(error)), error), Failure.CONFLICT in error.failure
-            if verdict is not None:
-                self.verdicts = dict.fromkeys(actions, verdict)
-                await self._end()
-                await self._session.clean()
-                return Settled(self.verdicts, rest, transient=transient)
-            self._kept_since = time.monotonic() if keep else None
         if self._session.dirty:
             settled = await self._settle(actions, rest, None)
             if not self._session.in_transaction:  # otherwise the row is still held
@@ -347,5 +333,4 @@ class LockClaim(ABC):
             return await self._session.commit(before, after)
         finally:
             if self._session.committed:
-                self._kept_since = None
                 self.verdicts.update(dict.fromkeys(rows))

@@ -1,4 +1,4 @@
-"""Connections for transactions in which the application's own statements run, and the life of one such transaction."""
+"""Connections for transactions in which the application's own statements run."""
 
 from __future__ import annotations
 
@@ -11,15 +11,20 @@ from typing import Any, Final, TypeAlias
 
 import trio
 
-from links.errors import ConnectionBroken, LinkRefused, OperationFailed, TransactionUsageError
+from links.errors import ConnectionBroken, LinkRefused, OperationFailed, TransactionUsageError, Unavailable
 from links.sql.engine.dialect import Dialect
 from links.sql.engine.runner import Runner, while_busy
-from links.sql.engine.session import Disconnected, Session, SessionError, StatementFailed
+from links.sql.engine.session import Disconnected, Session, StatementFailed
 from links.sql.engine.timing import TIMING
+from links.sql.engine.writes import Transaction
 
 Begin: TypeAlias = Callable[[Session], Coroutine[Any, Any, object]]
 """Calls `Session.enter_handler`. If it leaves the session outside a handler, no transaction has begun."""
 _HELD: Final = ContextVar[tuple["PooledTransaction", ...]]("held_transactions", default=())
+
+
+class PoolFull(TransactionUsageError, Unavailable):
+    """A nested transaction has given way, so that the others can end."""
 
 
 def held() -> tuple[PooledTransaction, ...]:
@@ -36,7 +41,7 @@ def let_go(token: Token[tuple[PooledTransaction, ...]]) -> None:
 def self_deadlock(dialect: Dialect) -> OperationFailed | None:
     """Return an error if this task's own transaction has locked the database."""
     if not dialect.single_writer or not any(
-        each.is_open and each.pool.dialect.location == dialect.location for each in held()
+        each.is_open and each.dialect.location == dialect.location for each in held()
     ):
         return None
     return OperationFailed(
@@ -51,17 +56,18 @@ async def _enter_handler(session: Session) -> None:
 
 
 class TransactionPool:
-    """Lends at most `size` connections at a time, in the order of the requests.
+    """Lends at most `size` connections at a time, in the order of the requests, but to nested ones first.
 
     A link's pool needs no size, because its deliveries are limited. Its commits need not be `durable` either, because
     a message is acknowledged in the same commit as its writes.
     """
 
     def __init__(self, dialect: Dialect, size: float = math.inf, *, durable: bool = False) -> None:
-        self.dialect, self._durable = dialect, durable
-        self._slots = trio.CapacityLimiter(size)
-        self._nested: dict[PooledTransaction, tuple[PooledTransaction, ...]] = {}
-        """For each waiting request, the transactions that cannot end before it is served."""
+        self.dialect, self._size, self._durable = dialect, size, durable
+        self._borrowers: set[PooledTransaction] = set()
+        self._waiting: dict[PooledTransaction, trio.Event] = {}
+        self._nested: dict[PooledTransaction, set[PooledTransaction]] = {}
+        """For some of those that wait, the borrowers that cannot end before they are served."""
         self._idle: list[Runner] = []
         self._closed = False
 
@@ -70,32 +76,43 @@ class TransactionPool:
 
         Cancellation: the caller gets no connection, and a connection on which `begin` was running is closed.
         """
+
+        async def begin_at_level(session: Session) -> None:
+            session.isolation = borrower.isolation
+            await begin(session)
+
         await trio.lowlevel.checkpoint_if_cancelled()
         try:
-            self._slots.acquire_on_behalf_of_nowait(borrower)
-        except trio.WouldBlock:
-            await self._wait_for_slot(borrower)  # noqa: ASYNC120 -- WouldBlock is not an error
-        try:
-            return await self._begin(begin)
+            if len(self._borrowers) < self._size:
+                self._borrowers.add(borrower)
+            else:
+                await self._wait_for_turn(borrower)
+            return await self._begin(begin_at_level)
         except BaseException:
-            self._slots.release_on_behalf_of(borrower)
+            self._leave(borrower)
             raise
 
-    async def _wait_for_slot(self, borrower: PooledTransaction) -> None:
-        self._nested[borrower] = own = held()
-        try:
-            if own and {each for outer in self._nested.values() for each in outer}.issuperset(
-                self._slots.statistics().borrowers
-            ):
-                raise TransactionUsageError(
-                    f"{self.dialect.name}: all {self._slots.total_tokens} connection(s) of the pool belong to "
-                    "transactions that are waiting for a nested one, which would deadlock, so this one did not begin; "
-                    "use the outer transaction's connection, or raise SqlBroker(…, pool_size=…) above the number of "
-                    "tasks that nest"
-                ) from None
-            await self._slots.acquire_on_behalf_of(borrower)
-        finally:
-            del self._nested[borrower]
+    async def _wait_for_turn(self, borrower: PooledTransaction) -> None:
+        if own := self._borrowers.intersection(held()):
+            if own.union(*self._nested.values()) >= self._borrowers:
+                raise (TransactionUsageError if own == self._borrowers else PoolFull)(
+                    f"{self.dialect.name}: all {self._size} connection(s) of the pool belong to transactions that are "
+                    "waiting for a nested one, which would deadlock, so this one did not begin; use the outer "
+                    "transaction's connection, or raise SqlBroker(…, pool_size=…) above the number of tasks that nest"
+                )
+            self._nested[borrower] = own
+        served = self._waiting[borrower] = trio.Event()
+        await served.wait()
+
+    def _leave(self, borrower: PooledTransaction) -> None:
+        """Forget a borrower or a request, and pass on its place."""
+        self._borrowers.discard(borrower)
+        self._waiting.pop(borrower, None)
+        self._nested.pop(borrower, None)
+        if self._waiting and len(self._borrowers) < self._size:
+            self._borrowers.add(following := next(iter(self._nested or self._waiting)))
+            self._nested.pop(following, None)
+            self._waiting.pop(following).set()
 
     async def _begin(self, begin: Begin) -> Runner:
         # On a single-writer database, `while_busy` gives a more specific error first.
@@ -131,7 +148,7 @@ class TransactionPool:
 
     def put(self, borrower: PooledTransaction, runner: Runner, *, reuse: bool) -> None:
         """Take back a connection. Unless its transaction has ended, `reuse` must be False."""
-        self._slots.release_on_behalf_of(borrower)
+        self._leave(borrower)
         if reuse:
             self._keep(runner)
         else:
@@ -160,35 +177,17 @@ class TransactionPool:
             self.close()
 
 
-class PooledTransaction:
-    """One transaction on a connection from a pool. After a cancellation of `commit` or `rollback`, call `abort`."""
+class PooledTransaction(Transaction):
+    """A transaction on a connection from a pool."""
 
-    def __init__(self, pool: TransactionPool) -> None:
+    def __init__(self, pool: TransactionPool, isolation: str | None = None) -> None:
+        super().__init__(pool.dialect, isolation)
         self.pool = pool
-        self._runner: Runner | None = None
-        self._connection: Any = None
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the transaction has begun and not ended."""
-        return self._runner is not None
-
-    @property
-    def is_lost(self) -> bool:
-        """Whether the connection of the open transaction has been closed."""
-        runner = self._runner
-        return runner is not None and not runner.session.statement_running and runner.session.is_lost()
-
-    @property
-    def interrupted(self) -> bool:
-        """Whether the server has closed the connection or refused a write, as it does in a failover."""
-        runner = self._runner
-        return runner is not None and not runner.closed_by_cancellation and (runner.session.read_only or self.is_lost)
 
     async def begin(self, begin: Begin = _enter_handler) -> None:
         """Raises `SessionError`, or `TransactionUsageError` instead of a deadlock. Cancellation: no effect."""
-        if error := self_deadlock(self.pool.dialect):
-            raise TransactionUsageError(f"{self.pool.dialect.name}: {error}")
+        if error := self_deadlock(self.dialect):
+            raise TransactionUsageError(f"{self.dialect.name}: {error}")
         self._runner = await self.pool.take(self, begin)
         if not self._runner.session.in_handler:
             self._release()
@@ -197,71 +196,9 @@ class PooledTransaction:
         """Note that the transaction cannot end while this task, or one that it starts, waits for another."""
         return _HELD.set((*[each for each in held() if each.is_open and each is not self], self))
 
-    def connection(self) -> Any:
-        """Return a connection for the application, which is valid until `exit`."""
-        if self._runner is None:
-            raise TransactionUsageError("the transaction has already ended")
-        self._connection = self.pool.dialect.handler_connection(self._runner)
-        return self._connection
-
-    def exit(self) -> None:
-        """Invalidate the application's connection."""
-        connection, self._connection = self._connection, None
-        if connection is not None:
-            connection.end()
-
-    async def commit(self) -> bool:
-        """Commit the writes. Returns False if the application has ended the transaction itself.
-
-        Raises `StatementFailed` if nothing was committed, and `Disconnected` if that is unknown. Cancellation: a COMMIT
-        that was sent may take effect.
-        """
-        await trio.lowlevel.checkpoint_if_cancelled()
-        if (runner := self._runner) is None or runner.session.statement_running or runner.closed_by_cancellation:
-            self.abort()
-            raise StatementFailed("a statement was cancelled, or was still running")
-        session, intact, failure = runner.session, True, None
-        session.committed = False
-
-        async def commit() -> None:
-            nonlocal intact, failure
-            try:
-                intact = await session.commit_handler()
-            except StatementFailed as error:
-                failure = error
-            if failure is not None or not intact:
-                await session.rollback()
-            await session.clean()
-
-        try:
-            await runner.run_own(commit)
-        except Disconnected:
-            self.abort()
-            if not session.committed:
-                raise
-        self._release()
-        if failure is not None and not session.committed:
-            raise failure
-        return intact
-
-    async def rollback(self) -> bool:
-        """Discard the writes. Returns False if the application has ended the transaction itself."""
-        runner, intact = self._runner, True
-        if runner is None or runner.session.is_lost() or runner.session.statement_running:
-            self.abort()
-            return True
-
-        async def undo() -> None:
-            nonlocal intact
-            with contextlib.suppress(SessionError):
-                intact = await runner.session.leave_handler(keep=False)
-            await runner.session.rollback()
-            await runner.session.clean()
-
-        with contextlib.suppress(Disconnected):
-            await runner.run_own(undo)
-        self._release()
-        return intact
+    async def _tidy(self, session: Session) -> None:
+        await session.rollback()
+        await session.clean()
 
     def _release(self, *, reuse: bool = True) -> None:
         runner, self._runner = self._runner, None
@@ -269,6 +206,5 @@ class PooledTransaction:
             self.pool.put(self, runner, reuse=reuse)
 
     def abort(self) -> None:
-        """Close the connection, which rolls back."""
-        self.exit()
+        self.cut_short()
         self._release(reuse=False)

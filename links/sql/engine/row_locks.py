@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar
@@ -15,7 +14,6 @@ from links.sql.engine.custom import custom_claim
 from links.sql.engine.locked_head import find_missed_head
 from links.sql.engine.locks import (
     NOT_RELOCKED,
-    WRITES_DISCARDED,
     Actions,
     DeadLetterRefused,
     LockClaim,
@@ -35,7 +33,6 @@ N = TypeVar("N", bound=Session)
 Q = TypeVar("Q", bound=Statements[Any])
 
 _ROLLED_BACK: Final = "the transaction was rolled back and the message will be redelivered"
-_SAVEPOINT_PERIOD: Final = 60.0
 
 
 class RowLockStore(ABC, Generic[N, Q]):
@@ -43,9 +40,6 @@ class RowLockStore(ABC, Generic[N, Q]):
 
     A FIFO claim first takes its group's *guard*, a lock that it holds until the claim ends.
     """
-
-    savepoints_until = 0.0
-    """Until when an ack that carries a handler's writes is protected by a savepoint. See `RowLockClaim`."""
 
     def __init__(self, queue: PreparedQueue[Q], isolation: str) -> None:
         self.queue, self.isolation = queue, isolation.upper()
@@ -74,8 +68,7 @@ class RowLockClaim(LockClaim):
     at once, and any that another consumer took meanwhile are lost.
 
     A savepoint would avoid the rollback. But on PostgreSQL, deleting a locked row within a savepoint creates a
-    MultiXact, which every claim revisits until the next vacuum; with 10,000 rows that is five times slower. So
-    savepoints are used only for a minute after a failed ack has cost a handler its writes.
+    MultiXact, which every claim revisits until the next vacuum; with 10,000 rows that is five times slower.
     """
 
     def __init__(self, session: Session, store: RowLockStore[Any, Any]) -> None:
@@ -108,8 +101,16 @@ class RowLockClaim(LockClaim):
         return [statements.row(values) for values in result.rows]
 
     async def _end(self) -> None:
-        self._kept_since = None
         await self._session.rollback(*self._store.end())
+
+    async def resume(self, over: Sequence[ClaimedRow], rest: Sequence[ClaimedRow]) -> Sequence[ClaimedRow]:
+        session = self._session
+        if rest and session.in_transaction and not session.transaction_failed:
+            return ()
+        lost = await self._lock_again(rest)
+        if len(lost) == len(rest):
+            await session.clean()
+        return lost
 
     async def _locked(self, claimed: Sequence[ClaimedRow]) -> list[ClaimedRow]:
         statements = self._queue.statements
@@ -123,8 +124,7 @@ class RowLockClaim(LockClaim):
         session, statements = self._session, self._queue.statements
         if session.transaction_failed:  # for example by a cancel request that arrived late
             return await self._abort(actions, rest, StatementFailed("an earlier statement in the transaction failed"))
-        fragile = self._kept_since is not None and session.errors_abort_transaction
-        if not batchable(actions) or (fragile and time.monotonic() < self._store.savepoints_until):
+        if not batchable(actions):
             return await self._settle_in_parts(actions, rest)
         try:
             await self._shorten_waits()
@@ -143,11 +143,6 @@ class RowLockClaim(LockClaim):
             return await self._restart(dict.fromkeys(actions, failure), rest)
         if self._transaction_over(failure):
             return await self._abort(actions, rest, failure)
-        if fragile and session.transaction_failed:
-            self._store.savepoints_until = time.monotonic() + _SAVEPOINT_PERIOD
-            return await self._abort(actions, rest, failure)
-        if self._kept_since is not None:
-            return await self._hold_writes(dict.fromkeys(actions, failure))
         refused = await self._restart(dict.fromkeys(actions, failure), rest)
         held = {row: action for row, action in actions.items() if isinstance(refused.verdicts[row], NotApplied)}
         if not held or (len(actions) == 1 and not is_refused(next(iter(held.values())), failure)):
@@ -182,8 +177,6 @@ class RowLockClaim(LockClaim):
                 failures.update(dict.fromkeys(part, failure))
         refused = {row: error for row, error in failures.items() if is_refused(actions[row], error)}
         if len(failures) == len(actions) and not refused:
-            if self._kept_since is not None:
-                return await self._hold_writes(failures)
             if self._session.savepoints_release_locks:
                 return self._refused(failures, ())
             return await self._restart(failures, rest)  # its locks would keep anyone from fixing the cause
@@ -206,13 +199,6 @@ class RowLockClaim(LockClaim):
         }
         return Settled(self.verdicts | verdicts, [row for row in lost if row not in failures], transient=bool(lost))
 
-    async def _hold_writes(self, failures: Mapping[ClaimedRow, Exception]) -> Settled:
-        """Keep a handler's writes for another attempt at its ack, for as long as the dialect allows."""
-        if time.monotonic() < (self._kept_since or 0.0) + self._session.refused_ack_timeout:
-            return self._refused(failures, ())
-        await self._end()
-        return Settled({row: lock_lost(WRITES_DISCARDED, error) for row, error in failures.items()}, transient=True)
-
     async def _abort(self, actions: Actions, rest: Sequence[ClaimedRow], error: StatementFailed) -> Settled:
         """End the claim. All that has not been committed is lost."""
         await self._end()
@@ -220,14 +206,18 @@ class RowLockClaim(LockClaim):
         return Settled(verdicts, rest, transient=Failure.CONFLICT in error.failure)
 
     async def _restart(self, failures: Mapping[ClaimedRow, Exception], rest: Sequence[ClaimedRow]) -> Settled:
-        """Roll back a failed settlement and lock its rows again. A waiting ALTER TABLE can run in between."""
+        """Roll back a failed settlement and lock its rows again."""
+        return self._refused(failures, await self._lock_again([*failures, *rest]))
+
+    async def _lock_again(self, rows: Sequence[ClaimedRow]) -> Sequence[ClaimedRow]:
+        """Roll back, lock rows, and return those that were lost. A waiting ALTER TABLE can run in between."""
         await self._session.rollback()
-        lost = rows = [*failures, *rest]
+        lost = rows
         with contextlib.suppress(SessionError):
-            lost = _not_relocked(rows, await self._session.batch(*self._relock(rows)))
+            lost = _not_relocked(rows, await self._session.batch(*self._relock(rows))) if rows else rows
         if len(lost) == len(rows):
             await self._end()
-        return self._refused(failures, lost)
+        return lost
 
     async def _commit_and_relock(
         self, settled: Iterable[ClaimedRow], writes: Sequence[Statement], rest: Sequence[ClaimedRow]

@@ -106,7 +106,7 @@ class Runner:
         """
         with self._limited():
             try:
-                return await self.run(work, keep_locks=keep_locks)
+                return await self.run(work, keep_locks=keep_locks, brief=keep_locks)
             except trio.Cancelled:
                 if if_stopped is not None and not self.session.closed:
                     with cleaning_up(TIMING.cancellation), contextlib.suppress(SessionError):
@@ -115,12 +115,13 @@ class Runner:
         self.close()
         raise TimedOut(too_slow())
 
-    async def run(self, work: Work[T], *, abandon: bool = False, keep_locks: bool = False) -> T:
+    async def run(self, work: Work[T], *, abandon: bool = False, keep_locks: bool = False, brief: bool = False) -> T:
         """Run work that uses the session.
 
         Cancellation: the running statement is interrupted, which takes at most `TIMING.cancellation`. It may or may not
         have taken effect, and the connection may have been closed. With `abandon`, a thread is not waited for. With
         `keep_locks`, for work in a handler's task, the connection is closed only if that work does not end soon.
+        Work that is `brief`, because it waits for no lock, gets some time to end before it is interrupted.
         """
         return await work()
 
@@ -192,7 +193,7 @@ class ThreadRunner(Runner):
             if closing:
                 self.session.close()
 
-    async def run(self, work: Work[T], *, abandon: bool = False, keep_locks: bool = False) -> T:
+    async def run(self, work: Work[T], *, abandon: bool = False, keep_locks: bool = False, brief: bool = False) -> T:
         finished, outcomes = trio.Event(), list[Any]()
 
         def done(outcome: Any) -> None:
@@ -200,15 +201,14 @@ class ThreadRunner(Runner):
             finished.set()
 
         async with self._mutex:
-            entering = keep_locks and not self.session.in_handler
             self._in_thread(partial(self._call, work), done)
             try:
                 await finished.wait()
             except trio.Cancelled:
-                if entering:  # the statements that begin a handler transaction wait for no lock
+                if brief:
                     with cleaning_up(TIMING.silence):
                         await finished.wait()  # noqa: ASYNC102 -- shielded, with a deadline
-                if not (entering and finished.is_set()):
+                if not (brief and finished.is_set()):
                     await self._stop(finished, abandon=abandon, keep_locks=keep_locks)  # noqa: ASYNC102 -- the same
                 raise
         return cast("T", outcomes[0].unwrap())
@@ -334,8 +334,8 @@ class HandlerConnection(BlockScoped):
             TransactionUsageError: The `transaction` block has ended, or the statement begins or ends a transaction.
 
         Cancellation:
-            The statement is interrupted. On MySQL and MariaDB, or if the statement writes, the transaction's writes are
-            rolled back. A row or advisory lock is kept, unless the server does not stop the statement within 2 seconds.
+            The statement is interrupted, and the cancellation must leave the block, which is then undone. The whole
+            transaction is lost if the statement writes to SQLite, or if a server does not stop it within 2 seconds.
         """
         return [*(await self._run(partial(self.runner.session.execute_for_handler, statement, parameters))).rows]
 
@@ -358,7 +358,7 @@ class HandlerConnection(BlockScoped):
             raise used_outside_block()
         session = self.runner.session
         try:
-            return await self.runner.run(work, keep_locks=not session.for_user)
+            return await self.runner.run(work, keep_locks=True)
         except Disconnected as error:
             raise session.driver_error(str(error)) from None
 

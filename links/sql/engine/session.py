@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import enum
-import math
 import re
 import time
 from abc import ABC, abstractmethod
@@ -34,6 +32,7 @@ class Failure(enum.Flag):
 
     Attributes:
         CONFLICT: It collided with another transaction, and may succeed if repeated at once.
+        SERIALIZATION: What the transaction has read or written cannot be ordered with concurrent transactions.
         TX_ABORTED: The whole transaction is lost; rolling back to a savepoint does not help.
         SCHEMA_CHANGED: The table may have been altered.
         BAD_ROW: One row may be the cause, through its values, a constraint or a trigger.
@@ -45,6 +44,7 @@ class Failure(enum.Flag):
     """
 
     CONFLICT = enum.auto()
+    SERIALIZATION = enum.auto()
     TX_ABORTED = enum.auto()
     SCHEMA_CHANGED = enum.auto()
     BAD_ROW = enum.auto()
@@ -87,6 +87,10 @@ class StatementFailed(SessionError):
 
 class NoRowsAffected(StatementFailed):
     """A statement succeeded without changing its row, for example because a trigger suppressed it."""
+
+
+class WritesFailed(StatementFailed):
+    """What the application has done in its transaction keeps that from going on or committing."""
 
 
 class Disconnected(SessionError):
@@ -182,8 +186,6 @@ class Session(ABC):
 
     blocking: ClassVar[bool] = True
     """Whether the async methods block their thread instead of suspending."""
-    errors_abort_transaction: ClassVar[bool] = False
-    """Whether a failed statement makes its transaction unusable until it is rolled back to a savepoint."""
     savepoints_release_locks: ClassVar[bool] = False
     """Whether rolling back to a savepoint releases the locks taken after it."""
     reusable: ClassVar[bool] = True
@@ -200,6 +202,10 @@ class Session(ABC):
     """Statements that undo `short_lock_waits`, unless the end of the transaction does."""
     no_lock_waits: ClassVar[Sequence[Query]] = ()
     """Statements after which the open transaction hardly waits for locks. Needed only if it usually waits long."""
+    before_ack: ClassVar[Sequence[str]] = ()
+    """Statements after which an ack in a handler's transaction waits at most a second for any lock."""
+    after_ack: ClassVar[Sequence[str]] = ()
+    """Statements that undo that, since the locks for which COMMIT waits are needed by the handler's writes."""
 
     completed = 0
     """How many statements of the latest `batch` are known to have succeeded."""
@@ -207,6 +213,12 @@ class Session(ABC):
     """Whether the latest `commit` is known to have succeeded, even if a later statement in its round trip failed."""
     in_handler = False
     """Whether `enter_handler` has been called, and `leave_handler` has not."""
+    handler_error: Exception | None = None
+    """The driver's error for the handler's latest statement that has failed."""
+    isolation: str | None = None
+    """The level at which `enter_handler` begins a transaction, if not read committed."""
+    default_isolation: str | None = None
+    """The level that the role or the URL asks for, if that is stricter than read committed."""
     modified = False
     """Whether a handler may have changed settings, which `commit` and `rollback` must restore."""
     dirty = False
@@ -361,7 +373,7 @@ class Session(ABC):
 
     @property
     def transaction_failed(self) -> bool:
-        """Whether an error has made the open transaction unusable. See `errors_abort_transaction`."""
+        """Whether an error has made the open transaction unusable until it is rolled back to a savepoint."""
         return False
 
     def atomic(self, *, discard: bool = False) -> AbstractAsyncContextManager[None]:
@@ -453,7 +465,7 @@ class Session(ABC):
     async def leave_handler(self, *after: Statement, keep: bool) -> bool:
         """Keep or undo the handler's writes, make the session fit for a settlement, and run `after`.
 
-        Returns False if the handler ended the transaction. Raises `StatementFailed` if an error has aborted it.
+        Returns False if the handler ended the transaction. Raises as `check_writes` does.
         """
 
     async def commit_handler(self, *settlement: Statement) -> bool:
@@ -463,20 +475,37 @@ class Session(ABC):
             await self.commit()
         return intact
 
-    async def undo_handler(self) -> None:
-        """Undo the handler's writes so far, on a dedicated connection. The settlement reports any failure."""
-        with contextlib.suppress(SessionError):
-            await self.batch(f"ROLLBACK TO {HANDLER_SAVEPOINT}")
+    def after_handler(self, query: Query) -> Statement | None:
+        """Return a statement that can share the round trip that undoes a handler's settings, if there is one."""
+        return query
+
+    @abstractmethod
+    def check_writes(self, *, undoing: bool) -> None:
+        """Raise `WritesFailed` if the handler's transaction cannot go on, or cannot even when `undoing` a block."""
+
+    @abstractmethod
+    def lacks_savepoint(self, error: StatementFailed) -> bool:
+        """Return whether a statement failed because its savepoint has ended with an earlier transaction."""
+
+    async def savepoint(self, savepoint: str, *, undo: bool) -> None:
+        """Create a savepoint in the handler's transaction, or roll back to it. Raises as `check_writes` does."""
+        self.check_writes(undoing=undo)
+        await self.batch(f"ROLLBACK TO {savepoint}" if undo else savepoint)
+
+    async def undo_to(self, savepoint: str) -> bool:
+        """Roll back to a savepoint. Returns False if the handler has ended the transaction."""
+        try:
+            await self.savepoint(savepoint, undo=True)
+        except StatementFailed as error:
+            if isinstance(error, WritesFailed) or not self.lacks_savepoint(error):
+                raise
+            return False
+        return True
 
     @property
     def statement_running(self) -> bool:
         """Whether a handler has left a statement unfinished."""
         return False
-
-    @property
-    def refused_ack_timeout(self) -> float:
-        """For how many seconds a handler's writes stay uncommitted while its failing ack is retried."""
-        return math.inf if self.savepoints_release_locks else TIMING.refused_ack
 
     async def execute_for_handler(self, sql: str, parameters: Sequence[Any] | Parameters) -> Result:
         """Run a statement for `HandlerConnection`, with the driver's own placeholders and errors."""

@@ -58,8 +58,8 @@ class Timing:
     """The time between checks for priorities that have many future rows."""
     keepalive = (10, 5, 3)
     """TCP keepalive: the idle time, the time between probes, and their number. They add up to `vanished`."""
-    refused_ack = 5.0
-    """How long a failing ack keeps its handler's writes if its locks would stop anyone from fixing the cause."""
+    refused_ack = 1.0
+    """How long an ack that carries a handler's writes waits for its leased row, as `short_lock_waits` do for others."""
     skip_first = 1.0
     """How long a row that cannot be claimed is skipped. The time doubles after each failure."""
     skip_blocked = 10.0

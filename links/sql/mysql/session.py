@@ -42,6 +42,7 @@ from links.sql.engine.session import (
     SessionError,
     Statement,
     StatementFailed,
+    WritesFailed,
     result_of,
 )
 from links.sql.engine.sockets import readable
@@ -239,6 +240,7 @@ class MysqlSession(Session):
 
     short_lock_waits = (("SET SESSION lock_wait_timeout = 1", NO_PARAMETERS),)
     usual_lock_waits = ((f"SET SESSION lock_wait_timeout = {_SETTINGS['lock_wait_timeout']}", NO_PARAMETERS),)
+    before_ack = (short_lock_waits[0][0],)
     begin = "START TRANSACTION"
     driver_error = pymysql.InterfaceError
     database: str
@@ -636,31 +638,43 @@ class MysqlSession(Session):
             self.close()
 
     async def enter_handler(self, *first: Statement) -> Sequence[Result]:
-        self.modified, self._deadlocked, self._cancelled = True, False, False
-        begin = [] if self.in_transaction else [self.begin]
+        self.modified, self._deadlocked, self._cancelled, self.handler_error = True, False, False, None
+        level = [f"SET TRANSACTION ISOLATION LEVEL {self.isolation}"] if self.isolation else []
+        begin = [] if self.in_transaction else [*level, self.begin]
         results = await self.batch(*begin, *first, self._handler_settings, HANDLER_SAVEPOINT)
         self.in_handler = True
         return results[len(begin) : -2]
 
     async def leave_handler(self, *after: Statement, keep: bool) -> bool:
+        self.check_writes(undoing=not keep)
         self.in_handler = False
-        if self._deadlocked:
-            message = "a deadlock rolled back the handler's writes; the message will be redelivered"
-            raise StatementFailed(message, Failure.CONFLICT | Failure.TX_ABORTED)
-        if keep and self._cancelled:  # the statement may or may not have taken effect
-            raise StatementFailed(
-                "a statement was cancelled in the handler transaction, so the handler's writes were rolled back; "
-                "return Retry() after cancelling one"
-            )
         undo = [] if keep else [f"ROLLBACK TO {HANDLER_SAVEPOINT}"]
         try:
             await self.batch(*undo, f"RELEASE {HANDLER_SAVEPOINT}", *self._our_settings, *after)
         except StatementFailed as error:
-            if code_of(error.__cause__) == NO_SUCH_SAVEPOINT:
-                self.close()  # ROLLBACK would not undo LOCK TABLES
+            if self.lacks_savepoint(error):
                 return False
             raise
         return True
+
+    def check_writes(self, *, undoing: bool) -> None:
+        if self._deadlocked:
+            self._in_transaction = False
+            raise WritesFailed("a deadlock has rolled back the whole transaction") from self.handler_error
+        if self._cancelled and not undoing:
+            raise WritesFailed(
+                "a statement was cancelled and may or may not have taken effect, but its block went on; let the "
+                "cancellation leave the block"
+            )
+
+    def lacks_savepoint(self, error: StatementFailed) -> bool:
+        if lacks := code_of(error.__cause__) == NO_SUCH_SAVEPOINT:
+            self.dirty, self._resettable = True, False  # ROLLBACK would not undo LOCK TABLES, so `clean` must close it
+        return lacks
+
+    async def savepoint(self, savepoint: str, *, undo: bool) -> None:
+        await super().savepoint(savepoint, undo=undo)
+        self._cancelled = False
 
     async def execute_for_handler(self, sql: str, parameters: Sequence[Any] | Parameters) -> Result:
         if _TRANSACTION_CONTROL.match(sql):
@@ -674,8 +688,8 @@ class MysqlSession(Session):
         if self._cancelled:
             raise pymysql.OperationalError(
                 INTERRUPTED,
-                "a statement was cancelled, so the handler's writes will be rolled back, and no further statements can "
-                "run in its transaction. Let this error propagate or return Retry()",
+                "a statement was cancelled, so this block's writes cannot commit, and no further statements can "
+                "run in its block. Let the cancellation leave the block",
             )
         if not _DML.match(sql) or _SIDE_EFFECT.search(sql):
             self.dirty, self._resettable = True, self._resettable and not _SET_ROLE.search(sql)
@@ -685,7 +699,7 @@ class MysqlSession(Session):
                 cursor.execute(sql, parameters or None)
                 return result_of(cursor)
         except pymysql.MySQLError as error:
-            self._deadlocked = code_of(error) in DEADLOCK
+            self._deadlocked, self.handler_error = code_of(error) in DEADLOCK, error
             self.read_only |= Failure.READ_ONLY in classify(error)
             if code_of(error) in (INTERRUPTED, *LOST):  # the socket may still look open, so ask
                 with contextlib.suppress(pymysql.MySQLError):

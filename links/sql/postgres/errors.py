@@ -17,7 +17,7 @@ from links.sql.postgres.url import PostgresUrl
 _TRANSIENT: Final = ("08", "2200H", "25", "28", "40", "53", "55006", "55P03", "57", "58", "72", "F0", "XX")
 _SQLSTATES: Final = {
     Failure.CONFLICT: ("40001", "40P01"),
-    Failure.TX_ABORTED: ("40001",),
+    Failure.SERIALIZATION | Failure.TX_ABORTED: ("40001",),
     Failure.SCHEMA_CHANGED: ("0A000", "26000", "3F000", "42703", "42704", "42804", "42846", "42883", "42P01", "42P10"),
     Failure.DUPLICATE: ("23505",),
     Failure.TRANSIENT: _TRANSIENT,

@@ -45,6 +45,7 @@ from links.sql.engine.session import (
     SessionError,
     Statement,
     StatementFailed,
+    WritesFailed,
 )
 from links.sql.engine.timing import TIMING
 from links.sql.postgres.dial import in_own_thread
@@ -163,10 +164,11 @@ class PostgresSession(Session):
     """One connection. `exclusive` refuses a pooler."""
 
     blocking = False
-    errors_abort_transaction = savepoints_release_locks = True
+    savepoints_release_locks = True
     begin = "BEGIN ISOLATION LEVEL READ COMMITTED"
     short_lock_waits = (("SELECT set_config('lock_timeout', '1s', true)", NO_PARAMETERS),)
     no_lock_waits = (("SELECT set_config('lock_timeout', '10ms', true)", NO_PARAMETERS),)
+    before_ack, after_ack = ("SET LOCAL lock_timeout = '1s'",), ("RESET lock_timeout",)
     connection: TrioConnection
     listens = False
     """Whether it is the listener, which has a session of its own even behind a pooler in session mode."""
@@ -219,6 +221,8 @@ class PostgresSession(Session):
             # Any positive number of extra digits gives exact floats.
             if not (int(value) > 0 if wanted.isdecimal() else value.partition(",")[0].lower() == wanted.lower())
         }
+        if (level := unsuitable.get("default_transaction_isolation")) != "read uncommitted":
+            self.default_isolation = level
         if not self.pooled:
             keepalive = dict[str, float](zip(_KEEPALIVE, (*TIMING.keepalive, 1000 * TIMING.vanished), strict=True))
             unset = [each for each, _, source in sources.rows if each in keepalive and source == "default"]
@@ -566,9 +570,9 @@ class PostgresSession(Session):
 
     async def enter_handler(self, *first: Statement) -> Sequence[Result]:
         self.connection.prepare_threshold = None  # the handler may deallocate what psycopg has prepared
-        begin = [] if self.in_transaction else [self.begin]
+        begin = [] if self.in_transaction else [f"BEGIN ISOLATION LEVEL {self.isolation or 'READ COMMITTED'}"]
         results = await self.batch(*begin, *first, HANDLER_SAVEPOINT)
-        self.in_handler = self.modified = True
+        self.in_handler, self.modified, self.handler_error = True, True, None
         return results[len(begin) : -1]
 
     async def leave_handler(self, *after: Statement, keep: bool) -> bool:
@@ -581,21 +585,31 @@ class PostgresSession(Session):
         return await self._leave_handler(partial(self.commit, statements), keep=True)
 
     async def _leave_handler(self, release: Callable[[], Awaitable[object]], *, keep: bool) -> bool:
+        self.check_writes(undoing=not keep)
         self.in_handler = False
         if not self.in_transaction:
             return False
-        if keep and self.transaction_failed:
-            raise StatementFailed(
-                "a statement failed or was cancelled in the handler transaction, so the handler's writes were rolled "
-                "back; wrap statements that may fail in connection.transaction()"
-            )
         try:
             await release()
         except StatementFailed as error:
-            if isinstance(error.__cause__, psycopg.errors.InvalidSavepointSpecification):
+            if self.lacks_savepoint(error):
                 return False
             raise
         return True
+
+    def after_handler(self, query: Query) -> str | None:
+        return plain_sql(*query)
+
+    def check_writes(self, *, undoing: bool) -> None:
+        if self.transaction_failed and not undoing:
+            raise WritesFailed(
+                "a statement failed or was cancelled, and its block went on, which aborts the transaction; let the "
+                "error leave the block, or wrap the statement in connection.transaction()"
+            ) from self.handler_error
+
+    def lacks_savepoint(self, error: StatementFailed) -> bool:
+        errors = psycopg.errors
+        return isinstance(error.__cause__, errors.InvalidSavepointSpecification | errors.NoActiveSqlTransaction)
 
 
 @asynccontextmanager

@@ -465,10 +465,14 @@ class HandlerConnection(TrioConnection, BlockScoped):
         if self._ended:
             gen.close()
             raise used_outside_block()
+        session = self.runner.session
+        if self.pgconn.transaction_status == TransactionStatus.INTRANS:
+            session.handler_error = None
         try:
             return await super().wait(gen, interval, timeout)
-        except errors.ReadOnlySqlTransaction:
-            self.runner.session.read_only = True
+        except errors.Error as error:
+            session.handler_error = session.handler_error or error  # later ones only say that it is aborted
+            session.read_only |= isinstance(error, errors.ReadOnlySqlTransaction)
             raise
 
     async def fetch(self, statement: str, parameters: Sequence[Any] | Mapping[str, Any] = ()) -> list[tuple[Any, ...]]:

@@ -22,6 +22,7 @@ from links.errors import ConnectionBroken, LinkError, LinkRefused, TransactionUs
 from links.sql.engine.codec import BadText
 from links.sql.engine.session import (
     EXPLICIT_TRANSACTION,
+    HANDLER_SAVEPOINT,
     NO_PARAMETERS,
     PLACEHOLDER,
     Busy,
@@ -32,6 +33,7 @@ from links.sql.engine.session import (
     Session,
     Statement,
     StatementFailed,
+    WritesFailed,
     result_of,
 )
 from links.sql.engine.timing import TIMING
@@ -331,22 +333,23 @@ class SqliteSession(Session):
 
     # --- handlers
 
-    @property
-    def refused_ack_timeout(self) -> float:
-        """Zero, because the transaction locks the whole database."""
-        return 0.0
-
     async def enter_handler(self, *first: Statement) -> Sequence[Result]:
-        _, *results = await self.batch(self.begin, *first)
+        _, *results, _ = await self.batch(self.begin, *first, HANDLER_SAVEPOINT)
         self.in_handler = True
         return results
 
     async def leave_handler(self, *after: Statement, keep: bool) -> bool:
+        self.check_writes(undoing=not keep)
         self.in_handler = False
-        if not self.in_transaction:
-            raise StatementFailed("an earlier error rolled back the handler's writes, so nothing could be committed")
-        await self.batch(*after)
+        await self.batch(*([] if keep else [f"ROLLBACK TO {HANDLER_SAVEPOINT}"]), *after)
         return True
+
+    def check_writes(self, *, undoing: bool) -> None:
+        if not self.in_transaction:
+            raise WritesFailed("an error or a cancellation has rolled back the transaction") from self.handler_error
+
+    def lacks_savepoint(self, error: StatementFailed) -> bool:
+        return False  # a handler's COMMIT and ROLLBACK are denied
 
     async def execute_for_handler(self, sql: str, parameters: Sequence[Any] | Parameters) -> Result:
         if not self.in_transaction:
@@ -359,6 +362,7 @@ class SqliteSession(Session):
         except sqlite3.DatabaseError as error:
             if _code(error) == sqlite3.SQLITE_AUTH:
                 raise TransactionUsageError(EXPLICIT_TRANSACTION) from error
+            self.handler_error = error
             raise
         finally:
             self._connection.set_authorizer(None)

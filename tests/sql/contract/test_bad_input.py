@@ -486,12 +486,14 @@ async def test_an_idle_timeout_rolls_back_the_handler_transaction_and_redelivers
                 await until(lambda: not backend.run("SELECT 1 FROM pg_stat_activity WHERE pid = ?", pid), 20)
 
     async with serving(backend, handler) as (_, ledger):
-        if backend.leased:  # end the first lease instead of waiting for it to expire
-            await until(lambda: ledger().superseded + ledger().unsettled + ledger().unknown, 20)
+        await until(lambda: ledger().received > ledger().in_flight, 20)
+        if backend.leased and ledger().unknown:  # end the first lease instead of waiting for it to expire
             await backend.alter("UPDATE jobs SET locked_until = now() WHERE attempt = 2")
         await until(lambda: ledger().acked == 1 and ledger().in_flight == 0, 40)
         # The status is unknown if the connection closes while the `Ack` is being sent.
-        assert ledger().superseded + ledger().unsettled + ledger().unknown == 1
+        assert (
+            ledger().unknown + (ledger().delayed if backend.leased else ledger().superseded + ledger().unsettled) == 1
+        )
     assert backend.run("SELECT attempt FROM notes") == [(2,)]
     assert backend.rows() == []
     assert len(calls) == 2

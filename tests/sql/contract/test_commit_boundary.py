@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from links.abc import Verdict
-from links.errors import LeaseLost, SettlementUnknown
+from links.errors import LeaseLost, NotApplied, SettlementUnknown
 from links.sql import SqlBroker, transaction
 from links.sql.engine.timing import TIMING
 from settlement import Policy
@@ -83,7 +83,7 @@ async def test_a_cut_before_commit_applies_all_or_nothing(backend: Backend, kind
         if not cut or (backend.leased and kind != "transaction"):
             assert (verdict, row_counts(backend)) == (None, APPLIED[kind]), number
         else:
-            assert isinstance(verdict, LeaseLost | SettlementUnknown), number
+            assert isinstance(verdict, (NotApplied if backend.leased else LeaseLost) | SettlementUnknown), number
             assert row_counts(backend) == UNCHANGED, number
         if not cut:
             assert number > 0

@@ -9,9 +9,11 @@ from typing import Any
 
 import pytest
 import trio
+from prometheus_client import CollectorRegistry
 
 from actors import BatchSubscription, Subscription, open_runtime
-from actors.events import HandlerRaised
+from actors.events import DuplicateSkipped, HandlerRaised
+from actors.monitoring.metrics import Metrics
 from actors.testing import make_delivery
 from links.errors import OperationFailed, TransactionEnded, TransactionUsageError
 from links.sql import Inbox, InboxTable, Outbox, OutboxTable, SqlBroker, Table, forward, insert, transaction
@@ -163,11 +165,11 @@ async def test_wrong_uses_are_refused(shop: Shop) -> None:
         Inbox("seen", shop.backend.broker())
     with pytest.raises(TypeError, match="broker must be a SqlBroker, not MemoryBroker"):
         Inbox(InboxTable.standard("seen"), shop.memory)
-    with pytest.raises(TypeError, match="does not support a BatchSubscription"):
-        BatchSubscription(shop.memory.queue("orders"), shop.tracked(), size=2)
-    with pytest.raises(TypeError, match="does not support a BatchSubscription"):
-        await shop.tracked()([make_delivery(b"")])
-    with pytest.raises(ValueError, match="only one delivery may be in flight"):
+    with pytest.raises(ValueError, match=r"isolation must be one of 'read uncommitted', .* on SQLite, not 'snapshot'"):
+        Inbox(InboxTable.standard("seen"), shop.backend.broker(), isolation="snapshot")
+    with pytest.raises(ValueError, match="may be in flight, but this subscription allows 4"):
+        BatchSubscription(shop.backend.queue(), shop.tracked(), size=2, concurrency=2)
+    with pytest.raises(ValueError, match="may be in flight, but this subscription allows 2"):
         Subscription(shop.backend.queue(), shop.tracked(), concurrency=2)
     with pytest.raises(ValueError, match="already has an inbox"):
         shop.tracked(shop.tracked())
@@ -217,24 +219,6 @@ async def test_a_handler_that_commits_by_itself_is_not_recorded(shop: Shop) -> N
     assert (type(error), shop.records(), shop.dead()) == (TransactionEnded, [], [b"a"])
 
 
-@backends("postgres lease")
-@pytest.mark.parametrize("statement", ["INSERT INTO notes VALUES ('a')", "SELECT 1 / 0"], ids=["deferred", "aborted"])
-async def test_a_transaction_that_cannot_commit_is_the_messages_failure(shop: Shop, statement: str) -> None:
-    shop.backend.run("ALTER TABLE notes ADD UNIQUE (body) DEFERRABLE INITIALLY DEFERRED")
-
-    async def handler(delivery: Delivery[bytes]) -> None:
-        await shop.write(delivery)
-        async with transaction(delivery) as connection:
-            try:
-                await connection.execute(statement if delivery.body == b"a" else "SELECT 1")
-            except shop.backend.driver.DataError:
-                return
-
-    (error,) = await errors_of(shop, shop.tracked(handler), b"a", b"b")
-    assert "cannot commit" in str(error)
-    assert (shop.records(), shop.notes(), shop.dead(), len(shop.calls)) == (["b"], ["b"], [b"a"], 2)
-
-
 # --- cancellation
 
 
@@ -282,16 +266,6 @@ async def test_a_drain_commits_what_finishes_and_rolls_back_the_rest(shop: Shop)
     await until(lambda: shop.backend.sqlite or sessions(shop.backend) <= others, PATIENCE)
     await shop.consume(shop.tracked())
     assert shop.notes() == ["quick", "slow"]
-
-
-@every_database
-async def test_a_handler_that_exceeds_its_time_limit_is_rolled_back(shop: Shop) -> None:
-    async def handler(delivery: Delivery[bytes]) -> None:
-        await shop.write(delivery)
-        await trio.sleep_forever()
-
-    (error,) = await errors_of(shop, shop.tracked(handler), b"a", within=0.5)
-    assert (type(error), shop.records(), shop.notes(), shop.dead()) == (trio.TooSlowError, [], [], [b"a"])
 
 
 @every_database
@@ -434,3 +408,25 @@ async def test_an_outbox_record_is_marked_only_after_the_inbox_has_committed(sho
         await runtime.wait_for("orders", acked=1, within=PATIENCE)
     assert shop.notes() == ["a"]
     assert shop.backend.run("SELECT count(processed_at) FROM outbox") == [(1,)]
+
+
+@backends("sqlite lease")
+async def test_skipped_duplicates_show_in_statistics_metrics_and_events(shop: Shop) -> None:
+    events, metrics = [], Metrics(CollectorRegistry(), depth_interval=None)
+    subscription = shop.subscription(shop.tracked(), b"a", b"b", b"a")
+    async with open_runtime(subscription, observers=[events.append], instruments=[metrics]) as runtime:
+        await shop.until_empty()
+    assert runtime.statistics()["orders"].duplicates == 1
+    assert [each.delivery.body for each in events if isinstance(each, DuplicateSkipped)] == [b"a"]
+    assert b'trio_settlement_duplicates_skipped_total{subscription="orders"} 1.0' in metrics.render()[0]
+
+
+@backends("sqlite lease")
+@pytest.mark.parametrize(("writers", "warnings"), [(b"", 1), (b"a", 0)])
+async def test_a_handler_that_never_uses_the_transaction_is_warned_of_once(shop: Shop, writers, warnings, caplog):
+    async def handler(delivery: Delivery[bytes]) -> None:
+        if delivery.body in writers:
+            await shop.write(delivery)
+
+    await shop.consume(shop.tracked(handler), b"a", b"b", b"c")
+    assert caplog.text.count("call InboxTable.record(…)") == warnings

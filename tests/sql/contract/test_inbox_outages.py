@@ -127,7 +127,7 @@ async def test_an_outage_longer_than_the_time_limit_uses_no_attempt(shop: Shop) 
 
 @every_server
 async def test_a_wait_that_the_time_limit_keeps_short_is_reported(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("links.sql.inbox._LINGER", 0.5)
+    monkeypatch.setattr("links.sql._inbox_consumer._LINGER", 0.5)
     broker = SqlBroker(shop.url, pool_size=1)
     async with open_runtime(shop.subscription(shop.tracked(broker=broker), within=2.0)) as runtime:
         async with broker.transaction():

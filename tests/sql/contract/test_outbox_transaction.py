@@ -10,7 +10,7 @@ import trio
 from actors import Subscription, open_runtime
 from links.sql import Outbox, transaction
 from links.sql.engine.timing import TIMING
-from settlement import Ack, Delivery, Drop, Outcome, Retry
+from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
 from tests.support.outbox_fixtures import RECORDS, RecordTables
 from tests.support.sql_databases import sessions
 from tests.support.sql_variants import BACKENDS, ON_POSTGRES, Backend, serving
@@ -89,7 +89,10 @@ async def test_a_failed_commit_leaves_the_record_open(shop: Shop) -> None:
             runtime.drain()
         return Ack()
 
-    async with serving(backend, shop.outbox.tracked(handler), queue=shop.queue) as (runtime, ledger):
+    async with serving(backend, shop.outbox.tracked(handler), Policy(on_error=Retry()), shop.queue) as (
+        runtime,
+        ledger,
+    ):
         await runtime.finished()
     assert (ledger().acked, shop.state()) == (0, (0, False))
     async with serving(backend, shop.outbox.tracked(handler), queue=shop.queue) as (_, ledger):

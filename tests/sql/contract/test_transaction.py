@@ -12,13 +12,13 @@ import trio.testing
 from actors import BatchSubscription, Subscription, open_runtime
 from links.errors import (
     LeaseLost,
-    NotApplied,
     TransactionUsageError,
 )
 from links.sql import transaction
 from links.sql.engine.timing import TIMING
 from links.sql.mysql.session import MysqlSession
 from settlement import Ack, DeadLetter, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
+from settlement.sql import Delay
 from tests.support.sql_variants import (
     Backend,
     backends,
@@ -40,11 +40,6 @@ def _one_row_and_notes(backend: Backend, monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(TIMING, "unsettled_first", 0.05)
     backend.run("CREATE TABLE notes (body varchar(50))")
     backend.add(b"a", group=backend.group)
-
-
-def set_refused_ack_timeout(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
-    """Set how long MySQL and MariaDB keep a handler's writes while its `Ack` is refused."""
-    monkeypatch.setattr(TIMING, "refused_ack", seconds)
 
 
 def notes(backend: Backend) -> list[str]:
@@ -99,17 +94,6 @@ async def test_writes_commit_with_the_ack(backend: Backend, outcome: Outcome | N
     assert [row["processed_at"] is not None for row in backend.rows()] == [True] * backend.tables.marks
     if backend.postgres:
         assert backend.run("SELECT count(*), count(DISTINCT id) FROM transactions") == [(2, 1)]
-
-
-@backends()
-@pytest.mark.parametrize("outcome", [Retry(), RetryAfter(0.05), Drop("no"), ValueError("no")], ids=repr)
-async def test_other_outcomes_roll_back_the_writes(backend: Backend, outcome: Any) -> None:
-    """The rollback precedes the settlement, so attempts are still counted, up to the retry limit."""
-    async with serving(backend, writing(backend, outcome), Policy(max_attempts=2, dead_letter="dead")) as (_, ledger):
-        await until(lambda: ledger().dead_lettered + ledger().dropped)
-    assert (notes(backend), backend.rows()) == ([], [])
-    expected = (1, []) if isinstance(outcome, Drop) else (2, [(b"a", 2 if backend.row_lock else 3)])
-    assert (ledger().received, backend.run("SELECT payload, attempt FROM dead")) == expected
 
 
 @backends(long=("mariadb", "mysql", "postgres advisory"))
@@ -241,26 +225,6 @@ async def test_a_cancellation_while_the_transaction_begins_keeps_the_claim(backe
     assert (scope.cancelled_caught, runtime.ledger("jobs").received, notes(backend)) == (True, 1, [])
 
 
-@backends("postgres", "mariadb", "mysql")
-async def test_a_handler_that_cancels_its_own_statement_commits_nothing(backend: Backend) -> None:
-    calls = []
-
-    async def handler(delivery: Delivery[bytes]) -> None:
-        calls.append(call := f"call {len(calls)}")
-        async with transaction(delivery) as connection:
-            await backend.execute(connection, NOTE, call)
-            if len(calls) == 1:
-                with trio.move_on_after(0.3):
-                    await connection.execute(slow_statement(backend))
-
-    async with open_runtime(Subscription(backend.queue(), handler)) as runtime:
-        await until(lambda: runtime.ledger("jobs").superseded)
-        if backend.leased:
-            backend.run("UPDATE jobs SET locked_until = NULL")
-        await runtime.wait_for("jobs", acked=1, within=20)
-    assert (notes(backend), backend.rows()) == (["call 1"], [])
-
-
 @backends("lease", "sqlite")
 async def test_the_ack_rolls_back_if_the_claim_was_lost(backend: Backend) -> None:
     async with linked(backend.queue()) as link:
@@ -271,6 +235,9 @@ async def test_the_ack_rolls_back_if_the_claim_was_lost(backend: Backend) -> Non
         backend.run("UPDATE jobs SET attempt = 9")
         await write(backend, received.delivery)
         (verdict,) = await settle(link, [received])
+        if not backend.leased:  # the runtime then tries to postpone the row
+            link.will_handle_again(received)
+            (verdict,) = await settle(link, [received], Delay(1.0, count=False, refund=True))
         assert isinstance(verdict, LeaseLost)
         assert (notes(backend), backend.row()["attempt"]) == ([], 9)
 
@@ -298,76 +265,9 @@ async def test_a_killed_connection_rolls_back_the_writes_and_the_row_is_redelive
                 await until(lambda: not backend.run(find, session))
 
     async with serving(backend, handler) as (_, ledger):
-        if backend.leased:
-            await until(lambda: ledger().superseded)
-            await backend.alter("UPDATE jobs SET locked_until = NULL WHERE attempt = 2")  # instead of waiting
         await until(lambda: ledger().acked)
-    assert ledger().superseded + ledger().unsettled == 1
+    assert (ledger().delayed if backend.leased else ledger().superseded + ledger().unsettled) == 1
     assert (notes(backend), backend.rows()) == (["call 2"], [])
-
-
-# --- a refused ack
-
-
-def refuse_acks(backend: Backend) -> None:
-    """Make every `Ack` fail while the table `refusing` has a row."""
-    backend.run("UPDATE jobs SET payload = ?", b"bad")
-    backend.refuse("raise", "BEFORE DELETE")
-
-
-@backends("postgres lease")
-async def test_postgres_keeps_the_writes_for_as_long_as_the_ack_is_refused(
-    backend: Backend, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    set_refused_ack_timeout(monkeypatch, 0.0)
-    refuse_acks(backend)
-    async with linked(backend.queue()) as link:
-        received = await receive(link)
-        await write(backend, received[0].delivery)
-        for _ in range(3):
-            assert [*map(type, await settle(link, received))] == [NotApplied]
-        assert notes(backend) == []
-        await backend.alter("DELETE FROM refusing")
-        assert await settle(link, received) == [None]
-    assert (notes(backend), backend.rows()) == (["written"], [])
-
-
-@backends("postgres lease", "mariadb lease", "mysql lease")
-async def test_the_writes_wait_while_another_transaction_locks_the_row(
-    backend: Backend, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    set_refused_ack_timeout(monkeypatch, 3600.0)
-    async with linked(backend.queue()) as link:
-        received = await receive(link)
-        await write(backend, received[0].delivery)
-        with backend.other_transaction() as execute:
-            execute("SELECT * FROM jobs FOR UPDATE")
-            for _ in range(2):
-                assert [*map(type, await settle(link, received))] == [NotApplied]
-        assert notes(backend) == []
-        assert await settle(link, received) == [None]
-    assert (notes(backend), backend.rows()) == (["written"], [])
-
-
-@backends("mariadb", "mysql", "sqlite")
-async def test_the_writes_are_rolled_back_if_the_ack_stays_refused(
-    backend: Backend, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """SQLite gives up at the first refusal, because the transaction locks the whole file."""
-    set_refused_ack_timeout(monkeypatch, 0.2)
-    refuse_acks(backend)
-    async with linked(backend.queue()) as link:
-        received = await receive(link)
-        link.stop()
-        await write(backend, received[0].delivery)
-        with trio.fail_after(30):
-            while isinstance(verdict := (await settle(link, received))[0], NotApplied):
-                assert not backend.sqlite
-                await trio.sleep(0.05)
-        assert isinstance(verdict, LeaseLost)
-        assert "not today" in str(verdict)
-        await backend.alter("UPDATE notes SET body = 'unlocked'")
-        assert (notes(backend), backend.payloads()) == ([], [b"bad"])
 
 
 # --- the handler's connection
@@ -489,9 +389,9 @@ async def test_a_local_setting_lasts_until_the_commit_and_no_longer(backend: Bac
 
 
 @backends("row lock", "advisory", "sqlite")
-async def test_a_batch_that_shares_a_connection_has_no_handler_transaction(backend: Backend) -> None:
+async def test_a_batch_that_shares_a_connection_has_no_transaction_per_delivery(backend: Backend) -> None:
     refusals: list[pytest.ExceptionInfo[ValueError]] = []
-    shared = "'jobs': .*the rows of a batch share one transaction.* use Subscription"
+    shared = "'jobs': .*the rows of a batch share one transaction.* use transaction.batch"
 
     async def handler(batch: Sequence[Delivery[bytes]]) -> None:
         with pytest.raises(ValueError, match="this subscription allows 2" if backend.leased else shared) as caught:

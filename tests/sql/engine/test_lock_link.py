@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import attrs
@@ -31,6 +32,7 @@ from links.sql.engine.polling import PollSchedule
 from links.sql.engine.runner import BlockScoped
 from links.sql.engine.statements import QueueSpec
 from links.sql.engine.tables import ClaimFilter, PreparedQueue
+from links.sql.engine.writes import Finished, Settling, Transaction
 from links.sql.transaction import transaction
 from settlement import Policy
 from settlement.ledger import FinalStatus
@@ -82,7 +84,30 @@ class Server:
         return self.connections[-1]
 
 
-class FakeConnection(BlockScoped):
+class FakeTransaction(Transaction):
+    """A transaction without writes."""
+
+    def __init__(self, server: Server) -> None:
+        super().__init__(NotImplemented)
+        self.server = server
+
+    async def begin(self) -> None:
+        await trio.sleep(self.server.begin_delay)
+
+    async def enter(self) -> bool:
+        await self.begin()
+        self.connection = BlockScoped()
+        return self.in_block
+
+    async def finish(self, *, keep: bool, settlement: Settling | None = None) -> Finished:
+        self.server.actions.append((-1, "undo"))
+        return await super().finish(keep=keep, settlement=settlement)
+
+    def abort(self) -> None:
+        self.exit()
+
+
+class FakeConnection:
     """A fake dedicated connection."""
 
     def __init__(self, server: Server) -> None:
@@ -105,17 +130,15 @@ class FakeConnection(BlockScoped):
             raise server.trouble.pop()
         return server.take(limit, skip) if seen is None else seen
 
-    async def enter_block(self) -> Any:
-        await trio.sleep(self.server.begin_delay)
-        return self
+    def new_transaction(self) -> FakeTransaction:
+        return FakeTransaction(self.server)
 
-    def exit_block(self) -> None:
-        self.server.actions.append((-1, "exit block"))
+    async def resume(self, over: Sequence[ClaimedRow], rest: Sequence[ClaimedRow]) -> Sequence[ClaimedRow]:
+        assert {*over}.isdisjoint(rest)
+        await trio.lowlevel.checkpoint()
+        return ()
 
-    async def settle(
-        self, actions: Actions, rest: Sequence[ClaimedRow], *, keep: bool, then: ClaimFilter | None
-    ) -> Settled:
-        assert keep is all(isinstance(action, Finish) for action in actions.values())
+    async def settle(self, actions: Actions, rest: Sequence[ClaimedRow], *, then: ClaimFilter | None) -> Settled:
         if self.server.hangs:
             await trio.sleep_forever()
         self.server.settled.append(({row.id for row in actions}, {row.id for row in rest}))
@@ -129,9 +152,6 @@ class FakeConnection(BlockScoped):
         if then is None or any(verdicts.values()) or rest:
             return Settled(verdicts, lost)
         return Settled(verdicts, lost, self.server.take(len(actions), then))
-
-    async def undo(self) -> None:
-        self.server.actions.append((-1, "undo"))
 
     async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
         assert rows
@@ -165,15 +185,16 @@ async def linked(
 
     context = LinkContext(
         queue=PreparedQueue(QueueSpec(server.table, None, RowLock(), "test", None, {}), NotImplemented, NotImplemented),
-        connections=NotImplemented,
+        connections=SimpleNamespace(dialect=SimpleNamespace(single_writer=False)),
         schedule=PollSchedule(POLL),
         wake=lambda *_: None,
         reader=RowReader(server.table, "jobs", Policy()),
         close_timeout=5.0,
         limit=limit,
         waits=ClaimWaits(),
+        size=size,
     )
-    link = LockLink[Any](context, server.new_holder, lose, size)
+    link = LockLink[Any](context, server.new_holder, lose)
     async with in_background(link.run):
         try:
             yield link, lost

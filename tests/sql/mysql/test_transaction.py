@@ -10,11 +10,11 @@ import pytest
 import trio
 
 from actors import Runtime, Subscription, open_runtime
-from links.errors import LeaseLost, NotApplied, TransactionEnded
+from links.errors import NotApplied, TransactionEnded
 from links.sql import AdvisoryLock, Lease, RowLock, transaction
 from links.sql.engine.timing import TIMING
 from links.sql.mysql.session import MysqlSession
-from settlement import Ack, Delivery, Outcome, Policy, RetryAfter
+from settlement import Delivery, Outcome, Policy, Retry, RetryAfter
 from settlement.sql import ClaimStrategy, MoveToTable
 from tests.support.mysql_fixtures import a_database, connect, own_server
 from tests.support.mysql_tables import MysqlTables
@@ -138,10 +138,13 @@ async def test_deadlock_rolls_back_all_writes_and_redelivers_the_row(claim: Clai
                 other.rollback()
             with pytest.raises(pymysql.OperationalError, match="rolled back the handler transaction"):
                 await connection.execute("INSERT INTO notes VALUES ('after', 1)")
+        with pytest.raises(pymysql.OperationalError, match="Deadlock found"):
+            async with transaction(delivery):
+                pytest.fail("a later block must not begin without the earlier one")
 
-    async with serving(tables, claim, handler) as runtime:
+    async with serving(tables, claim, handler, Policy(failures={pymysql.OperationalError: Retry()})) as runtime:
         await until_settled(tables, runtime)
-        assert runtime.ledger("billing").superseded == 1
+        assert runtime.ledger("billing").retried == 1
     assert calls == ["deadlock", "again"]
     assert sorted(tables.run("SELECT * FROM notes")) == [("x", 0), ("y", 0)]
 
@@ -196,19 +199,16 @@ async def test_settlement_uses_the_queues_database_after_the_handler_runs_use(
 
 
 @each_claim
-@pytest.mark.parametrize("outcome", [Ack(), RetryAfter(3600.0)], ids=["ack", "retry after"])
-async def test_rejected_settlement_is_retried_without_duplicating_handler_writes(
-    claim: ClaimStrategy, outcome: Outcome, mariadb_database: str
+async def test_a_rejected_delay_is_retried_without_the_handlers_writes(
+    claim: ClaimStrategy, mariadb_database: str
 ) -> None:
     tables = create_tables(mariadb_database, claim)
     tables.run("CREATE TABLE refusing AS SELECT 1 AS one")
     tables.run("CREATE TABLE refusals (one INT) ENGINE=MyISAM")  # survives a rollback
     reject = "INSERT INTO refusals VALUES (1); SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'not today'"
-    when = "DELETE" if outcome == Ack() else "UPDATE"
-    changed = "TRUE" if outcome == Ack() else "NEW.retry_after <> OLD.retry_after"
     tables.run(
-        f"CREATE TRIGGER no BEFORE {when} ON jobs FOR EACH ROW BEGIN "  # noqa: S608
-        f"IF {changed} AND EXISTS (SELECT 1 FROM refusing) THEN {reject}; END IF; END"
+        "CREATE TRIGGER no BEFORE UPDATE ON jobs FOR EACH ROW BEGIN "  # noqa: S608
+        f"IF NEW.retry_after <> OLD.retry_after AND EXISTS (SELECT 1 FROM refusing) THEN {reject}; END IF; END"
     )
     calls: list[int] = []
 
@@ -216,7 +216,7 @@ async def test_rejected_settlement_is_retried_without_duplicating_handler_writes
         calls.append(delivery.attempt)
         async with transaction(delivery) as connection:
             await connection.execute("INSERT INTO notes VALUES ('n', %s)", [len(calls)])
-        return outcome
+        return RetryAfter(3600.0)
 
     async with serving(tables, claim, handler) as runtime:
         await until(lambda: "not today" in str(runtime.statistics()) or len(calls) > 1, 20)
@@ -228,9 +228,9 @@ async def test_rejected_settlement_is_retried_without_duplicating_handler_writes
         ledger = runtime.ledger
         await until_settled(tables, runtime)
         assert ledger("billing").unknown == 0
-        if not isinstance(claim, AdvisoryLock) and outcome != Ack():
+        if not isinstance(claim, AdvisoryLock):
             assert len(calls) == 1
-    assert tables.run("SELECT * FROM notes") == ([("n", len(calls))] if outcome == Ack() else [])
+    assert tables.run("SELECT * FROM notes") == []
 
 
 @each_claim
@@ -248,10 +248,9 @@ async def test_table_lock_of_a_handler_ends_with_its_delivery(claim: ClaimStrate
 
 @pytest.mark.parametrize("kind", ["mariadb", pytest.param("mysql", marks=pytest.mark.long)])
 async def test_ack_is_not_retried_after_a_lock_timeout_rolled_back_the_handlers_writes(
-    kind: Any, monkeypatch: pytest.MonkeyPatch
+    kind: Any,
 ) -> None:
     """A retry would store the ack without them. The error is the same as when only the statement is rolled back."""
-    monkeypatch.setattr(TIMING, "refused_ack", 3600.0)
     with own_server(kind, innodb_rollback_on_timeout="ON") as server:
         for claim in CLAIMS:
             with a_database(server.url) as url, connect(url, autocommit=False) as other:
@@ -263,7 +262,9 @@ async def test_ack_is_not_retried_after_a_lock_timeout_rolled_back_the_handlers_
                     async with transaction(received.delivery) as connection:
                         await connection.execute("INSERT INTO notes VALUES ('written', 1)")
                     other.query("UPDATE counter SET n = 1")
-                    assert [type(verdict) for verdict in await settle(link, [received])] == [LeaseLost], claim
+                    assert "the ack was not applied" in str(await settle(link, [received])), claim
+                    other.rollback()
+                    assert "cannot commit with all" in str(await settle(link, [received])), claim
                 assert (len(tables.rows()), tables.run("SELECT * FROM notes")) == (1, [])
 
 

@@ -119,30 +119,6 @@ async def test_one_call_settles_deliveries_with_and_without_transactions(tables:
 # --- failures of the Ack
 
 
-@pytest.mark.parametrize("returns", ["RETURN NULL", "RAISE 'closed'"])
-async def test_a_failed_ack_is_retried_in_the_same_transaction(tables: PostgresTables, returns: str) -> None:
-    """The lease is renewed meanwhile, and the handler is not called again."""
-    calls = 0
-    tables.run(f"CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {returns}; END $$")
-    tables.run("CREATE TRIGGER no BEFORE DELETE ON jobs FOR EACH ROW EXECUTE FUNCTION no()")
-
-    async def handler(delivery: Delivery[bytes]) -> None:
-        nonlocal calls
-        calls += 1
-        await write(delivery)
-
-    queue = tables.broker().queue(tables.table(), claim=Lease(3.0))
-    async with open_runtime(Subscription(queue, handler), grace=0.3) as runtime:
-        await until(lambda: runtime.statistics()["jobs"].degraded, 15)
-        before = tables.row()["locked_until"]
-        await until(lambda: tables.row()["locked_until"] > before)
-        assert notes(tables) == []
-        # Use a thread, because DROP TRIGGER waits for any settlement retry in progress.
-        await trio.to_thread.run_sync(tables.run, "DROP TRIGGER no ON jobs")
-        await until(lambda: runtime.ledger("jobs").acked, 15)
-    assert (calls, notes(tables), tables.rows()) == (1, [b"a"], [])
-
-
 async def test_ack_of_a_briefly_locked_row_is_retried_within_the_call(
     tables: PostgresTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -162,25 +138,6 @@ async def test_ack_of_a_briefly_locked_row_is_retried_within_the_call(
             monkeypatch.setattr(PostgresLeases, "held", held)
             assert list(await link.settle(finish([received]))) == [None]
     assert (notes(tables), tables.rows()) == ([b"a"], [])
-
-
-async def test_a_failed_commit_rolls_back_the_writes_and_the_ack(tables: PostgresTables) -> None:
-    """The row is redelivered when its lease expires."""
-    tables.run("ALTER TABLE notes ADD UNIQUE (body) DEFERRABLE INITIALLY DEFERRED")
-    tables.run(NOTE, b"a")
-    calls = 0
-
-    async def handler(delivery: Delivery[bytes]) -> None:
-        nonlocal calls
-        calls += 1
-        async with transaction(delivery) as connection:
-            await connection.execute(NOTE, [b"a" if calls == 1 else b"b"])
-
-    queue = tables.broker().queue(tables.table(), claim=Lease(2.0))
-    async with open_runtime(Subscription(queue, handler), grace=0.3) as runtime:
-        await until(lambda: runtime.ledger("jobs").acked, 15)
-        assert runtime.ledger("jobs").superseded == 1
-    assert (notes(tables), tables.rows()) == ([b"a", b"b"], [])
 
 
 async def test_the_handlers_role_and_search_path_do_not_affect_settlement(tables: PostgresTables) -> None:

@@ -351,7 +351,7 @@ def test_read_uncommitted_is_rejected(database: str) -> None:
 
 @pytest.mark.parametrize("isolation", ["repeatable read", "serializable"])
 async def test_the_handler_runs_at_the_requested_isolation_level(database: str, isolation: str) -> None:
-    """A serialization failure at COMMIT ends the claim, and the row is redelivered."""
+    """The policy gets a serialization failure at COMMIT."""
     tables = create_tables(database)
     tables.run("CREATE TABLE sums (who text, value int)")
     tables.add(b"one", b"two")
@@ -373,13 +373,14 @@ async def test_the_handler_runs_at_the_requested_isolation_level(database: str, 
             await written[1 - index].wait()  # Both write before either commits, so the failure is at COMMIT.
 
     with trio.fail_after(20):
-        async with open_runtime(Subscription(queue, handle, concurrency=2)) as runtime:
+        policy = Policy(failures={psycopg.errors.SerializationFailure: Retry()})
+        async with open_runtime(Subscription(queue, handle, policy=policy, concurrency=2)) as runtime:
             await until(lambda: runtime.ledger("jobs").acked == 2, 15.0)
             ledger = runtime.ledger("jobs")
     assert levels == {isolation}
     assert tables.rows() == []
     sums = sorted(value for (value,) in tables.run("SELECT value FROM sums"))
-    assert (sums, ledger.superseded) == (([0, 1], 1) if isolation == "serializable" else ([0, 0], 0))
+    assert (sums, ledger.retried + ledger.superseded) == (([0, 1], 1) if isolation == "serializable" else ([0, 0], 0))
 
 
 @pytest.mark.parametrize("isolation", ["repeatable read", "serializable"])

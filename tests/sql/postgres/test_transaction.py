@@ -76,51 +76,6 @@ async def test_a_handler_that_is_cancelled_in_the_middle_of_a_result_is_settled(
     assert (ledger.received, ledger.delayed, notes(tables)) == (1, 1, [])
 
 
-@pytest.mark.parametrize("trigger", [False, True], ids=["plain", "trigger"])
-@pytest.mark.parametrize("concurrency", [1, 3])
-async def test_writes_commit_once_when_a_failed_ack_is_retried(
-    tables: PostgresTables, concurrency: int, trigger: bool, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Under a row lock the first failure rolls back the writes, so the handler runs exactly one more time."""
-    if trigger:
-        tables.run("CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RETURN coalesce(NEW, OLD); END $$")
-        tables.run("CREATE TRIGGER t BEFORE UPDATE OR DELETE ON jobs FOR EACH ROW EXECUTE FUNCTION f()")
-    tables.add(b"b", b"c", b"d")
-    tables.run("CREATE TABLE refers (id bigint REFERENCES jobs)")
-    tables.run("INSERT INTO refers SELECT id FROM jobs WHERE payload = 'b'")
-    calls: list[bytes] = []
-    expected_calls = 1 if tables.leased else 2
-
-    async def handler(delivery: Delivery[bytes]) -> None:
-        calls.append(delivery.body)
-        async with transaction(delivery) as connection:
-            await connection.execute(NOTE, [delivery.body])
-
-    source = tables.broker(0.05).queue(tables.table())
-    async with open_runtime(Subscription(source, handler, concurrency=concurrency), grace=0.3) as runtime:
-        with trio.fail_after(20):
-            await until(lambda: "refers" in caplog.text and calls.count(b"b") == expected_calls, 15)
-            assert b"b" not in notes(tables)
-            tables.run("DELETE FROM refers")
-            await until(lambda: runtime.ledger("jobs").acked == 4, 15)
-    assert (notes(tables), tables.rows()) == ([b"a", b"b", b"c", b"d"], [])
-    assert calls.count(b"b") == expected_calls
-
-
-async def test_a_failed_statement_commits_nothing(tables: PostgresTables) -> None:
-    """An aborted transaction cannot commit an `Ack`, so the row stays in the queue."""
-
-    async def handler(delivery: Delivery[bytes]) -> None:
-        async with transaction(delivery) as connection:
-            await connection.execute(NOTE, [delivery.body])
-            with pytest.raises(psycopg.errors.DivisionByZero):
-                await connection.execute("SELECT 1 / 0")
-
-    ledger = await handle_one(tables, handler)
-    assert (ledger.acked, ledger.superseded) == (0, 1)
-    assert (notes(tables), len(tables.rows())) == ([], 1)
-
-
 async def test_psycopg_savepoints_and_cursors_work(tables: PostgresTables) -> None:
     """Also checks that `transaction` accepts a decoded delivery."""
 

@@ -13,11 +13,11 @@ import pytest
 import trio
 
 from actors import Subscription, open_runtime
-from links.errors import LeaseLost, OperationFailed, PublishNotAccepted, TransactionUsageError
+from links.errors import OperationFailed, PublishNotAccepted, TransactionUsageError
 from links.sql import Lease, transaction
 from links.sql.engine.timing import TIMING
 from links.sql.sqlite.session import SqliteSession
-from settlement import Ack, Delivery, Ledger, Outcome, Policy, Retry
+from settlement import Ack, Delivery, Ledger, Outcome, Policy, Retry, RetryAfter
 from settlement.sql import ClaimStrategy
 from tests.faults.schedule import sized
 from tests.support.sqlite_fixtures import (
@@ -96,8 +96,9 @@ async def test_a_transaction_rolled_back_by_an_error_is_not_acked(database: Data
             with pytest.raises(sqlite3.OperationalError, match="no further statements can run"):
                 await connection.execute(NOTE, [b"b"])
 
-    ledger = await run_until_outcome(database, handler)
-    assert (ledger.acked, ledger.superseded) == (0, 1)
+    policy = Policy(failures={sqlite3.IntegrityError: RetryAfter(3600.0)})
+    async with open_runtime(Subscription(database.queue(), handler, policy=policy)) as runtime:
+        await runtime.wait_for("jobs", delayed=1, within=15)
     assert (notes(database), len(database.rows())) == ([], 1)
 
 
@@ -112,7 +113,7 @@ async def test_a_commit_blocked_by_a_reader_of_an_attached_database_is_rolled_ba
                 await connection.execute("INSERT INTO other.log VALUES (1)")
                 await connection.execute(NOTE, [b"a"])
             (verdict,) = await link.settle(finish([received]))
-    assert isinstance(verdict, LeaseLost)
+    assert "rolled back: database is locked" in str(verdict)
     assert (notes(database), len(database.rows())) == ([], 1)
 
 
@@ -170,10 +171,9 @@ async def test_the_transaction_waits_for_a_running_extension(
     "trigger", ["SELECT RAISE(IGNORE)", "SELECT RAISE(ABORT, 'closed')", "SELECT RAISE(ROLLBACK, 'closed')"]
 )
 async def test_a_rejected_ack_unlocks_the_file(virtual_clock: VirtualClock, database: Database, trigger: str) -> None:
-    """The row is redelivered when its lease expires or, with advisory locks, after a second."""
     database.run(f"CREATE TRIGGER no BEFORE DELETE ON jobs BEGIN {trigger}; END")
     async with open_runtime(Subscription(database.queue(short_claim(database)), write), grace=0.3) as runtime:
-        await until(lambda: runtime.ledger("jobs").superseded, 15)
+        await until(lambda: runtime.ledger("jobs").delayed, 15)
         assert notes(database) == []
         database.run("DROP TRIGGER no")
         await until(lambda: runtime.ledger("jobs").acked, 15)
@@ -198,7 +198,7 @@ async def test_a_transaction_requires_a_single_delivery_in_flight(
     queue = database.queue(limit=limit)
     async with open_runtime(Subscription(queue, handler, concurrency=concurrency)) as runtime:
         await until(lambda: runtime.ledger("jobs").acked, 15)
-    assert "this subscription allows 2; use a Subscription with concurrency=1" in str(errors[0])
+    assert "this subscription allows 2; use concurrency=1" in str(errors[0])
 
 
 async def test_each_transaction_gets_a_fresh_connection(database: Database) -> None:

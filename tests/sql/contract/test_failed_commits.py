@@ -1,0 +1,205 @@
+"""When the database, and not the handler, keeps a transaction from beginning or committing, no attempt is used."""
+
+from __future__ import annotations
+
+from urllib.parse import urlsplit
+
+import pytest
+import trio
+
+from actors import BatchSubscription, LinkGaveUp, Subscription, open_runtime
+from links.errors import OperationFailed
+from links.sql import SqlBroker, transaction
+from links.sql.engine.timing import TIMING
+from settlement import DeadLetter, Policy
+from settlement.groups import leaves
+from tests.support.inbox_fixtures import ONE_ATTEMPT, Shop
+from tests.support.sql_variants import backends, serving
+from tests.support.sqlite_fixtures import until
+
+pytestmark = pytest.mark.slow
+
+UNFORGIVING = Policy(max_attempts=1, dead_letter="dead", on_error=DeadLetter())
+"""Anything that reaches the policy shows as a dead letter."""
+
+
+@pytest.fixture(autouse=True)
+def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(TIMING, "unsettled_first", 0.05)
+    monkeypatch.setattr(TIMING, "skip_longest", 0.2)
+    monkeypatch.setattr(TIMING, "refused_ack", 0.2)
+    monkeypatch.setattr("actors.session.settlement_retrier.FIRST", 0.05)
+    monkeypatch.setattr("actors.reporting.handler_problems._STEADY", 0.1)
+
+
+def problems(runtime) -> str:
+    return " ".join(map(str, runtime.health().problems))
+
+
+@backends()
+@pytest.mark.parametrize("size", [1, 3])
+async def test_a_refused_ack_is_rolled_back_and_delays_only_its_row(shop: Shop, size: int) -> None:
+    backend, attempts = shop.backend, set()
+    backend.add(b"a", b"bad", b"c")
+    backend.refuse("raise", "BEFORE DELETE")
+
+    async def write_all(batch) -> None:
+        async with transaction(batch) as connection:
+            for delivery in batch:
+                attempts.add(delivery.attempt)
+                await shop.note(connection, delivery.body.decode())
+
+    async def write_one(delivery) -> None:
+        await write_all([delivery])
+
+    if size == 1:
+        subscription = Subscription(backend.queue(), write_one, policy=UNFORGIVING)
+    else:
+        subscription = BatchSubscription(backend.queue(), write_all, size=size, policy=UNFORGIVING)
+    async with open_runtime(subscription) as runtime:
+        await until(lambda: "not today" in problems(runtime) and runtime.ledger("jobs").acked == 2, 30)
+        assert shop.notes() == ["a", "c"]
+        await backend.alter("DELETE FROM refusing")
+        await runtime.wait_for("jobs", acked=3, within=30)
+        assert problems(runtime) == ""
+    assert (shop.notes(), backend.rows(), backend.rows("dead"), attempts) == (["a", "bad", "c"], [], [], {1})
+
+
+@backends("postgres lease", "postgres advisory", "mariadb lease", "mysql lease")
+async def test_an_ack_gives_way_to_a_transaction_that_has_its_row_and_needs_its_locks(shop: Shop) -> None:
+    """The server sees no deadlock under a lease, because the ack skips the locked row."""
+    backend, written, locked, attempts = shop.backend, trio.Event(), trio.Event(), []
+    backend.add(b"a")
+    backend.run("CREATE TABLE account (id int PRIMARY KEY, n int)")
+    backend.run("INSERT INTO account VALUES (1, 0)")
+
+    async def handler(delivery) -> None:
+        attempts.append(delivery.attempt)
+        async with transaction(delivery) as connection:
+            await connection.execute("UPDATE account SET n = n + 1 WHERE id = 1")
+        written.set()
+        await locked.wait()
+
+    async with serving(backend, handler, UNFORGIVING) as (runtime, _):
+        await written.wait()
+        with backend.other_transaction() as execute:
+            if backend.postgres:
+                execute("SET deadlock_timeout = '1min'")
+            execute("UPDATE jobs SET lane = 'edited'")
+            locked.set()
+            await trio.to_thread.run_sync(execute, "UPDATE account SET n = n + 10 WHERE id = 1")
+        await runtime.wait_for("billing", acked=1, within=30)
+    assert (backend.run("SELECT n FROM account"), set(attempts), backend.rows("dead")) == ([(11,)], {1}, [])
+
+
+@backends("postgres lease", "mariadb lease", "mysql lease")
+async def test_an_ack_outlasts_a_short_lock_on_its_row(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    backend, locked, tried = shop.backend, trio.Event(), []
+    backend.add(b"a")
+    monkeypatch.setattr(TIMING, "refused_ack", 3600.0)
+    monkeypatch.setattr("links.sql.engine.lease.backoff", lambda *_: tried.append(1) or 0.01)
+
+    async def handler(delivery) -> None:
+        await shop.write(delivery)
+        await locked.wait()
+
+    async with serving(backend, handler) as (runtime, _):
+        await until(lambda: shop.calls)
+        with backend.other_transaction() as execute:
+            execute("SELECT * FROM jobs FOR UPDATE")
+            locked.set()
+            await until(lambda: len(tried) > 2)
+        await runtime.wait_for("billing", acked=1, within=30)
+    assert (shop.calls, shop.notes()) == ([(b"a", 1)], ["a"])
+
+
+@backends("postgres lease", "mariadb lease", "mysql lease")
+async def test_a_handler_that_always_loses_its_connection_is_not_taken_for_a_crash(shop: Shop, monkeypatch) -> None:
+    backend, errors = shop.backend, []
+    backend.add(b"a")
+    monkeypatch.setattr("links.errors.RolledBack.delay", 0.05)
+
+    async def handler(delivery) -> None:
+        await shop.write(delivery)
+        async with transaction(delivery) as connection:
+            with pytest.raises(backend.driver.Error):
+                await shop.kill_own_connection(connection)
+
+    policy = Policy(max_attempts=1, dead_letter="dead", on_error=lambda _, error: errors.append(error) or DeadLetter())
+    async with serving(backend, handler, policy) as (runtime, _):
+        await runtime.wait_for("billing", dead_lettered=1, within=30)
+    assert (shop.calls, shop.notes(), [*map(type, errors)]) == ([(b"a", 1)] * 3, [], [OperationFailed])
+    assert "lost its connection 3 times" in str(errors[0])
+
+
+class Gate:
+    """A password function that fails while it is closed, as if the server refused new connections."""
+
+    def __init__(self, shop: Shop) -> None:
+        self.closed, self._password = False, urlsplit(shop.url).password or ""
+        self.broker = SqlBroker(shop.url, password=self.password, poll_interval=0.05, listen_notify=False)
+
+    def password(self) -> str:
+        if self.closed:
+            raise PermissionError
+        return self._password
+
+
+def gated(shop: Shop, gate: Gate, source: str) -> Subscription:
+    if source == "inbox":
+        return shop.subscription(shop.tracked(broker=gate.broker), name="jobs", policy=UNFORGIVING)
+    return Subscription(gate.broker.queue(shop.backend.table()), shop.write, policy=UNFORGIVING)
+
+
+@backends("postgres lease", "mariadb lease", "mysql lease")
+async def test_without_connections_the_subscription_is_degraded_and_uses_no_attempt(shop: Shop) -> None:
+    gate = Gate(shop)
+    async with open_runtime(gated(shop, gate, "table")) as runtime:
+        gate.closed = True
+        shop.backend.add(b"a")
+        await runtime.wait_for("jobs", delayed=1, within=30)
+        assert "beginning a handler transaction" in problems(runtime)
+        assert "PermissionError" in problems(runtime)
+        gate.closed = False
+        await runtime.wait_for("jobs", acked=1, within=30)
+        await until(lambda: not problems(runtime))
+    assert (set(shop.calls), shop.notes(), shop.backend.rows("dead")) == ({(b"a", 1)}, ["a"], [])
+
+
+@backends("postgres lease", "mariadb lease", "mysql lease")
+@pytest.mark.parametrize("source", ["table", "inbox"])
+async def test_a_lack_of_connections_counts_towards_the_outage_timeout(shop: Shop, source: str) -> None:
+    gate = Gate(shop)
+
+    async def run() -> None:
+        async with open_runtime(gated(shop, gate, source), outage_timeout=0.3) as runtime:
+            gate.closed = True
+            shop.backend.add(b"a")
+            shop.memory.fill("orders", [b"a"])
+            await runtime.finished()
+
+    with trio.fail_after(30), pytest.raises(ExceptionGroup) as caught:
+        await run()
+    (error,) = leaves(caught.value)
+    assert isinstance(error, LinkGaveUp)
+    assert "PermissionError" in str(error)
+    assert (shop.notes(), shop.backend.payloads(), shop.backend.rows("dead"), shop.dead()) == ([], [b"a"], [], [])
+
+
+@backends("postgres lease", "mariadb lease", "mysql lease")
+async def test_nested_transactions_that_fill_the_pool_use_no_attempt(shop: Shop, caplog) -> None:
+    broker, all_have_begun = SqlBroker(shop.url, pool_size=3), trio.Event()
+    bodies = [b"%d" % number for number in range(8)]
+
+    async def handler(delivery) -> None:
+        await shop.write(delivery)
+        if len(shop.calls) == 3:
+            all_have_begun.set()
+        await all_have_begun.wait()
+        async with broker.transaction() as connection:
+            await connection.execute("SELECT 1")
+
+    await shop.consume(shop.tracked(handler, broker), *bodies, concurrency=8, policy=ONE_ATTEMPT)
+    assert "without using an attempt" in caplog.text
+    assert "pool_size" in caplog.text
+    assert (shop.notes(), shop.dead()) == ([each.decode() for each in bodies], [])
