@@ -75,9 +75,15 @@ async def handle_batch(_batch: Sequence[Delivery[bytes]]) -> Outcome:
     return Ack()
 
 
-async def drive_batches(queue: Source[bytes], count: int, size: int, clock: Callable[[], float]) -> float:
+async def drive_batches(
+    queue: Source[bytes],
+    count: int,
+    size: int,
+    clock: Callable[[], float],
+    handle: Callable[[list[Delivery[bytes]]], Awaitable[Outcome | Sequence[Outcome | None] | None]] = handle_batch,
+) -> float:
     """Like `drive`, with batches of `size`. The clock stops at the last acknowledgement, before the drain."""
-    async with open_runtime(BatchSubscription(queue, handle_batch, size=size, wait=0.01, policy=POLICY)) as runtime:
+    async with open_runtime(BatchSubscription(queue, handle, size=size, wait=0.01, policy=POLICY)) as runtime:
         start = clock()
         await until_finished(runtime, queue.name, count)
         return clock() - start

@@ -31,9 +31,9 @@ def on_uvloop(function: Callable[..., Awaitable[Timing]]) -> Callable[..., Timin
     """Run a round in an empty schema, on uvloop."""
 
     @wraps(function)
-    def run(url: str, *arguments: int) -> Timing:
+    def run(url: str, *arguments: int, **options: bool) -> Timing:
         _reset(url)
-        return import_module("uvloop").run(function(url, *arguments))
+        return import_module("uvloop").run(function(url, *arguments, **options))
 
     return run
 
@@ -119,14 +119,25 @@ async def pgqueuer(url: str, count: int, claim_size: int, concurrency: int | Non
 
 
 @on_uvloop
-async def pgqueuer_writing(url: str, count: int, claim_size: int, concurrency: int | None = None) -> Timing:
-    """Run `count` jobs that each insert a row through a pool, and commit it separately from the job's completion."""
+async def pgqueuer_writing(
+    url: str, count: int, claim_size: int, concurrency: int | None = None, *, once: bool = False
+) -> Timing:
+    """Run `count` jobs that each insert a row through a pool, and commit it separately from the job's completion.
+
+    With `once`, a job records its id in the same transaction, so that a crash cannot repeat the insert.
+    """
     timer = JobTimer(count)
-    _execute(url, NOTES)
+    _execute(url, f"{NOTES}; CREATE TABLE done (id bigint PRIMARY KEY)")
+    record = "INSERT INTO done VALUES ($1) ON CONFLICT DO NOTHING RETURNING 1"
     async with await _asyncpg_pool(url, WORKERS) as pool:
 
         async def job(job: Any) -> None:
-            await pool.execute("INSERT INTO notes VALUES ($1)", job.payload)
+            if once:
+                async with pool.acquire() as connection, connection.transaction():
+                    if await connection.fetchval(record, job.id):
+                        await connection.execute("INSERT INTO notes VALUES ($1)", job.payload)
+            else:
+                await pool.execute("INSERT INTO notes VALUES ($1)", job.payload)
             timer.tick()
 
         await _run_pgqueuer(url, count, job, claim_size, concurrency)

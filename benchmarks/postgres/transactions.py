@@ -1,14 +1,14 @@
-"""`postgres-inbox`, `postgres-transaction`: handlers that insert one row in a transaction."""
+"""`postgres-inbox*`, `postgres-transaction*`: handlers that insert one row for each message, in a transaction."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 import psycopg
 import trio
 
-from benchmarks.drive import drive
+from benchmarks.drive import drive, drive_batches
 from benchmarks.postgres.peers import NOTES, pgqueuer_writing
 from benchmarks.postgres.rounds import TABLE, check, fill, leased, postgresql
 from benchmarks.rounds import BODY, WORKERS, Comparison, Peer
@@ -21,6 +21,8 @@ from settlement import Ack, Delivery, Outcome
 SEEN = InboxTable.standard("seen")
 RECORD = b"INSERT INTO seen (consumer, message_id) VALUES (%s, %s) ON CONFLICT DO NOTHING"
 NOTE = b"INSERT INTO notes VALUES (%s)"
+BATCH_NOTES = b"INSERT INTO notes SELECT unnest(%b::bytea[])"
+SIZE = 100
 
 
 def _create(url: str) -> None:
@@ -40,13 +42,23 @@ async def write(delivery: Delivery[bytes]) -> Outcome:
     return Ack()
 
 
-def inbox(url: str, count: int) -> Timing:
+async def write_batch(batch: Sequence[Delivery[bytes]]) -> Outcome:
+    """Insert all bodies with one statement."""
+    async with transaction(batch) as connection:
+        await connection.execute(BATCH_NOTES, [[delivery.body for delivery in batch]])
+    return Ack()
+
+
+def inbox(url: str, count: int, *, batches: bool = False) -> Timing:
     """Consume a memory queue through an inbox, so that the database is the only server."""
     _create(url)
     memory, stopwatch = MemoryBroker(), Stopwatch()
     memory.fill("orders", [BODY] * count)
-    handler = Inbox(SEEN, SqlBroker(url)).tracked(write, consumer="billing", id=lambda delivery: delivery.id)
-    trio.run(drive, memory.queue("orders"), count, WORKERS, stopwatch, handler)
+    tracked = partial(Inbox(SEEN, SqlBroker(url)).tracked, consumer="billing", id=lambda delivery: delivery.id)
+    if batches:
+        trio.run(drive_batches, memory.queue("orders"), count, SIZE, stopwatch, tracked(write_batch))
+    else:
+        trio.run(drive, memory.queue("orders"), count, WORKERS, stopwatch, tracked(write))
     _check_notes(url, count)
     return stopwatch.timing(count)
 
@@ -77,12 +89,15 @@ def bare(url: str, count: int) -> Timing:
     return stopwatch.timing(count)
 
 
-def leased_rows(url: str, count: int) -> Timing:
+def leased_rows(url: str, count: int, *, batches: bool = False) -> Timing:
     """Consume a leased table, and commit each insert with its acknowledgement."""
     _create(url)
     fill(url, TABLE, count)
     stopwatch = Stopwatch()
-    trio.run(drive, leased(url), count, WORKERS, stopwatch, write)
+    if batches:
+        trio.run(drive_batches, leased(url), count, SIZE, stopwatch, write_batch)
+    else:
+        trio.run(drive, leased(url), count, WORKERS, stopwatch, write)
     check(url)
     _check_notes(url, count)
     return stopwatch.timing(count)
@@ -93,7 +108,11 @@ def comparisons(*, quick: bool) -> Iterator[Comparison]:
     with postgresql() as (url, versions):
         peers = [Peer("postgres-inbox", "minimal loop", partial(bare, url, count))]
         yield Comparison(partial(inbox, url, count), peers, rounds, budget=40.0, versions=versions)
-        peer = partial(pgqueuer_writing, url, count)
+        peers = [Peer("postgres-inbox-batch", "minimal loop", partial(bare, url, count))]
+        yield Comparison(partial(inbox, url, count, batches=True), peers, rounds, budget=40.0, versions=versions)
+        peers = [Peer("postgres-transaction-batch", "pgqueuer", partial(pgqueuer_writing, url, count, SIZE))]
+        yield Comparison(partial(leased_rows, url, count, batches=True), peers, rounds, budget=40.0, versions=versions)
+        peer = partial(pgqueuer_writing, url, count, once=True)
         peers = [  # pgqueuer claims at most half of its limit at a time, and by default 10 jobs without a limit
             Peer("postgres-transaction", "pgqueuer, 8 jobs at a time", partial(peer, WORKERS // 2, WORKERS)),
             Peer("postgres-transaction-unlimited", "pgqueuer, no limit", partial(peer, 10)),
