@@ -314,7 +314,8 @@ class Worker:
 
     async def _until_unblocked(self, events: Sequence[trio.Event]) -> None:
         for event in events:
-            await event.wait()
+            if event is events[0] or not event.is_set():  # a checkpoint for each delivery of a batch would be slow
+                await event.wait()
         if self._context.changed():  # by user code that reporting has called, such as a log filter
             await self._context.restore()
 
