@@ -24,6 +24,7 @@ from links.sql.engine.handler_tx import (
 )
 from links.sql.engine.inbox_ids import MessageId, Unstorable, as_text
 from links.sql.engine.inbox_store import InboxStore
+from links.sql.engine.locks import is_lock_wait
 from links.sql.engine.outages import FORGIVEN, is_passing, wait_until
 from links.sql.engine.session import Failure, Session, SessionError, StatementFailed
 from links.sql.engine.writes import End, Transaction
@@ -205,7 +206,7 @@ class Consumer:
 
     def _log_postponed(self, call: _Call, reason: object) -> None:
         log.warning(
-            "%s: %s has no transaction, and will be tried again without using an attempt: %s",
+            "%s: %s has written nothing, and will be tried again without using an attempt: %s",
             *(self._name, call, reason),
             extra=call.log_fields,
         )
@@ -292,6 +293,8 @@ class Consumer:
         end, problem = await current.finish(keep=acked)
         if end is End.BY_HANDLER:
             await self._ended_by_handler(call, failure)
+        if end is End.REFUSED and is_lock_wait(problem):
+            return self._blocked(call, problem)
         if end in (End.REFUSED, End.LOST, End.UNKNOWN) and acked:
             raise _Interrupted(f"COMMIT failed: {problem}") from problem.__cause__
         if failure := failure_for_handler(problem) if end is End.FAILED else failure:
@@ -299,6 +302,15 @@ class Consumer:
         dropped = isinstance(outcomes[0], Drop)
         await current.ended(FinalStatus.ACKED if acked else FinalStatus.DROPPED if dropped else FinalStatus.RETRIED)
         return outcomes
+
+    def _blocked(self, call: _Call, problem: Exception) -> list[object]:
+        """Return the outcomes for a commit that has waited for a lock, which one delivery of a batch may need."""
+        if len(call.deliveries) > 1:
+            return [UNDONE] * len(call.deliveries)
+        self._log_postponed(call, reason := f"its commit waited for another transaction's lock: {problem}")
+        if (problems := PROBLEMS.get()) is not None:
+            problems.linger(f"committing in {self._name}", f"{call}: {reason}", _LINGER)
+        return [WAITED]
 
     async def _ended_by_handler(self, call: _Call, failure: Exception | None) -> None:
         """Delete records that may have committed with only some of the writes, and raise `TransactionEnded`."""

@@ -205,7 +205,7 @@ async def own_transaction(database: Database, isolation: str | None) -> AsyncGen
             await database.patiently(current.begin, "broker.transaction()")
         except SessionError as error:
             raise OperationFailed(f"{name}: cannot begin a transaction: {error}") from error.__cause__
-        current.in_block = True
+        current.in_block = current.patient = True
         await current.enter()
         connection, token = current.connection, current.hold()
         try:

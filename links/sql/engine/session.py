@@ -202,10 +202,8 @@ class Session(ABC):
     """Statements that undo `short_lock_waits`, unless the end of the transaction does."""
     no_lock_waits: ClassVar[Sequence[Query]] = ()
     """Statements after which the open transaction hardly waits for locks. Needed only if it usually waits long."""
-    before_ack: ClassVar[Sequence[str]] = ()
-    """Statements after which an ack in a handler's transaction waits at most a second for any lock."""
-    after_ack: ClassVar[Sequence[str]] = ()
-    """Statements that undo that, since the locks for which COMMIT waits are needed by the handler's writes."""
+    impatience: ClassVar[Sequence[str]] = ()
+    """Like `short_lock_waits`, for the end of a handler's transaction, whose settings are restored anyway."""
 
     completed = 0
     """How many statements of the latest `batch` are known to have succeeded."""
@@ -468,10 +466,10 @@ class Session(ABC):
         Returns False if the handler ended the transaction. Raises as `check_writes` does.
         """
 
-    async def commit_handler(self, *settlement: Statement) -> bool:
+    async def commit_handler(self, *settlement: Statement, first: Sequence[str] = ()) -> bool:
         """Do `leave_handler` and `commit`, in one round trip if the dialect can. Returns and raises as they do."""
         self.committed = False
-        if intact := await self.leave_handler(*settlement, keep=True):
+        if intact := await self.leave_handler(*first, *settlement, keep=True):
             await self.commit()
         return intact
 

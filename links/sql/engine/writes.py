@@ -112,6 +112,8 @@ class Transaction(ABC):
         """Whether a block is open, or is being opened."""
         self.entered = 0
         """How many blocks have been opened."""
+        self.patient = False
+        """Whether COMMIT may wait long for a lock. A handler's gives up while its result is still certain."""
         self.holds_row = False
         """Whether a lock that it has taken is all that protects a claim, so that a rollback must wait."""
         self._runner: Runner | None = None
@@ -275,19 +277,19 @@ class Transaction(ABC):
         if keep and self._undone and not await session.undo_to(self._savepoint):
             return False
         apply, statements, first = settlement or Settling()
-        before, after = (session.before_ack, session.after_ack) if settlement else ((), ())
+        limit = () if self.patient else session.impatience
         if apply is None or (keep and statements):
             self._committing = True
             try:
-                return await session.commit_handler(*before, *([_SETTLING] if apply else ()), *statements, *after)
+                return await session.commit_handler(*([_SETTLING] if apply else ()), *statements, first=limit)
             except StatementFailed as error:
                 self._committing = not session.in_transaction
                 if apply is None or self._committing or isinstance(error, WritesFailed):
                     raise
             await session.batch(f"ROLLBACK TO {_SETTLING}")
-        elif not await session.leave_handler(*first, *before, keep=keep):
+        elif not await session.leave_handler(*first, *limit, keep=keep):
             return False
         await apply(session)
         self._committing = True
-        await session.commit(after)
+        await session.commit()
         return True

@@ -240,7 +240,7 @@ class MysqlSession(Session):
 
     short_lock_waits = (("SET SESSION lock_wait_timeout = 1", NO_PARAMETERS),)
     usual_lock_waits = ((f"SET SESSION lock_wait_timeout = {_SETTINGS['lock_wait_timeout']}", NO_PARAMETERS),)
-    before_ack = (short_lock_waits[0][0],)
+    impatience = (short_lock_waits[0][0],)
     begin = "START TRANSACTION"
     driver_error = pymysql.InterfaceError
     database: str

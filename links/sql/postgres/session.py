@@ -168,7 +168,7 @@ class PostgresSession(Session):
     begin = "BEGIN ISOLATION LEVEL READ COMMITTED"
     short_lock_waits = (("SELECT set_config('lock_timeout', '1s', true)", NO_PARAMETERS),)
     no_lock_waits = (("SELECT set_config('lock_timeout', '10ms', true)", NO_PARAMETERS),)
-    before_ack, after_ack = ("SET LOCAL lock_timeout = '1s'",), ("RESET lock_timeout",)
+    impatience = ("SET LOCAL lock_timeout = '1s'",)
     connection: TrioConnection
     listens = False
     """Whether it is the listener, which has a session of its own even behind a pooler in session mode."""
@@ -360,6 +360,8 @@ class PostgresSession(Session):
 
     def _translate(self, error: Exception) -> SessionError:
         message = str(error).partition("\n")[0]
+        if isinstance(error, psycopg.errors.LockNotAvailable) and error.diag.context:
+            message += ", " + error.diag.context.partition("\n")[0]  # it names the table
         self.read_only |= Failure.READ_ONLY in classify(error)
         return Disconnected(message) if self.closed else StatementFailed(message, classify(error))
 
@@ -579,9 +581,9 @@ class PostgresSession(Session):
         undo = _BEFORE_SETTLING if keep else [f"ROLLBACK TO {HANDLER_SAVEPOINT}"]
         return await self._leave_handler(partial(self.batch, *undo, _RELEASE, *after), keep=keep)
 
-    async def commit_handler(self, *settlement: Statement) -> bool:
+    async def commit_handler(self, *settlement: Statement, first: Sequence[str] = ()) -> bool:
         self.committed = False
-        statements = [*(_BEFORE_SETTLING if settlement else ()), _RELEASE, *settlement]
+        statements = [*(_BEFORE_SETTLING if settlement else ()), _RELEASE, *first, *settlement]
         return await self._leave_handler(partial(self.commit, statements), keep=True)
 
     async def _leave_handler(self, release: Callable[[], Awaitable[object]], *, keep: bool) -> bool:

@@ -14,7 +14,7 @@ from links.sql.engine.timing import TIMING
 from settlement import DeadLetter, Policy
 from settlement.groups import leaves
 from tests.support.inbox_fixtures import ONE_ATTEMPT, Shop
-from tests.support.sql_variants import backends, serving
+from tests.support.sql_variants import backends, cases, serving
 from tests.support.sqlite_fixtures import until
 
 pytestmark = pytest.mark.slow
@@ -111,6 +111,24 @@ async def test_an_ack_outlasts_a_short_lock_on_its_row(shop: Shop, monkeypatch: 
             await until(lambda: len(tried) > 2)
         await runtime.wait_for("billing", acked=1, within=30)
     assert (shop.calls, shop.notes()) == ([(b"a", 1)], ["a"])
+
+
+@cases("source", ("postgres", "table"), ("postgres lease", "inbox"))
+async def test_a_commit_gives_up_on_the_lock_that_a_deferred_constraint_needs(shop: Shop, source: str) -> None:
+    backend = shop.backend
+    backend.run("CREATE TABLE accounts AS SELECT 'a' AS name; ALTER TABLE accounts ADD PRIMARY KEY (name)")
+    backend.run("ALTER TABLE notes ADD FOREIGN KEY (body) REFERENCES accounts DEFERRABLE INITIALLY DEFERRED")
+    backend.add(b"a")
+    subscription = Subscription(backend.queue(), shop.write, policy=UNFORGIVING)
+    if source == "inbox":
+        subscription = shop.subscription(shop.tracked(), b"a", name="jobs", policy=UNFORGIVING)
+    with backend.other_transaction() as execute:
+        execute("SELECT * FROM accounts FOR UPDATE")
+        async with open_runtime(subscription) as runtime:
+            await until(lambda: 'relation "accounts"' in problems(runtime), 25)
+            execute("COMMIT")
+            await runtime.wait_for("jobs", acked=1, within=30)
+    assert (set(shop.calls), shop.notes(), runtime.ledger("jobs").unknown) == ({(b"a", 1)}, ["a"], 0)
 
 
 @backends("postgres lease", "mariadb lease", "mysql lease")

@@ -137,7 +137,7 @@ async def test_a_duplicate_waits_for_as_long_as_the_commit_runs(shop: Shop, monk
     await shop.order(duplicates=1)
     backend = shop.backend
     backend.run(
-        "CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS "
+        "CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0 AS "
         "$$ BEGIN PERFORM pg_advisory_xact_lock(7); RETURN NULL; END $$; CREATE CONSTRAINT TRIGGER gate AFTER INSERT "
         "ON shipments DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION gate()"
     )
