@@ -137,7 +137,7 @@ class GivenUp:
 
 @attrs.frozen
 class DuplicateSkipped:
-    """An inbox or outbox has a record of a message, so it is about to be acknowledged without a call of the handler.
+    """An inbox or outbox has a record of a message, so it is acknowledged without a call of the handler.
 
     Attributes:
         subscription: The subscription's name.

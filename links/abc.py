@@ -1059,7 +1059,7 @@ def keep_open(broker: Broker) -> None:
 
 
 class Problems(Protocol):
-    """Internal. What the library's code inside a handler reports to its subscription."""
+    """Internal. The operations that make a subscription degraded."""
 
     def degrade(self, operation: str, reason: object, reporter: object) -> None:
         """Note that an operation is failing for `reporter`."""
@@ -1078,9 +1078,6 @@ class Problems(Protocol):
 
     def available(self, operation: str) -> None:
         """Note that it has had a connection."""
-
-    def skipped(self, delivery: Delivery[Any]) -> None:
-        """Note that a duplicate is acknowledged without a call of the handler."""
 
 
 PROBLEMS: ContextVar[Problems | None] = ContextVar("problems", default=None)

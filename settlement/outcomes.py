@@ -88,7 +88,10 @@ class Ack:
 
 
 SKIPPED = Ack()
-"""The outcome for a duplicate whose handler is not called. By its identity, a breaker knows that it shows nothing."""
+"""The outcome for a duplicate whose handler is not called.
+
+By its identity, the runtime counts it, and a breaker knows that it shows nothing.
+"""
 
 
 @attrs.frozen

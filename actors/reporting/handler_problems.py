@@ -25,7 +25,6 @@ class HandlerProblems:
         self, recorder: LedgerRecorder, nursery: trio.Nursery, outage_timeout: float, paused: Callable[[], bool]
     ) -> None:
         self.degrade, self.withdraw, self.recover = recorder.degrade, recorder.withdraw, recorder.recover
-        self.skipped = recorder.skipped
         self._recorder, self._nursery = recorder, nursery
         self._outage_timeout, self._paused = outage_timeout, paused
         self._outages: dict[str, tuple[float, float]] = {}

@@ -72,6 +72,10 @@ class BatchWorker(Worker):
             await self._apply_outcomes([*undecodable, *(each for each in outcomes if each.ending is not UNDONE)])
         else:
             await self._acknowledge(held, result or ACK)
+        if not is_ack(result) or result is SKIPPED:
+            for received, outcome in zip(held, per_delivery(result, len(held)), strict=False):
+                if outcome is SKIPPED and received.rolled_back is None:
+                    self._recorder.skipped(received.delivery)
         if rolled_back := [each for each in held if each.rolled_back is not None]:
             await self._apply_outcomes(self._after_rollbacks(rolled_back))
 

@@ -543,7 +543,7 @@ class SingleWorker(Worker):
                 if type(ending) not in _ALWAYS_VALID and not (type(ending) is RetryAfter and ending.counted):
                     break
                 plan = decide(ending, received.delivery, policy)
-                if not (batched and plan.plain) or received.commits:
+                if not (batched and plan.plain) or received.commits or ending is SKIPPED:
                     break
                 self._settler.submit(Settlement(received, plan))
                 self._current = ()
@@ -584,6 +584,8 @@ class SingleWorker(Worker):
         await self._apply_outcomes([handled])
         if received.rolled_back is not None:
             await self._apply_outcomes(self._after_rollback(received))
+        elif result is SKIPPED:
+            self._recorder.skipped(received.delivery)
 
 
 def lacks_connection(error: Exception) -> bool:

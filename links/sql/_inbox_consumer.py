@@ -91,11 +91,7 @@ class _Call:
         return outcomes if all(map(is_ack, results)) else [UNDONE if is_ack(each) else each for each in outcomes]
 
     def result(self, outcomes: Sequence[object]) -> object:
-        """Report the duplicates, and return what the runtime expects."""
-        skipped = [each for each, outcome in zip(self.deliveries, outcomes, strict=True) if outcome is SKIPPED]
-        if (problems := PROBLEMS.get()) is not None:
-            for delivery in skipped:
-                problems.skipped(delivery)
+        """Return what the runtime expects."""
         return outcomes[0] if self._single or all(each is outcomes[0] for each in outcomes) else outcomes
 
 

@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from links.abc import PROBLEMS, log, log_fields, resources_of, with_resources
+from links.abc import log, log_fields, resources_of, with_resources
 from links.errors import LinkError, NotConnected, OperationFailed
 from links.sql.engine.codec import name_of
 from links.sql.engine.database import Database
@@ -177,8 +177,6 @@ class Tracking:
         unchanged = content.has_body(delivery.body)
         if unchanged and self._completed(content, receipt):
             self._note_marked(delivery, reference)
-            if (problems := PROBLEMS.get()) is not None:
-                problems.skipped(delivery)
             return SKIPPED
         outcome = await handler(delivery)
         await trio.lowlevel.checkpoint_if_cancelled()  # a handler that swallowed `Cancelled` has no outcome

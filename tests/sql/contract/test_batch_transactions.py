@@ -121,6 +121,17 @@ async def test_a_batch_is_recorded_in_one_statement(shop: Shop) -> None:
 
 
 @backends("postgres lease")
+async def test_a_duplicate_is_counted_only_if_its_batch_commits(shop: Shop) -> None:
+    shop.backend.run("ALTER TABLE notes ADD UNIQUE (body) DEFERRABLE INITIALLY DEFERRED")
+    shop.backend.run("INSERT INTO notes VALUES ('bad')")
+    shop.backend.add(b"a", b"a", b"bad", b"bad")
+    options = {"size": 4, "wait": 1.0, "isolate_failures": True, "policy": ONE_ATTEMPT}
+    async with open_runtime(BatchSubscription(shop.backend.queue(), shop.tracked(writer(shop, [])), **options)) as run:
+        await run.wait_for("jobs", acked=2, dead_lettered=2, within=30)
+    assert run.statistics()["jobs"].duplicates == 1
+
+
+@backends("postgres lease")
 async def test_wrong_uses_are_refused(shop: Shop) -> None:
     shop.backend.add(b"a", b"b")
 
