@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from actors.subscription import AnyHandler, AnySubscription, BatchSubscription, Middleware
 from links.abc import guarded
@@ -43,5 +43,5 @@ async def _call_for_batch(middleware: Middleware, handler: AnyHandler, batch: An
 
 def _ids(batch: Any) -> list[str | None]:
     """Middleware may pass on something other than a list of deliveries."""
-    items: Sequence[Any] = batch if isinstance(batch, list | tuple) else ()  # pyright: ignore[reportUnknownVariableType]
+    items = cast("Sequence[object]", batch) if isinstance(batch, list | tuple) else ()
     return [each.id if isinstance(each, Delivery) else None for each in items]

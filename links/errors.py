@@ -127,7 +127,12 @@ class Unavailable(Exception):
     """Internal. Marks an error that a handler got from the library for lack of a connection.
 
     The runtime postpones the message instead of asking the policy.
+
+    Attributes:
+        for_one: Whether the connection was for one delivery, so that a batch needs fewer if it is split.
     """
+
+    for_one: bool = False
 
 
 class SettlementUnknown(SettlementError):

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 from actors.session.collector import BatchCollector
 from actors.session.task_context import TaskContext
-from actors.session.worker import ACK, COMMITTING, Handled, Worker, WorkerContext, describe, lacks_connection
+from actors.session.worker import ACK, COMMITTING, Handled, Worker, WorkerContext, describe, missing_connections
 from actors.subscription import BatchSubscription
 from links.abc import Received, Settlement, log, log_fields
 from links.errors import RolledBack
@@ -62,7 +62,7 @@ class BatchWorker(Worker):
             await self._apply_outcomes(undecodable)
             return
         result, failure = called
-        if failure is not None and (self._isolates(held) or (len(held) > 1 and lacks_connection(failure))):
+        if failure is not None and self._splits(held, failure):
             self._split(held, "the handler failed", failure)
             await self._apply_outcomes(undecodable)
         elif undecodable or failure is not None or not (result is None or type(result) is Ack):
@@ -108,6 +108,11 @@ class BatchWorker(Worker):
 
     def _isolates(self, batch: Sequence[Received[Any]]) -> bool:
         return self._subscription.isolate_failures and len(batch) > 1
+
+    def _splits(self, batch: Sequence[Received[Any]], failure: Exception) -> bool:
+        if missing := missing_connections(failure):  # no message is at fault, but a batch may need too many
+            return len(batch) > 1 and any(each.for_one for each in missing)
+        return self._isolates(batch)
 
     def _split(self, batch: list[Received[Any]], why: str, failure: Exception | None = None) -> None:
         """Return the deliveries of a failed batch to the backlog, each to be handled alone."""

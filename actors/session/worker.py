@@ -241,7 +241,7 @@ class Worker:
 
     def _failed(self, batch: Sequence[Received[Any]], error: Exception) -> list[Handled]:
         """Return the outcomes for a handler's exception. Raises `HandlerFailed`."""
-        if lacks_connection(error):
+        if missing_connections(error):
             return self._postponed(batch, WAITED.delay, leaves(error)[0])
         return self._apply_policy(self._policy.failed, batch, error)
 
@@ -588,9 +588,10 @@ class SingleWorker(Worker):
             self._recorder.skipped(received.delivery)
 
 
-def lacks_connection(error: Exception) -> bool:
-    """Return whether a handler has failed only because the library could not give it a connection."""
-    return all(isinstance(each, Unavailable) for each in leaves(error))
+def missing_connections(error: Exception) -> list[Unavailable]:
+    """Return a handler's errors if it has failed only because the library could not give it connections."""
+    found = [each for each in leaves(error) if isinstance(each, Unavailable)]
+    return found if len(found) == len(leaves(error)) else []
 
 
 def _consequences(outcomes: Sequence[Handled]) -> str:

@@ -131,9 +131,10 @@ async def transaction(delivery: Delivery[Any] | Sequence[Delivery[Any]]) -> Asyn
 
 def _claim_of(argument: object) -> tuple[Delivery[Any], ClaimHandle, Sequence[ClaimHandle] | None]:
     """Return a delivery of `transaction`'s argument, its handle and, for a batch, those of all of its deliveries."""
+    kind = type(argument).__name__
     given = cast("Sequence[object]", argument) if isinstance(argument, list | tuple) else [argument]
     if not all(isinstance(each, Delivery) for each in given):
-        raise TypeError(f"transaction() needs the handler's delivery or batch, not {type(argument).__name__}")
+        raise TypeError(f"transaction() needs the handler's delivery or batch, not {kind}")
     if not (deliveries := cast("Sequence[Delivery[Any]]", given)):
         raise ValueError("transaction() was given an empty list; pass the handler's whole batch")
     first = deliveries[0]
@@ -171,7 +172,9 @@ async def enter_block(argument: object) -> tuple[Delivery[Any], ClaimHandle, Tra
             each.forgiven = True
         if problems is not None:
             problems.unavailable(_BEGINNING, error)
-        raise NoConnection(f"cannot begin the handler transaction: {error}") from error.__cause__
+        failure = NoConnection(f"cannot begin the handler transaction: {error}")
+        failure.for_one = batch is None
+        raise failure from error.__cause__
     if problems is not None:
         problems.available(_BEGINNING)
     if handle.callbacks is None:

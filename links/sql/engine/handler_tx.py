@@ -107,8 +107,8 @@ def reserve_block(current: Transaction, delivery: Delivery[Any]) -> None:
     """Set `in_block`. Raises `TransactionUsageError` for nested or concurrent blocks."""
     if current.in_block:
         raise TransactionUsageError(
-            f"{delivery.source!r}: delivery {delivery.id} already has an open transaction(delivery) block; use that "
-            "block's connection"
+            f"{delivery.source!r}: delivery {delivery.id} already has an open transaction(…) block, and blocks cannot "
+            "be nested; use that block's connection, or leave it first"
         )
     current.in_block = True
 

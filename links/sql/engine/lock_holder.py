@@ -198,7 +198,7 @@ class DedicatedHolder:
             statements = [each for write in writes if (each := self._runner.session.after_handler(write)) is not None]
             if len(statements) == len(writes):
                 return Settling(statements=statements)
-        return Settling(lambda session: apply_actions(session, queue, acks))
+        return Settling(partial(apply_actions, queue=queue, actions=acks))
 
     async def resume(self, over: Sequence[ClaimedRow], rest: Sequence[ClaimedRow]) -> Sequence[ClaimedRow]:
         with contextlib.suppress(Disconnected):

@@ -62,6 +62,7 @@ _AFTER_CONFLICT: Final = 0.01
 """How long a row is skipped at first if only a conflict prevented its settlement."""
 _CLAIMING: Final = "claiming on a dedicated connection"
 _DEAD_LETTERING, _SETTLING = "dead-lettering", "settling a redelivered row"
+_UNLOCKED: Final = "the row could not be locked again after a commit or rollback; another consumer may have claimed it"
 _ENDED: Final = LeaseLost, SettlementUnknown
 _MAX_FAILURES: Final = 5
 """How many claims must fail in a row, on connections that work, before the link does."""
@@ -416,7 +417,7 @@ class Slot:
                 self._end(received)
             request.verdicts[received] = result
         attach([each for each in members if not (current.has_writes and each in self._rows)], None)
-        reason = "the lock ended with the transaction of a handler"
+        reason = "the connection was closed" if self.holder.is_lost() else _UNLOCKED
         self._lose([received for received, row in self._rows.items() if row in gone], reason)
         self._ending = None
         self._drop_transaction()

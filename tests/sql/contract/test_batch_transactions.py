@@ -91,6 +91,24 @@ async def test_a_transaction_per_delivery_warns_once_and_survives_a_lack_of_conn
     assert caplog.text.count("call transaction(batch)") == 1
 
 
+@backends("postgres lease")
+async def test_a_batch_without_a_connection_is_postponed_as_a_whole(shop: Shop) -> None:
+    refused, calls = [], []
+
+    def password() -> str:
+        if len(calls) == 1:
+            refused.append(1)
+            raise ConnectionError
+        return urlsplit(shop.url).password or ""
+
+    shop.backend.add(b"a", b"b")
+    queue = SqlBroker(shop.url, password=password, listen_notify=False).queue(shop.backend.table())
+    options = {"size": 2, "wait": 5.0, "isolate_failures": True, "policy": ONE_ATTEMPT}
+    async with open_runtime(BatchSubscription(queue, writer(shop, calls), **options)) as runtime:
+        await runtime.wait_for("jobs", acked=2, delayed=2, within=30)
+    assert (bool(refused), [*map(sorted, calls)], shop.notes()) == (True, [[b"a", b"b"]] * 2, ["a", "b"])
+
+
 @backends("lease")
 @pytest.mark.parametrize("source", ["memory", "table"])
 async def test_a_bad_id_fails_only_its_own_message(shop: Shop, source: str) -> None:
