@@ -3,11 +3,17 @@
 import sqlite3
 from contextlib import closing
 
+import attrs
 import pytest
+import trio
 
+from actors import Subscription, from_json, open_runtime
 from actors.testing import make_delivery
+from links.memory import MemoryBroker
 from links.sql import SqlBroker
+from settlement import Policy, Retry
 from tests.support.manual_pages import Page
+from tests.support.sqlite_fixtures import until
 
 PAGE = Page("inbox")
 
@@ -34,3 +40,29 @@ async def test_the_orm_books_once(tmp_path, monkeypatch):
     engine.dispose()
     with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
         assert connection.execute("SELECT cents FROM entries").fetchall() == [(250,)]
+
+
+@pytest.mark.sqlite
+async def test_the_breaker_keeps_an_outage_of_the_orm_from_using_attempts(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    names, broker = PAGE.load(), MemoryBroker()
+    engine = names["sessions"].kw["bind"]
+    broker.fill("payments", [b'{"event_id": "p-%d", "cents": 1}' % number for number in range(20)])
+    options = {
+        "decode": from_json(names["Payment"]),
+        "policy": Policy(max_attempts=1, dead_letter="dead", on_error=Retry()),
+        "breaker": attrs.evolve(names["DATABASE_DOWN"], wait=0.05),
+    }
+    (tmp_path / "shop.db").mkdir()  # so that connecting fails
+    async with open_runtime(Subscription(broker.queue("payments"), names["book"], **options)) as runtime:
+        with trio.fail_after(30):
+            await runtime.wait_until(lambda: runtime.statistics()["payments"].breaker == "open")
+        runtime.pause("payments")
+        await until(lambda: not runtime.statistics()["payments"].in_flight)
+        (tmp_path / "shop.db").rmdir()
+        await SqlBroker(tmp_path / "shop.db").create(names["SEEN"])
+        names["Base"].metadata.create_all(engine)
+        runtime.resume("payments")
+        await runtime.wait_for("payments", acked=20, within=30)
+    engine.dispose()
+    assert broker.ready("dead") == []
