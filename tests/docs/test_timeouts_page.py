@@ -47,6 +47,7 @@ SOURCES = {
     "SQL: Cancelled statement": timing("cancellation"),
     "SQL: Outbox mark": timing("locked_database"),
     "SQL: Inbox or `broker.transaction()`": default("actors:Subscription", "within"),
+    "SQL: Blocked ack": timing("refused_ack"),
     "SQL: Retry after an outage": constant("links.sql.engine.outages:PAUSE"),
     "SQLite: Locked file": timing("locked_database"),
     "SQL servers: Heartbeat": timing("heartbeat"),

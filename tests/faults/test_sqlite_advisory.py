@@ -112,8 +112,9 @@ class World(SqliteWorld, LockWorld):
     # --- handlers
 
     def holder_of(self, delivery: Delivery[bytes]) -> Any:
-        """Return the claim."""
-        return delivery._handle.owner.claim  # pyright: ignore[reportPrivateUsage] -- no public accessor
+        """Return the slot and its claim."""
+        slot = delivery._handle.owner  # pyright: ignore[reportPrivateUsage] -- no public accessor
+        return slot, slot.claim
 
     def is_excused(self, item: WorkItem) -> bool:
         """A key is freed before its handler ends only if the runtime is cancelled, which stops both concurrently."""
@@ -167,7 +168,7 @@ class World(SqliteWorld, LockWorld):
         """Check continuously that each row being processed has its key locked."""
         while True:
             for item in self.working:
-                _, names = item.holder.owner.holder._keys.get(int(item.delivery.id), (None, ()))
+                _, names = item.holder[0].holder._keys.get(int(item.delivery.id), (None, ()))
                 free = not names or not self.held_keys().issuperset(names)
                 if free and not self.is_excused(item):
                     self.violations.append(f"{item} is being processed without a lock")
