@@ -81,9 +81,11 @@ async def drive_batches(
     size: int,
     clock: Callable[[], float],
     handle: Callable[[list[Delivery[bytes]]], Awaitable[Outcome | Sequence[Outcome | None] | None]] = handle_batch,
+    concurrency: int = 1,
 ) -> float:
     """Like `drive`, with batches of `size`. The clock stops at the last acknowledgement, before the drain."""
-    async with open_runtime(BatchSubscription(queue, handle, size=size, wait=0.01, policy=POLICY)) as runtime:
+    subscription = BatchSubscription(queue, handle, size=size, wait=0.01, policy=POLICY, concurrency=concurrency)
+    async with open_runtime(subscription) as runtime:
         start = clock()
         await until_finished(runtime, queue.name, count)
         return clock() - start

@@ -22,7 +22,7 @@ SEEN = InboxTable.standard("seen")
 RECORD = b"INSERT INTO seen (consumer, message_id) VALUES (%s, %s) ON CONFLICT DO NOTHING"
 NOTE = b"INSERT INTO notes VALUES (%s)"
 BATCH_NOTES = b"INSERT INTO notes SELECT unnest(%b::bytea[])"
-SIZE = 100
+SIZE, AT_ONCE = 100, 2
 
 
 def _create(url: str) -> None:
@@ -56,7 +56,7 @@ def inbox(url: str, count: int, *, batches: bool = False) -> Timing:
     memory.fill("orders", [BODY] * count)
     tracked = partial(Inbox(SEEN, SqlBroker(url)).tracked, consumer="billing", id=lambda delivery: delivery.id)
     if batches:
-        trio.run(drive_batches, memory.queue("orders"), count, SIZE, stopwatch, tracked(write_batch))
+        trio.run(drive_batches, memory.queue("orders"), count, SIZE, stopwatch, tracked(write_batch), AT_ONCE)
     else:
         trio.run(drive, memory.queue("orders"), count, WORKERS, stopwatch, tracked(write))
     _check_notes(url, count)
@@ -95,7 +95,7 @@ def leased_rows(url: str, count: int, *, batches: bool = False) -> Timing:
     fill(url, TABLE, count)
     stopwatch = Stopwatch()
     if batches:
-        trio.run(drive_batches, leased(url), count, SIZE, stopwatch, write_batch)
+        trio.run(drive_batches, leased(url), count, SIZE, stopwatch, write_batch, AT_ONCE)
     else:
         trio.run(drive, leased(url), count, WORKERS, stopwatch, write)
     check(url)
