@@ -45,7 +45,7 @@ from links.sql.engine.handler_tx import (
 )
 from links.sql.engine.lease import RESULT_UNKNOWN
 from links.sql.engine.lock_holder import CONNECTION_CLOSED, LockHolder
-from links.sql.engine.locks import NOT_RELOCKED, DeadLetterRefused, Settled, lock_lost
+from links.sql.engine.locks import DeadLetterRefused, Settled, lock_lost
 from links.sql.engine.outages import Refusals
 from links.sql.engine.polling import SettleDeadline, SkippedRows
 from links.sql.engine.session import caused_by
@@ -388,8 +388,7 @@ class Slot:
         current, members = cast("Transaction", self._transaction), [x for x in self._members if x in self._rows]
         acks = {self._rows[each]: action for each in members if (action := request.actions.get(each))}
         keep = bool(acks) and len(acks) == len(self._members)
-        decided = [each for each in members if each in request.actions]
-        request.verdicts.update(dict.fromkeys(decided, _INTERRUPTED))
+        request.verdicts.update((each, _INTERRUPTED) for each in members if each in request.actions)
         finished: Finished | None = None
         lost: Sequence[ClaimedRow] = [*self._rows.values()]
         with trio.CancelScope(deadline=self._deadline) as self._serving:
@@ -401,27 +400,36 @@ class Slot:
         finished = finished or current.abandon()
         if interrupted:
             self.holder.close()
-        if finished.end is End.BY_HANDLER:
-            decided = [each for each in members if each in request.settling]
-        elif not keep:
-            finished = INCOMPLETE
-        gone = {*lost} if finished.end is not End.BY_HANDLER else {*lost, *map(self._rows.__getitem__, members)}
-        verdict = verdict_for(finished, decided, self._link.refusals) if decided else None
-        for received in decided:
-            row, result = self._rows[received], verdict
-            if isinstance(result, NotApplied) and row in gone:
-                result = lock_lost(NOT_RELOCKED, result)
-            if isinstance(result, LeaseLost | TransactionEnded):
-                self._link.postpone(row.id, transient=finished.end is End.LOST)
-            if not isinstance(result, NotApplied):
-                self._end(received)
-            request.verdicts[received] = result
+        self._conclude(request, finished if keep or finished.end is End.BY_HANDLER else INCOMPLETE, members, {*lost})
         attach([each for each in members if not (current.has_writes and each in self._rows)], None)
-        reason = "the connection was closed" if self.holder.is_lost() else _UNLOCKED
-        self._lose([received for received, row in self._rows.items() if row in gone], reason)
         self._ending = None
         self._drop_transaction()
         request.finish()
+
+    def _conclude(
+        self, request: _Request, finished: Finished, members: Sequence[Received[Any]], lost: set[ClaimedRow]
+    ) -> None:
+        """Give verdicts to the settlements that the end of a transaction has decided, and report the rows it lost."""
+        carried: Collection[Received[Any]] = request.actions
+        if finished.end is End.BY_HANDLER:
+            carried, lost = request.settling, {*lost, *map(self._rows.__getitem__, members)}
+        decided = [each for each in members if each in carried]
+        verdict = verdict_for(finished, decided, self._link.refusals) if decided else None
+        reason = "the connection was closed" if (closed := self.holder.is_lost()) else _UNLOCKED
+        for received in members:
+            row, result = self._rows[received], verdict
+            if row in lost and received in request.settling and received not in carried:
+                result = LeaseLost(reason)
+            elif received not in carried:
+                continue
+            elif row in lost and isinstance(verdict, NotApplied):
+                result = lock_lost(reason, verdict)
+            if isinstance(result, LeaseLost | TransactionEnded):
+                self._link.postpone(row.id, transient=closed and finished.end is not End.BY_HANDLER)
+            if not isinstance(result, NotApplied):
+                self._end(received)
+            request.verdicts[received] = result
+        self._lose([received for received, row in self._rows.items() if row in lost], reason)
 
     async def _serve(self, request: _Request) -> None:
         """Cancellation: the result is unknown, and the caller must close the connection."""

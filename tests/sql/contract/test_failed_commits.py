@@ -150,6 +150,23 @@ async def test_a_handler_that_always_loses_its_connection_is_not_taken_for_a_cra
     assert "lost its connection 3 times" in str(errors[0])
 
 
+@backends("postgres row lock", "mariadb row lock", "mysql row lock")
+async def test_a_handler_that_always_loses_its_lock_is_paused_and_reported(shop: Shop, monkeypatch) -> None:
+    """A row lock counts no attempt for that, so without a pause the row would hold up the others for ever."""
+    monkeypatch.setattr(TIMING, "watch", 3600.0)  # so that the settlement is what notices
+    shop.backend.add(b"bad", b"good")
+
+    async def handler(delivery) -> None:
+        await shop.write(delivery)
+        if delivery.body == b"bad":
+            async with transaction(delivery) as connection:
+                await shop.kill_own_connection(connection)
+
+    async with serving(shop.backend, handler, ONE_ATTEMPT) as (runtime, ledger):
+        await until(lambda: "settling a redelivered row" in problems(runtime) and ledger().acked, 30)
+    assert shop.notes() == ["good"]
+
+
 class Gate:
     """A password function that fails while it is closed, as if the server refused new connections."""
 
