@@ -75,7 +75,7 @@ async def handle_batch(_batch: Sequence[Delivery[bytes]]) -> Outcome:
     return Ack()
 
 
-async def drive_batches(
+async def drive_batches(  # noqa: PLR0917 -- trio.run passes only positional arguments
     queue: Source[bytes],
     count: int,
     size: int,
