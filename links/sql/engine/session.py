@@ -203,7 +203,10 @@ class Session(ABC):
     no_lock_waits: ClassVar[Sequence[Query]] = ()
     """Statements after which the open transaction hardly waits for locks. Needed only if it usually waits long."""
     impatience: ClassVar[Sequence[str]] = ()
-    """Like `short_lock_waits`, for the end of a handler's transaction, whose settings are restored anyway."""
+    """Statements after which the end of a handler's transaction waits at most a second for a locked row.
+
+    MySQL needs none. Its other locks keep their longer limit, so that a backup does not make handlers run again.
+    """
 
     completed = 0
     """How many statements of the latest `batch` are known to have succeeded."""

@@ -240,7 +240,6 @@ class MysqlSession(Session):
 
     short_lock_waits = (("SET SESSION lock_wait_timeout = 1", NO_PARAMETERS),)
     usual_lock_waits = ((f"SET SESSION lock_wait_timeout = {_SETTINGS['lock_wait_timeout']}", NO_PARAMETERS),)
-    impatience = (short_lock_waits[0][0],)
     begin = "START TRANSACTION"
     driver_error = pymysql.InterfaceError
     database: str

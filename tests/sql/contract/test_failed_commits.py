@@ -113,6 +113,29 @@ async def test_an_ack_outlasts_a_short_lock_on_its_row(shop: Shop, monkeypatch: 
     assert (shop.calls, shop.notes()) == ([(b"a", 1)], ["a"])
 
 
+@backends("mariadb lease", "mysql lease")
+async def test_an_ack_outlasts_the_table_lock_of_a_short_backup(shop: Shop) -> None:
+    backend, locked = shop.backend, trio.Event()
+    backend.add(b"a")
+    waited = (
+        "SELECT 1 FROM information_schema.PROCESSLIST"
+        " WHERE DB = DATABASE() AND STATE LIKE 'Waiting for table%' AND TIME > 1"
+    )
+
+    async def handler(delivery) -> None:
+        await shop.write(delivery)
+        await locked.wait()
+
+    async with serving(backend, handler) as (runtime, _):
+        await until(lambda: shop.calls)
+        with backend.other_transaction() as execute:
+            execute("LOCK TABLES jobs READ")
+            locked.set()
+            await until(lambda: backend.run(waited) or len(shop.calls) > 1, 30)
+        await runtime.wait_for("billing", acked=1, within=30)
+    assert (shop.calls, shop.notes()) == ([(b"a", 1)], ["a"])
+
+
 @cases("source", ("postgres", "table"), ("postgres lease", "inbox"))
 async def test_a_commit_gives_up_on_the_lock_that_a_deferred_constraint_needs(shop: Shop, source: str) -> None:
     backend = shop.backend
