@@ -15,7 +15,7 @@ from links.sql.engine.dialect import Dialect
 from links.sql.engine.handler_tx import ClaimHandle, InboxTransaction, batch_of, handle_of, transaction_handle
 from links.sql.engine.pool import PooledTransaction, held, let_go
 from links.sql.engine.runner import BlockScoped
-from links.sql.engine.session import SessionError, WritesFailed
+from links.sql.engine.session import LockDisconnected, SessionError, WritesFailed
 from links.sql.engine.writes import End, Transaction, moment
 from settlement.delivery import Delivery
 from settlement.sql import ISOLATIONS
@@ -170,7 +170,7 @@ async def enter_block(argument: object) -> tuple[Delivery[Any], ClaimHandle, Tra
             raise OperationFailed(f"the handler transaction cannot go on: {error}") from error.__cause__
         for each in batch or [handle]:
             each.forgiven = True
-        if problems is not None:
+        if problems is not None and not isinstance(error, LockDisconnected):
             problems.unavailable(_BEGINNING, error)
         failure = NoConnection(f"cannot begin the handler transaction: {error}")
         failure.for_one = batch is None

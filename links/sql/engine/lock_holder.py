@@ -26,7 +26,7 @@ from links.sql.engine.locks import Actions, LockClaim, Settled, apply_actions, b
 from links.sql.engine.pool import PooledTransaction, TransactionPool
 from links.sql.engine.row_locks import RowLockClaim, RowLockStore
 from links.sql.engine.runner import Runner
-from links.sql.engine.session import Disconnected, Operation, Session, SessionError, TimedOut
+from links.sql.engine.session import Disconnected, LockDisconnected, Operation, Session, SessionError, TimedOut
 from links.sql.engine.tables import ClaimFilter
 from links.sql.engine.timing import TIMING
 from links.sql.engine.writes import Settling, Transaction
@@ -108,6 +108,8 @@ class _DedicatedTransaction(Transaction):
         runner = self._runner = self._dedicated
         try:
             await runner.run_own(runner.session.enter_handler, keep_locks=True)
+        except Disconnected as error:
+            raise LockDisconnected(str(error)) from error.__cause__
         finally:
             if not runner.session.in_handler:
                 self._release()

@@ -101,6 +101,10 @@ class TimedOut(Disconnected):
     """The library has closed the connection, because one of its statements took too long."""
 
 
+class LockDisconnected(Disconnected):
+    """The connection that held a delivery's lock was lost. Its link reports that, and knows when it has another."""
+
+
 class Busy(SessionError):
     """Another connection has locked the whole database, so the transaction did not begin."""
 

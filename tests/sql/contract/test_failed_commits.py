@@ -14,6 +14,7 @@ from links.sql.engine.timing import TIMING
 from settlement import DeadLetter, Policy
 from settlement.groups import leaves
 from tests.support.inbox_fixtures import ONE_ATTEMPT, Shop
+from tests.support.sql_databases import sessions, terminate
 from tests.support.sql_variants import backends, cases, serving
 from tests.support.sqlite_fixtures import until
 
@@ -188,6 +189,24 @@ async def test_a_handler_that_always_loses_its_lock_is_paused_and_reported(shop:
     async with serving(shop.backend, handler, ONE_ATTEMPT) as (runtime, ledger):
         await until(lambda: "settling a redelivered row" in problems(runtime) and ledger().acked, 30)
     assert shop.notes() == ["good"]
+
+
+@backends("postgres row lock", "postgres advisory", "mariadb row lock", "mysql advisory")
+async def test_a_lock_that_is_lost_before_its_transaction_leaves_no_lasting_report(shop: Shop) -> None:
+    shop.backend.add(b"a")
+    failures = []
+
+    async def handler(delivery) -> None:
+        if failures:
+            return  # no later transaction shows that connections can be had
+        failures.append(terminate(shop.backend, *sessions(shop.backend)))
+        with trio.CancelScope(shield=True):  # so that the block meets the loss, even if the link has noticed it
+            await shop.write(delivery)
+
+    async with serving(shop.backend, handler, UNFORGIVING) as (runtime, ledger):
+        await until(lambda: ledger().acked, 30)
+        await until(lambda: not problems(runtime), 20)
+    assert (shop.notes(), shop.backend.rows(), shop.backend.rows("dead")) == ([], [], [])
 
 
 class Gate:
