@@ -47,7 +47,7 @@ async def test_balances_are_exact(orm, rabbit, database):
         assert [each.poll() for each in workers] == [None, None], "a worker has crashed"
         await trio.sleep(0.02)
 
-    def booked():
+    def paid():
         return connection.execute("SELECT sum(cents) FROM accounts").fetchone()[0]
 
     with psycopg.connect(database, autocommit=True) as connection:
@@ -58,11 +58,11 @@ async def test_balances_are_exact(orm, rabbit, database):
         try:
             with trio.fail_after(240):
                 for total in sorted(chance.sample(range(1, expected.total() * 9 // 10), KILLS)):
-                    while booked() < total:
+                    while paid() < total:
                         await pause()
                     kill(workers.pop(0))
                     workers.append(start())
-                while booked() < expected.total() or await rabbit.depth(queue) != Depth(0, 0):
+                while paid() < expected.total() or await rabbit.depth(queue) != Depth(0, 0):
                     await pause()
         finally:
             for each in workers:

@@ -5,7 +5,7 @@ overdue, the watch asks the server on a new connection what the session is doing
 decides. A dead connection is closed, so that its user gets the error of a lost connection. Its session is ended on the
 server too, at once or when the server can be reached again, because it may hold locks. So is the session of a
 connection that the network has closed, perhaps only on our side. A session that was closed in good order is never
-ended, because a pooler may have lent it to another client.
+ended, because a pooler may have given it to another client.
 
 Silence is counted in the ticks of a task, so that a blocked event loop does not look like it.
 """

@@ -337,7 +337,7 @@ class PostgresSession(Session):
     async def terminate(self, other: PostgresSession) -> None:
         """Refuse behind Pgpool-II, which passes on real process ids.
 
-        It may have lent the session to another client. Even a constant argument, which its manual allows, is safe from
+        It may have given the session to another client. Even a constant argument, which its manual allows, is safe from
         a failover only if this connection has reached the same instance of Pgpool-II as the lost one.
         """
         if (await self.batch(_AS_LOGIN, f"SELECT 1 {_SESSIONS} {other.backend}"))[1].rows:

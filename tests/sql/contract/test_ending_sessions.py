@@ -97,7 +97,7 @@ async def test_silence_is_reported_and_ends_if_sessions_cannot_be_inspected(
 
 @backends("postgres row lock")
 async def test_a_session_that_was_closed_in_good_order_is_not_ended(backend: Backend, monkeypatch) -> None:
-    """A pooler may have lent it to another client. Here the proxy keeps it, while another connection is silent."""
+    """A pooler may have given it to another client. Here the proxy keeps it, while another connection is silent."""
     monkeypatch.setattr(TIMING, "heartbeat", 4.0)
     monkeypatch.setattr(TIMING, "patience", 2.0)
     handled = []
