@@ -13,12 +13,14 @@ from actors.subscription import BatchSubscription, Subscription
 from actors.supervision.connection import connected
 from actors.threads import in_thread
 from actors.typed_json import from_json, to_json
+from links._job import Job
 
 __all__ = [
     "BatchSubscription",
     "HandlerFailed",
     "Health",
     "Instrument",
+    "Job",
     "LinkGaveUp",
     "ObserverFailed",
     "Problem",

@@ -11,7 +11,7 @@ ROLLBACK.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Callable, Generator, Hashable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Hashable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import (
     AbstractAsyncContextManager,
@@ -50,7 +50,9 @@ __all__ = [
     "Broker",
     "Browser",
     "ConnectionState",
+    "Creation",
     "Depth",
+    "JobQueue",
     "Link",
     "Lost",
     "Order",
@@ -830,6 +832,44 @@ class QueueAdmin:
         return OutgoingMessage(delivery.body, {**headers, **added}, delivery.key, durable=True)
 
 
+@attrs.frozen
+class JobQueue:
+    """How a transport carries one kind of job, with settings that lose no message.
+
+    Attributes:
+        source: The source. Its delays survive a crash.
+        publisher: A publisher that reaches the source.
+        dead_letter: The default for `Policy.dead_letter`.
+        record_failure: Whether its dead letters can have a failure record.
+    """
+
+    source: Source[Any]
+    publisher: Publisher
+    dead_letter: str | Publisher
+    record_failure: bool = True
+
+
+@attrs.frozen
+class Creation:
+    """A table, queue, topic or subscription that `trio-settlement create` can make.
+
+    Attributes:
+        broker: The broker to create it on.
+        kind: What it is, such as `"table"`.
+        name: Its name.
+        run: An async function that creates it unless it exists, and changes nothing that does. It opens the broker if
+            it needs to. It raises `LinkError` if the server fails or refuses, and `ValueError` if the thing is missing
+            but cannot be created from here.
+        sql: The statements that create it, if it is a table.
+    """
+
+    broker: Broker
+    kind: str
+    name: str
+    run: Callable[[], Awaitable[None]]
+    sql: str | None = None
+
+
 class Broker(InheritsKeywordAliases, ABC):
     """A client for one server, which creates sources and publishers and manages their connection.
 
@@ -839,9 +879,13 @@ class Broker(InheritsKeywordAliases, ABC):
         name: The URL without credentials, to show in errors and logs.
         state: The current `ConnectionState`.
         connection_count: The number of times that the broker has connected.
+        job_options: The options that `actors.App` may use on this transport; it refuses the others by name. `table`,
+            `unique_key`, `priority` and `ordered` are passed to `job_queue`. `delay`, `due` and `priority` are passed
+            to the publisher's `publish`, and `unique_key` to its `publish_unique`.
     """
 
     name: str
+    job_options: AbstractSet[str] = frozenset()
     state = ShadowableAlias[ConnectionState]("_shared_connection.state")
     connection_count = ShadowableAlias[int]("_shared_connection.count")
 
@@ -901,6 +945,36 @@ class Broker(InheritsKeywordAliases, ABC):
         if isinstance(queue, Publisher):
             raise ValueError(f"cannot tell which queue receives what is published to {queue.name!r}")
         return QueueAdmin(queue)
+
+    def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:  # noqa: ARG002
+        """Choose the queue of an `actors.Job`, without I/O. Override this to let jobs do without `source=`.
+
+        Args:
+            name: The job's name.
+            source: The job's own source on this broker, or None.
+            **options: The job's options that are set, all of which are in `job_options`.
+
+        Returns:
+            By default, the source, a publisher to its name, and the dead-letter destination `<name>.dead`.
+
+        Raises:
+            ValueError: The job cannot be carried on this broker.
+        """
+        if source is None:
+            raise ValueError(f"{self.name} cannot choose a queue for job {name!r}; pass Job(…, source=…)")
+        return JobQueue(source, self.publisher(source.name), f"{source.name}.dead")
+
+    def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:  # noqa: ARG002 -- for overrides
+        """List what must exist for a source, publisher or inbox of this broker, without I/O. Nothing by default.
+
+        Args:
+            queue: The source, publisher or inbox.
+            policy: The subscription's policy if `queue` is its source, and otherwise None.
+
+        Returns:
+            The things to create, in order. For a source, they include a dead-letter destination on this broker.
+        """
+        return ()
 
     @keyword_aliases(close_timeout="goodbye")
     @asynccontextmanager

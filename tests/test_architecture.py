@@ -12,11 +12,13 @@ from tests.support.source_code import PATHS, for_each, imports_and_docstrings, n
 
 pytestmark = pytest.mark.slow
 
-SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors"}
+SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors", "links._job"}
 ALLOWED_IMPORTS: dict[str, set[str]] = {
     "actors.portal.asyncio_portal": SHARED | {"actors", "asyncio"},
     "actors.schedule": SHARED | {"actors", "links.extras", "cronsim"},
-    "actors.typed_json": {"links.extras", "msgspec"},
+    "actors.typed_json": {"links._typed_json"},
+    "links._typed_json": {"links.extras", "msgspec"},
+    "links._job": {"links._typed_json", "links.abc"},
     "links.testing.pytest_plugin": {
         "pytest",
         "psycopg",

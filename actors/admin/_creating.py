@@ -1,0 +1,27 @@
+"""Finds the tables, queues and topics that an application needs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from actors.schedule import Schedule
+from actors.subscription import AnySubscription
+from links.abc import Creation, Publisher, resources_of
+
+
+def creations_of(subscriptions: Iterable[AnySubscription], schedules: Iterable[Schedule]) -> list[tuple[str, Creation]]:
+    """List everything once, in the order in which to create it, with the first subscription or schedule that needs it.
+
+    Sources come first, because they know more about a queue than a publisher to it does. This does no I/O.
+    """
+    subscriptions = [*subscriptions]
+    needed = [(each.name, each.source.broker.creations(each.source, each.policy)) for each in subscriptions]
+    others = [(each.name, to) for each in subscriptions if isinstance(to := each.policy.dead_letter, Publisher)]
+    inboxes = [(each.name, resource) for each in subscriptions for resource in resources_of(each.handler)]
+    targets = [(each.name, each.target) for each in schedules if isinstance(each.target, Publisher)]
+    needed += [(name, queue.broker.creations(queue, None)) for name, queue in (*others, *inboxes, *targets)]
+    found: dict[tuple[str, str, str], tuple[str, Creation]] = {}
+    for name, creations in needed:
+        for each in creations:
+            found.setdefault((each.broker.name, each.kind, each.name), (name, each))
+    return [*found.values()]
