@@ -1,9 +1,10 @@
-"""The runtime: declare a `Subscription` and run it with `open_runtime`.
+"""The runtime: handle a `Job` in an `App`, or declare a `Subscription` and run it with `open_runtime`.
 
 Each subscription is served by four supervised actors: the link actor, the lease keeper, the delay timer and the
 dead-letter publisher. docs/architecture.md shows how they fit together.
 """
 
+from actors._app.app import App
 from actors.errors import HandlerFailed, LinkGaveUp, ObserverFailed
 from actors.reporting.health import Health, Problem, Statistics
 from actors.runtime import Instrument, Runtime, open_runtime
@@ -16,6 +17,7 @@ from actors.typed_json import from_json, to_json
 from links._job import Job
 
 __all__ = [
+    "App",
     "BatchSubscription",
     "HandlerFailed",
     "Health",

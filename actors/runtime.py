@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import contextlib
 import copy
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from functools import partial
-from typing import cast
+from typing import Any, TypeVar, cast
 
 import trio
 
+from actors._event_loops import RUN_IN_ASYNCIO, needs_asyncio
 from actors._middleware import with_middleware
 from actors.events import DrainStarted, EventDispatcher, Observer
 from actors.reporting.blocking import BlockingWatch
@@ -46,6 +47,8 @@ from settlement.ledger import Ledger
 from settlement.outcomes import Duration
 
 __all__ = ["Instrument", "Runtime", "open_runtime"]
+
+R = TypeVar("R")
 
 
 class Instrument:
@@ -131,6 +134,10 @@ class Runtime:
             if not isinstance(instrument, Instrument):
                 raise TypeError(f"instruments must be Instrument objects, such as Metrics(), not {instrument!r}")
         self._subscriptions: dict[str, RunningSubscription] = {}
+        self._on_asyncio: list[str] = []
+        """The subscriptions whose handlers need an asyncio loop."""
+        self._from_asyncio: Callable[..., Awaitable[Any]] | None = None
+        """Calls an async function in the runtime's thread, if an asyncio program has opened the runtime."""
         self._tasks: dict[trio.lowlevel.Task, str] = {}
         """The name for each subscription's own task."""
         self._blocking = BlockingWatch(self._tasks, self._busy_since)
@@ -170,6 +177,8 @@ class Runtime:
             subscription.handler.recorder = running.recorder
             self._relays.append(subscription.handler)
         self._subscriptions[subscription.name] = running
+        if needs_asyncio(subscription.handler):
+            self._on_asyncio.append(subscription.name)
 
     def drain(self) -> None:
         """Start a graceful shutdown: stop receiving, and allow running handlers the grace period to finish.
@@ -279,7 +288,13 @@ class Runtime:
         Cancellation:
             Only the wait is cancelled.
         """
-        await self._finished.wait()
+        await self._wait("Runtime.finished()", self._finished.wait)
+
+    async def _wait(self, what: str, function: Callable[[], Awaitable[R]]) -> R:
+        if self._from_asyncio is not None and not trio.lowlevel.in_trio_task():
+            return cast("R", await self._from_asyncio(function))
+        require_trio(what)
+        return await function()
 
     async def wait_for(self, name: str, /, *, within: Duration | None = None, **counts: int) -> Ledger:
         """Wait until a subscription's ledger reaches all the given counts, as in `wait_for("orders", acked=2)`.
@@ -300,7 +315,8 @@ class Runtime:
         Cancellation:
             Only the wait is cancelled.
         """
-        return await wait_for(self._dispatch, self._finished, partial(self.ledger, name), counts, within)
+        wait = partial(wait_for, self._dispatch, self._finished, partial(self.ledger, name), counts, within)
+        return await self._wait("Runtime.wait_for()", wait)
 
     async def wait_until(self, condition: Callable[[], object]) -> None:
         """Wait until a condition on the ledgers or statistics is true. A state that lasts only briefly can be missed.
@@ -314,7 +330,7 @@ class Runtime:
         Cancellation:
             Only the wait is cancelled.
         """
-        await wait_until(self._dispatch, self._finished, condition)
+        await self._wait("Runtime.wait_until()", partial(wait_until, self._dispatch, self._finished, condition))
 
     def ledger(self, name: str) -> Ledger:
         """Take a snapshot of a subscription's ledger. This also works after the runtime has stopped.
@@ -356,7 +372,8 @@ class Runtime:
             LinkGaveUp: A broker stayed unreachable at start-up.
             ExceptionGroup: The runtime failed after start-up. The group is flat and normally holds `HandlerFailed`,
                 `LinkGaveUp` or `ObserverFailed`.
-            RuntimeError: The runtime has already run, or the caller is not running under trio.
+            RuntimeError: The runtime has already run, the caller is not running under trio, or there is no asyncio loop
+                for an `in_asyncio` handler.
 
         Cancellation:
             Deliveries in flight are left unsettled. Waiting retry copies are published early, within `close_timeout`,
@@ -370,6 +387,11 @@ class Runtime:
         startup = StartUp([*self._subscriptions, *self.brokers])
         failed = True
         try:
+            if self._on_asyncio and RUN_IN_ASYNCIO.get() is None:
+                raise RuntimeError(
+                    f"{', '.join(self._on_asyncio)}: an in_asyncio() handler cannot run without an asyncio loop, so "
+                    "nothing was received; run it in an AsyncioPortal, or with `trio-settlement run`"
+                )
             with self._cleanup.applied():
                 await self._run(startup, task_status.started)
             if self._dispatch.failure is not None:  # an observer failed during the shutdown
@@ -502,6 +524,19 @@ class Runtime:
         )
 
 
+def uses_asyncio(runtime: Runtime) -> bool:
+    """Internal. Return whether a handler needs an asyncio loop."""
+    return bool(runtime._on_asyncio)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+
+
+def add_instrument(runtime: Runtime, instrument: Instrument) -> None:
+    """Internal. Add an instrument that wraps no handler, to a runtime that has not started."""
+    for subscription in runtime.subscriptions:
+        instrument.wrap(subscription, subscription.handler)
+    instrument.bind(runtime)
+    runtime._instruments += (instrument,)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+
+
 def _runs_in(token: trio.lowlevel.TrioToken) -> bool:
     return trio.lowlevel.in_trio_run() and trio.lowlevel.current_trio_token() is token
 
@@ -571,11 +606,18 @@ async def open_runtime(
         outage_timeout=outage_timeout,
         schedules=schedules,
     )
+    async with run_during_block(runtime):
+        yield runtime
+
+
+@contextlib.asynccontextmanager
+async def run_during_block(runtime: Runtime) -> AsyncGenerator[None, None]:
+    """Internal. Do what `open_runtime` does, for a runtime that exists. Cancellation: the same."""
     try:
         async with trio.open_nursery() as nursery:
             await nursery.start(runtime.run)
             runtime.block = nursery.cancel_scope
-            yield runtime
+            yield
             runtime.drain()
     except BaseExceptionGroup as group:
         only = alone(group)

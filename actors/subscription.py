@@ -18,6 +18,7 @@ from links.abc import Publisher, SettlementMode, Source, resources_of
 from settlement.breaker import Breaker
 from settlement.callables import argument_problem, signature_of, sync_call_problem
 from settlement.delivery import Delivery
+from settlement.failures import FailureRecord
 from settlement.outcomes import Duration, Outcome, seconds
 from settlement.policy import Policy, positive
 
@@ -38,6 +39,7 @@ M = TypeVar("M")
 
 AnyHandler: TypeAlias = Callable[[Any], Awaitable[Any]]
 Middleware: TypeAlias = Callable[[AnyHandler, Any], Awaitable[Any]]
+OnDeadLetter: TypeAlias = Callable[[Delivery[T], FailureRecord], Awaitable[object]]
 _SERIAL_ROOM: Final = 4
 """How many times its usual default limit a source gets with `serial_by`, so that one key does not fill every slot."""
 
@@ -76,6 +78,10 @@ class Subscription(Generic[T]):
         serial_by: A synchronous function that returns a hashable key for a decoded delivery. Deliveries with equal keys
             are handled one at a time, in arrival order, and a key of None waits for nothing. A retried message can be
             overtaken. If the function raises, `Policy.on_undecodable` applies.
+        on_dead_letter: An async function of the delivery and its `FailureRecord`, which is called before the delivery
+            is dead-lettered, and again if that has to be repeated. It gets 30 seconds. Its errors are logged and stop
+            nothing. It is not called for a message that is undecodable, keeps crashing the process, or is moved by the
+            broker on its own.
     """
 
     source: Source[Any]
@@ -90,6 +96,7 @@ class Subscription(Generic[T]):
     stuck_after: float | None
     breaker: Breaker | None
     serial_by: Callable[[Delivery[T]], Hashable] | None
+    on_dead_letter: OnDeadLetter[T] | None
 
     @overload
     def __init__(
@@ -107,6 +114,7 @@ class Subscription(Generic[T]):
         stuck_after: Duration | None = 300.0,
         breaker: Breaker | None = None,
         serial_by: Callable[[Delivery[R]], Hashable] | None = None,
+        on_dead_letter: OnDeadLetter[R] | None = None,
     ) -> None: ...
 
     @overload
@@ -125,6 +133,7 @@ class Subscription(Generic[T]):
         stuck_after: Duration | None = 300.0,
         breaker: Breaker | None = None,
         serial_by: Callable[[Delivery[M]], Hashable] | None = None,
+        on_dead_letter: OnDeadLetter[M] | None = None,
     ) -> None: ...
 
     def __init__(
@@ -142,6 +151,7 @@ class Subscription(Generic[T]):
         stuck_after: Duration | None = 300.0,
         breaker: Breaker | None = None,
         serial_by: Callable[[Delivery[Any]], Hashable] | None = None,
+        on_dead_letter: OnDeadLetter[Any] | None = None,
     ) -> None:
         self.__attrs_init__(  # pyright: ignore[reportUnknownMemberType, reportAttributeAccessIssue]  # attrs makes it
             source,
@@ -156,6 +166,7 @@ class Subscription(Generic[T]):
             None if stuck_after is None else seconds("stuck_after", stuck_after, zero=False),
             _check_breaker(source.name, breaker),
             _check_serial_by(source, serial_by),
+            _check_on_dead_letter(source.name, on_dead_letter),
         )
         limit = in_flight_limit(self)  # raises if the source cannot serve this concurrency
         for resource in resources_of(handler):
@@ -190,6 +201,7 @@ class BatchSubscription(Generic[T]):
         breaker: As for `Subscription`. A call that acknowledges any delivery is a success, and a probe has only one.
         isolate_failures: If True and the handler raises for several deliveries, it is next called for each of them
             alone, with the same `attempt`. The policy then applies only to those that fail alone.
+        on_dead_letter: As for `Subscription`. It is called for one delivery at a time.
     """
 
     source: Source[Any]
@@ -206,6 +218,7 @@ class BatchSubscription(Generic[T]):
     stuck_after: float | None
     breaker: Breaker | None
     isolate_failures: bool
+    on_dead_letter: OnDeadLetter[T] | None
 
     @overload
     def __init__(
@@ -225,6 +238,7 @@ class BatchSubscription(Generic[T]):
         stuck_after: Duration | None = 300.0,
         breaker: Breaker | None = None,
         isolate_failures: bool = False,
+        on_dead_letter: OnDeadLetter[R] | None = None,
     ) -> None: ...
 
     @overload
@@ -245,6 +259,7 @@ class BatchSubscription(Generic[T]):
         stuck_after: Duration | None = 300.0,
         breaker: Breaker | None = None,
         isolate_failures: bool = False,
+        on_dead_letter: OnDeadLetter[M] | None = None,
     ) -> None: ...
 
     def __init__(
@@ -264,6 +279,7 @@ class BatchSubscription(Generic[T]):
         stuck_after: Duration | None = 300.0,
         breaker: Breaker | None = None,
         isolate_failures: bool = False,
+        on_dead_letter: OnDeadLetter[Any] | None = None,
     ) -> None:
         self.__attrs_init__(  # pyright: ignore[reportUnknownMemberType, reportAttributeAccessIssue]  # attrs makes it
             source,
@@ -280,6 +296,7 @@ class BatchSubscription(Generic[T]):
             None if stuck_after is None else seconds("stuck_after", stuck_after, zero=False),
             _check_breaker(source.name, breaker),
             isolate_failures,
+            _check_on_dead_letter(source.name, on_dead_letter),
         )
         if not isinstance(isolate_failures, bool):
             raise ValueError(f"isolate_failures must be True or False, not {isolate_failures!r}")
@@ -358,6 +375,14 @@ def _check_serial_by(source: Source[Any], serial_by: Callable[..., Hashable] | N
             "waits for its key would occupy a connection; use claim=Lease(seconds)"
         )
     return serial_by
+
+
+def _check_on_dead_letter(name: str, function: OnDeadLetter[Any] | None) -> OnDeadLetter[Any] | None:
+    if function is None or (
+        callable(function) and is_async(function) and not argument_problem(function, "delivery", "cause")
+    ):
+        return function
+    raise TypeError(f"{name}: on_dead_letter {_name_of(function)} must be an async function of (delivery, cause)")
 
 
 def _check_middleware(name: str, middleware: Iterable[Middleware]) -> tuple[Middleware, ...]:

@@ -25,3 +25,9 @@ def creations_of(subscriptions: Iterable[AnySubscription], schedules: Iterable[S
         for each in creations:
             found.setdefault((each.broker.name, each.kind, each.name), (name, each))
     return [*found.values()]
+
+
+async def create_all(subscriptions: Iterable[AnySubscription], schedules: Iterable[Schedule]) -> None:
+    """Create what is missing. Raises as `Creation.run` does. Cancellation: some things may have been created."""
+    for _, creation in creations_of(subscriptions, schedules):
+        await creation.run()

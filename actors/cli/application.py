@@ -11,17 +11,18 @@ from functools import wraps
 from importlib import import_module
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, cast
 
 import click
 
+from actors._app.app import App, service_of
 from actors.cli.terminal import Terminal
 from actors.runtime import Runtime
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription, BatchSubscription, Subscription
 from links.abc import log
 
-Application: TypeAlias = Runtime | Sequence[AnySubscription | Schedule]
+Application: TypeAlias = App[Any] | Runtime | Sequence[AnySubscription | Schedule]
 _LIBRARIES: Final = {"actors", "links", "settlement", *sys.stdlib_module_names}
 
 
@@ -61,13 +62,13 @@ def _place(error: Exception) -> str:
 
 def _application(reference: str) -> Application:
     found = load(reference)
-    if isinstance(found, Runtime):
-        return found
+    if isinstance(found, App | Runtime):
+        return cast("Application", found)
     items: Any = found if type(found) in (list, tuple) else [found]
     if not items or not all(isinstance(each, Subscription | BatchSubscription | Schedule) for each in items):
         raise click.UsageError(
-            f"{reference} must be a subscription, a list of subscriptions and schedules, a Runtime, or a synchronous "
-            f"function that returns one of these, not this {type(found).__name__}"
+            f"{reference} must be an App, a subscription, a list of subscriptions and schedules, a Runtime, or a "
+            f"synchronous function that returns one of these, not this {type(found).__name__}"
         )
     return list(items)
 
@@ -76,6 +77,8 @@ def runtime_of(application: Application, **options: Any) -> Runtime:
     """Return the application's runtime, or else make one with these options. Raises `ValueError` for equal names."""
     if isinstance(application, Runtime):
         return application
+    if isinstance(application, App):
+        return cast("Runtime", service_of(application, **options).runtime)
     schedules = [each for each in application if isinstance(each, Schedule)]
     return Runtime(*(each for each in application if not isinstance(each, Schedule)), schedules=schedules, **options)
 

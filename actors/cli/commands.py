@@ -35,7 +35,7 @@ def _version() -> str:
 def command() -> None:
     """Run and operate message consumers.
 
-    MODULE:APP names a subscription, a list of them, a Runtime, or a function that returns one of these.
+    MODULE:APP names an App, a subscription, a list of them, a Runtime, or a function that returns one of these.
 
     Exit codes: 0 success, 1 failed or not found, 2 wrong usage, 3 broker error, 4 incomplete, 128+N signal N.
     """

@@ -17,9 +17,10 @@ import trio
 from actors.admin import DeadLetters, DeadMessage, Filter, Report
 from actors.cli.application import Application, load, subscriptions_of, with_application
 from actors.cli.signals import escalating
-from actors.cli.terminal import FAILED, INCOMPLETE, Terminal, escape
+from actors.cli.terminal import BROKER, FAILED, INCOMPLETE, Terminal, escape
 from actors.subscription import AnySubscription
 from links.abc import Source
+from links.errors import LinkError
 
 F = TypeVar("F", bound=Callable[..., Any])
 _PREVIEW: Final = 60
@@ -54,7 +55,9 @@ def _options(*options: Callable[[Any], Any]) -> Callable[[F], F]:
 
 
 _ACCESS = (
-    click.option("-s", "--subscription", "name", metavar="NAME", help="Which subscription, if there are several."),
+    click.option(
+        "-s", "--subscription", "name", metavar="NAME", help="Which subscription or job, if there are several."
+    ),
     click.option("--from", "source", metavar="MODULE:NAME", help="The dead letters' source, if not the policy's."),
     click.option("--max-held", type=click.IntRange(1), default=10_000, help="The most broker messages to hold."),
     click.option("--idle", type=float, metavar="SECONDS", help="How long to wait for another message."),
@@ -205,7 +208,26 @@ def dead() -> None:
 @click.option("--limit", type=click.IntRange(0), default=100, show_default=True, help="The most to list; 0 for all.")
 @_options(*_FILTERS, *_ACCESS)
 def list_command(terminal: Terminal, application: Application, *, limit: int, **options: Any) -> int:
-    """List dead letters, and leave them in place."""
+    """List dead letters, and leave them in place.
+
+    Without --subscription, this lists those of every subscription or job that has a dead-letter destination.
+    """
+    names = [each.name for each in subscriptions_of(application) if each.policy.dead_letter is not None]
+    if options["name"] is not None or options["source"] is not None or len(names) < 2:  # noqa: PLR2004 -- several
+        return _list(terminal, application, limit, options)
+    codes = [0]
+    for name in names:
+        if not terminal.as_json:
+            terminal.line(f"{name}:", "bold")
+        try:
+            codes.append(_list(terminal, application, limit, {**options, "name": name}))
+        except LinkError as error:
+            terminal.note("error", f"{name}: {error}")
+            codes.append(BROKER)
+    return max(codes)
+
+
+def _list(terminal: Terminal, application: Application, limit: int, options: dict[str, Any]) -> int:
     rows: list[Sequence[object]] = []
 
     def visit(message: DeadMessage) -> None:

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import logging
 import sys
+from collections.abc import Sequence
 from importlib.util import find_spec
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import click
 import trio
 
+from actors._app.app import App, service_of
+from actors._app.service import Service
 from actors.cli.application import Application, runtime_of, with_application
 from actors.cli.signals import escalating
 from actors.cli.terminal import Terminal
 from actors.monitoring.counts import copy_counts, delivery_counts
 from actors.monitoring.sampler import INTERVAL
 from actors.monitoring.status import StatusApp
-from actors.runtime import Runtime
+from actors.portal.asyncio_portal import run_asyncio
+from actors.runtime import Instrument, Runtime, add_instrument, uses_asyncio
 
 _ESCALATION: Final = {
     2: "second signal: cancelling the running handlers; their messages will be redelivered. A handler that blocks "
@@ -52,19 +56,29 @@ def run(
 
     SIGTERM or Ctrl-C drains. A second signal cancels the running handlers, and a third exits at once.
     """
-    metrics = None if port is None else _metrics(application)
-    if not isinstance(application, Runtime):
-        options: dict[str, Any] = {} if grace is None else {"grace": grace}
-        application = runtime_of(application, instruments=[metrics] if metrics else [], **options)
-    elif grace is not None:
+    options: dict[str, Any] = {} if grace is None else {"grace": grace}
+    if options and isinstance(application, Runtime):
         raise click.UsageError("--grace does not apply to a Runtime; pass grace= when you create it")
-    status = StatusApp(metrics=metrics, depth_interval=depth_interval or None)
-    for subscription in application.subscriptions:  # a Runtime takes no more instruments once it exists
-        status.wrap(subscription, subscription.handler)
-    status.bind(application)
-    code = trio.run(_serve, terminal, application, status, host, port)
-    _print_ledgers(terminal, application)
+    status, metrics = None, None if port is None else _metrics(application)
+    if metrics is not None and metrics not in (instruments := _instruments(application)):
+        options["instruments"] = [metrics, *instruments]
+    service = _service(application, options)
+    runtime = cast("Runtime", service.runtime)
+    if port is not None:
+        status = StatusApp(metrics=metrics, depth_interval=depth_interval or None)
+        add_instrument(runtime, status)
+    code = trio.run(_serve, terminal, service, status, host, port or 0)
+    _print_ledgers(terminal, runtime)
     return code
+
+
+def _service(application: Application, options: dict[str, Any]) -> Service:
+    if isinstance(application, App):
+        return service_of(application, **options)
+    runtime = runtime_of(application, **options)
+    service = Service("asyncio" if uses_asyncio(runtime) else "trio")
+    service.runtime = runtime
+    return service
 
 
 def _print_ledgers(terminal: Terminal, runtime: Runtime) -> None:
@@ -77,19 +91,27 @@ def _print_ledgers(terminal: Terminal, runtime: Runtime) -> None:
             terminal.line(f"{name}: {', '.join(counts)}")
 
 
+def _instruments(application: Application) -> Sequence[Instrument]:
+    return application.instruments if isinstance(application, App | Runtime) else ()
+
+
 def _metrics(application: Application) -> Any:
-    """Return the runtime's own metrics, or new ones for plain subscriptions if prometheus-client is installed."""
+    """Return the application's own metrics, or new ones if it can take them and prometheus-client is installed."""
     if find_spec("prometheus_client") is None:
         return None
     from actors.monitoring.metrics import Metrics  # noqa: PLC0415 -- an extra
 
-    if isinstance(application, Runtime):
-        return next((each for each in application.instruments if isinstance(each, Metrics)), None)
-    return Metrics()
+    own = next((each for each in _instruments(application) if isinstance(each, Metrics)), None)
+    return own if own is not None or isinstance(application, Runtime) else Metrics()
 
 
-async def _serve(terminal: Terminal, runtime: Runtime, status: StatusApp, host: str, port: int | None) -> int:
-    code, scope = 0, trio.CancelScope()
+async def _serve(terminal: Terminal, service: Service, status: StatusApp | None, host: str, port: int) -> int:
+    code, scope, runtime = 0, trio.CancelScope(), cast("Runtime", service.runtime)
+
+    def drain(_exit_code: int) -> None:
+        runtime.drain()
+        if not service.consuming:  # a broker or the lifespan is still starting
+            scope.cancel()
 
     def cancel(exit_code: int) -> None:
         nonlocal code
@@ -103,17 +125,18 @@ async def _serve(terminal: Terminal, runtime: Runtime, status: StatusApp, host: 
             _print_ledgers(terminal, runtime)
             sys.stdout.flush()
 
-    with escalating([lambda _: runtime.drain(), cancel], report), scope:
+    async def consume() -> None:
+        async with service.open():
+            await runtime.finished()
+
+    with escalating([drain, cancel], report), scope:
         async with trio.open_nursery() as nursery:
-            if port is not None:
+            if status is not None:
                 try:
                     urls: Any = await nursery.start(status.serve, port, host)
                 except (OSError, ImportError) as error:
                     raise click.UsageError(f"cannot serve on {host} port {port}: {error}") from error
                 terminal.announce(logging.INFO, f"status page: {urls[0]}")
-            await nursery.start(runtime.run)
-            if port is not None:
-                nursery.start_soon(status.run_alongside, runtime)
-            await runtime.finished()
+            await (run_asyncio(consume) if service.loop == "asyncio" else consume())
             nursery.cancel_scope.cancel()
     return code

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+import math
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
+from concurrent.futures import Future
+from contextlib import asynccontextmanager, suppress
 from functools import partial, wraps
-from typing import Any, ParamSpec, Self, TypeVar, overload
+from typing import Any, Final, ParamSpec, Self, TypeVar, cast, overload
 
 import trio
 
-from actors.portal.base import CURRENT, BasePortal, publish_within
+from actors._event_loops import RUN_IN_ASYNCIO, NeverBegan, needing_asyncio
+from actors.portal.base import BasePortal, publish_within
 from actors.portal.start_limit import POLL_INTERVAL, StartLimit
+from actors.runtime import Runtime, run_during_block
 from actors.subscription import check_handler
-from links.abc import Publisher, log
+from links.abc import PROBLEMS, Publisher, in_background, log
 from settlement.delivery import NO_HEADERS
 from settlement.outcomes import Duration
 
@@ -22,6 +26,10 @@ __all__ = ["AsyncioPortal", "in_asyncio"]
 D = TypeVar("D")
 P = ParamSpec("P")
 R = TypeVar("R")
+
+_BLOCKED: Final = "the asyncio loop is blocked; move blocking calls out of async functions"
+_PATIENCE: Final = 2.0
+"""The seconds that a call may wait for the asyncio loop before health reports it."""
 
 
 class AsyncioPortal(BasePortal):
@@ -112,12 +120,18 @@ class AsyncioPortal(BasePortal):
         """
         return await self.call(publish_within, timeout, publisher, body, headers, options)
 
+    def _host(self) -> None:
+        RUN_IN_ASYNCIO.set(self._run_handler)
+        super()._host()
+
     async def _run_handler(self, handler: Callable[[D], Awaitable[R]], delivery: D) -> R:
         """From trio, run a handler as an asyncio task. Cancellation: see `in_asyncio`."""
-        done = trio.Event()
+        done, call = trio.Event(), Future[None]()
         tasks: list[asyncio.Task[R]] = []
 
         async def handle() -> R:
+            if not call.set_running_or_notify_cancel():
+                raise asyncio.CancelledError
             return await handler(delivery)
 
         def start() -> None:
@@ -127,12 +141,17 @@ class AsyncioPortal(BasePortal):
         try:
             self._loop.call_soon_threadsafe(start)
         except RuntimeError:
-            raise NoEventLoop("the event loop was closed inside the portal's `async with` block") from None
+            raise _never_began(
+                NoEventLoop("the event loop was closed inside the portal's `async with` block")
+            ) from None
         try:
-            await done.wait()
-        except trio.Cancelled:
+            await _wait_and_report(done, call)
+        except trio.Cancelled as cancelled:
+            if call.cancel():
+                _report_blocked_loop()
+                raise _never_began(cancelled) from None  # noqa: ASYNC104 -- the group holds it
             with suppress(RuntimeError):  # the loop has closed
-                self._loop.call_soon_threadsafe(lambda: tasks[0].cancel())  # noqa: PLW0108 -- `start` may not have run
+                self._loop.call_soon_threadsafe(tasks[0].cancel)
             with trio.move_on_after(self._close_timeout, shield=True):
                 await done.wait()
             if not done.is_set():
@@ -148,6 +167,88 @@ class AsyncioPortal(BasePortal):
             raise RuntimeError("the asyncio handler was cancelled, but not by the runtime") from error  # noqa: ASYNC104
 
 
+class BarePortal(AsyncioPortal):
+    """Internal. A portal that starts without a runtime, so that an application's lifespan can come in between."""
+
+    _may_be_empty = True
+
+    @asynccontextmanager
+    async def running_during_block(self, runtime: Runtime) -> AsyncGenerator[None, None]:
+        """Run a runtime in this portal's thread during a block. Leaving the block normally drains it.
+
+        Cancellation: the runtime is cancelled and waited for, as it is after an exception.
+        """
+        started, scope = Future[None](), trio.CancelScope()
+
+        async def run() -> None:
+            RUN_IN_ASYNCIO.set(self._run_handler)
+            try:
+                with scope:
+                    async with run_during_block(runtime):
+                        started.set_result(None)
+                        await runtime.finished()
+            except Exception:
+                if started.done():
+                    log.critical("the runtime failed; unsettled messages will be redelivered", exc_info=True)
+                raise
+
+        runtime._from_asyncio = self.call  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        ended = asyncio.wrap_future(self._submit(run))
+        try:
+            await asyncio.wait([ended, asyncio.wrap_future(started)], return_when=asyncio.FIRST_COMPLETED)
+            if started.done():
+                yield
+                runtime.drain()
+                await asyncio.wait([ended])
+        finally:
+            self._notify(scope.cancel)
+            await ended  # noqa: ASYNC102 -- asyncio cancels only once
+
+
+async def run_trio(function: Callable[[], Awaitable[R]]) -> R:
+    """Internal. From asyncio, run a trio function in a thread. Cancellation: it is not interrupted."""
+    return await asyncio.to_thread(trio.run, function)
+
+
+async def run_asyncio(function: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    """Internal. From trio, run an asyncio function in a thread. Cancellation: it is cancelled too, and waited for."""
+    cancelled = Future[None]()
+
+    async def main() -> None:
+        task = asyncio.ensure_future(function())
+        asyncio.wrap_future(cancelled).add_done_callback(lambda _: task.cancel())
+        await asyncio.wait([task])
+        if not (task.cancelled() and cancelled.done()):
+            task.result()
+
+    async def forward_cancellation(task_status: trio.TaskStatus[None]) -> None:
+        try:
+            task_status.started()
+            await trio.sleep_forever()
+        finally:
+            cancelled.set_result(None)
+
+    async with in_background(forward_cancellation):
+        await trio.to_thread.run_sync(lambda: asyncio.run(main()))
+
+
+async def _wait_and_report(done: trio.Event, call: Future[None]) -> None:
+    while not done.is_set():
+        with trio.move_on_after(math.inf if call.running() else _PATIENCE):
+            await done.wait()
+        if not call.running():
+            _report_blocked_loop()
+
+
+def _report_blocked_loop() -> None:
+    if (problems := PROBLEMS.get()) is not None:
+        problems.linger("calling the handler", _BLOCKED, 2 * _PATIENCE)
+
+
+def _never_began(reason: BaseException) -> BaseExceptionGroup[BaseException]:
+    return BaseExceptionGroup("the handler was not called", [reason, NeverBegan(_BLOCKED)])
+
+
 class NoEventLoop(BaseException):
     """An `in_asyncio` handler has no loop to run on.
 
@@ -161,7 +262,7 @@ class NoEventLoop(BaseException):
 def in_asyncio(handler: Callable[[D], Awaitable[R]]) -> Callable[[D], Awaitable[R]]:
     """Wrap an asyncio handler, so that each call runs as a task on the event loop that opened the `AsyncioPortal`.
 
-    Outside an `AsyncioPortal`, the first delivery stops the runtime whatever its policy, and stays unsettled.
+    `trio-settlement run` provides such a loop too. Any other runtime refuses the handler at start-up.
 
     Args:
         handler: An asyncio function that takes a delivery, or a batch, and returns what a trio handler would.
@@ -174,15 +275,15 @@ def in_asyncio(handler: Callable[[D], Awaitable[R]]) -> Callable[[D], Awaitable[
 
     Cancellation:
         The task is cancelled and has no outcome. It gets `close_timeout` to finish, and is then left running with a
-        warning.
+        warning. A call that had not begun, because the loop was blocked, uses no attempt.
     """
     check_handler("in_asyncio()", handler)
 
+    @needing_asyncio
     @wraps(handler, updated=())
     async def bridged(delivery: D) -> R:
-        portal = CURRENT.get()
-        if not isinstance(portal, AsyncioPortal):
-            raise NoEventLoop("run its subscription in an AsyncioPortal")
-        return await portal._run_handler(handler, delivery)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        if (run := RUN_IN_ASYNCIO.get()) is None:  # a wrapper has hidden the mark from the runtime
+            raise _never_began(NoEventLoop("run its subscription in an AsyncioPortal"))
+        return cast("R", await run(handler, delivery))
 
     return bridged

@@ -41,6 +41,8 @@ class PortalClosed(RuntimeError):
 class BasePortal:
     """The part of a portal that does not depend on how its caller waits."""
 
+    _may_be_empty = False
+
     def __init__(
         self,
         *subscriptions: AnySubscription,
@@ -54,7 +56,7 @@ class BasePortal:
             if not isinstance(broker, Broker):
                 raise TypeError(f"brokers must be a list of Broker objects, but contains a {type(broker).__name__}")
         has_runtime = bool(subscriptions or options.get("schedules"))
-        if not has_runtime and not self._brokers:
+        if not (has_runtime or self._brokers or self._may_be_empty):
             raise ValueError("a portal needs a subscription, or brokers=[broker] if it only publishes")
         self._close_timeout = seconds("close_timeout", close_timeout, zero=False)
         self._start_timeout = math.inf if start_timeout is None else seconds("start_timeout", start_timeout, zero=False)

@@ -52,6 +52,10 @@ class PreSettlement:
         """Return whether the plan has a publish that is skipped if refused, so that its status is not known yet."""
         return self._link.broker_dead_letters and any(not isinstance(step, Wait) for step in plan.before)
 
+    def defer(self, received: Received[Any]) -> None:
+        """Tell the link that the handler has finished, so that no transaction stays open until the settlement."""
+        self._link.settlement_deferred(received)
+
     def start(self, settlement: Settlement, conclude: Callable[[bool], Plan[Any]] | None = None) -> None:
         """Take over a delivery whose plan has steps before the settlement.
 
@@ -60,7 +64,7 @@ class PreSettlement:
         received = settlement.received
         if conclude is not None:
             self._conclusions[received] = conclude
-        self._link.settlement_deferred(received)
+        self.defer(received)
         self._route(settlement, settlement.plan.before)
         if not self._in_flight.hand_over(received, self):  # revoked since its handler returned
             self.cancel(received)

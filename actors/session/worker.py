@@ -19,6 +19,7 @@ from typing import Any, NoReturn, cast
 import attrs
 import trio
 
+from actors._event_loops import NeverBegan, name_remedy
 from actors.errors import HandlerCrashed, HandlerFailed
 from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder
 from actors.session.backlog import Backlog
@@ -47,6 +48,7 @@ __all__ = ["Handled", "SingleWorker", "Worker", "WorkerContext"]
 ACK = Ack()
 _IDLE: Any = None
 _LOGGED_IDS = 5
+_ON_DEAD_LETTER_LIMIT = 30.0
 _ALWAYS_VALID = frozenset({Ack, Retry, Drop})
 """The outcomes that need nothing from the policy or the source. So does a `RetryAfter` that is counted."""
 
@@ -213,6 +215,7 @@ class Worker:
         `FailFast`.
         """
         name = self._subscription.name
+        name_remedy(error)
         outcomes: list[Handled] = []
         for received in batch:
             delivery = received.delivery
@@ -284,9 +287,12 @@ class Worker:
         At concurrency 1, wait until each delivery is settled or held, to preserve order. Cancellation: deliveries whose
         settlement was not sent stay unsettled.
         """
+        batch = [*map(self._checked, batch)]
+        if self._subscription.on_dead_letter is not None:
+            batch = [handled for handled in batch if await self._announce(handled)]
         ready: list[Settlement] = []
         unblocked: list[trio.Event] = []
-        for handled in map(self._checked, batch):
+        for handled in batch:
             received = handled.received
             if handled.spared:
                 self._postponer.postpone(received, cast("RetryAfter", handled.ending).delay)
@@ -311,6 +317,44 @@ class Worker:
                     continue
             ready.append(Settlement(received, plan))
         await self._until_unblocked(unblocked + self._submit(ready))
+
+    async def _announce(self, handled: Handled) -> bool:
+        """Call `on_dead_letter` if this is a dead letter. Return False if it is cancelled, ending the delivery."""
+        received, function = handled.received, self._subscription.on_dead_letter
+        if function is None or handled.spared:
+            return True
+        handled.plan = handled.plan or self._source.decide(handled.ending, received.delivery, self._policy)
+        if handled.plan.line is not FinalStatus.DEAD_LETTERED or isinstance(
+            delivery := self._read(received), Exception
+        ):
+            return True
+        self._pre_settlement.defer(received)
+        self._current = (received,)
+        try:
+            with self._new_scope(), trio.move_on_after(_ON_DEAD_LETTER_LIMIT) as limit:
+                await function(delivery, failure_of(delivery, handled.ending, handled.cause, datetime.now(UTC)))
+            if limit.cancelled_caught:
+                raise trio.TooSlowError(f"it was cancelled after {_ON_DEAD_LETTER_LIMIT:g} s")
+        except Exception as error:  # noqa: BLE001 -- its errors stop nothing
+            name_remedy(error)
+            log.exception(
+                "%s: on_dead_letter failed for %s, which does not keep it from being dead-lettered",
+                *(self._subscription.name, describe(self._current)),
+                extra=self._log_fields(self._current),
+            )
+        self._current = ()
+        if self._context.changed():
+            await self._context.restore()
+        if self._cancelled:
+            await self._end_cancelled(received)
+        return not self._cancelled
+
+    async def _end_cancelled(self, received: Received[Any]) -> None:
+        """End a delivery without a settlement. If that must not use an attempt, the link has to release it."""
+        if received.counts:
+            self._in_flight.abandon(received)
+        else:
+            await self._release([received])
 
     async def _until_unblocked(self, events: Sequence[trio.Event]) -> None:
         for event in events:
@@ -455,7 +499,11 @@ class Worker:
     def _raise_rest(self, group: BaseExceptionGroup[BaseException], batch: Sequence[Received[Any]]) -> NoReturn:
         """Log the errors of a cancelled handler, and raise the rest of the group."""
         errors, rest = group.split(Exception)
-        self._log_error_after_cancellation(batch, errors)
+        if group.subgroup(NeverBegan) is None:
+            self._log_error_after_cancellation(batch, errors)
+        else:
+            for received in batch:
+                received.started = False
         raise_bare(cast("BaseException", rest))  # not None, or the group would be an Exception
 
     async def _unless_cancelled(
@@ -569,10 +617,7 @@ class SingleWorker(Worker):
     ) -> None:
         self._current = ()
         if (called := await self._unless_cancelled(called, [received])) is None:
-            if received.interrupted:
-                await self._release([received])
-            else:
-                self._in_flight.abandon(received)
+            await self._end_cancelled(received)
             return
         result, failure = called
         if failure is None and result is not None and not is_outcome(result):

@@ -9,7 +9,7 @@ from typing import Any
 
 import trio
 
-from links.abc import ConnectionState, Publisher, QueueAdmin, SettlementMode, Source
+from links.abc import ConnectionState, JobQueue, Publisher, QueueAdmin, SettlementMode, Source
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from links.memory.admin import MemoryAdmin
 from links.memory.publisher import MemoryPublisher
@@ -48,6 +48,8 @@ class MemoryBroker(StoringBroker):
         severed: A `trio.Event` that is set while there is no connection.
         retry_header: The name of the retry-count header.
     """
+
+    job_options = frozenset({"unique_key", "priority", "delay", "due"})
 
     @keyword_aliases(rng="dice")
     def __init__(
@@ -98,6 +100,10 @@ class MemoryBroker(StoringBroker):
     def admin(self, queue: Source[Any] | Publisher) -> QueueAdmin:
         """Return the hooks that `actors.admin` uses; see `links.abc.Broker.admin`."""
         return MemoryAdmin(self.queue(queue.name), self.store(queue.name))
+
+    def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:
+        """Carry a job on the queue of its name; see `links.abc.Broker.job_queue`."""
+        return super().job_queue(name, source or self.queue(name), **options)
 
     def publisher(self, to: str) -> MemoryPublisher:
         """Create a publisher.

@@ -157,6 +157,18 @@ class StoringBroker(Broker):
         self._clock = self._clock or (datetime.now(UTC), trio.current_time())
         return self._clock[0] + timedelta(seconds=trio.current_time() - self._clock[1])
 
+    def skip_delay(self, stores: Sequence[MemoryStore]) -> bool:
+        """Internal. Bring these queues' delays forward until the first is over. Return whether there was one."""
+        first = min((store.delayed[0][0] for store in stores if store.delayed), default=None)
+        if first is None:
+            return False
+        now = trio.current_time()
+        for store in stores:
+            store.delayed = [(min(due, due - first + now), number, each) for due, number, each in store.delayed]
+            store.tick()
+            store.wake()
+        return True
+
     def store(self, name: str) -> MemoryStore:
         """Return the internal state of queue `name`, creating the queue if necessary."""
         if name not in self._stores:
@@ -378,6 +390,11 @@ class MemoryStore:
     def is_empty(self) -> bool:
         """Whether the queue has no ready, delayed or unsettled messages."""
         return not (self.fresh or self.returned or self.delayed or self.unsettled)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the queue has no ready or unsettled messages."""
+        return not (self.fresh or self.returned or self.unsettled)
 
     def ready(self) -> list[MemoryMessage]:
         """Return the ready messages in delivery order."""

@@ -1,0 +1,1 @@
+"""`App`, a thin layer that builds subscriptions, schedules and a runtime from jobs."""

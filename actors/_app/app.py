@@ -1,0 +1,449 @@
+"""The application object."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Hashable, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
+from datetime import datetime, tzinfo
+from functools import partial
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar, Unpack, cast, overload
+
+import trio
+
+from actors._app.building import DeclaredHandler, DeclaredSchedule, Placement, check_message_options
+from actors._app.handlers import Loop, check_annotation
+from actors._app.in_memory import AppTest
+from actors._app.service import Service
+from actors._app.signatures import BatchDecorator, Decorator, HandlerOptions, RuntimeOptions
+from actors._event_loops import current_loop
+from actors.runtime import Instrument, Runtime
+from actors.schedule import Schedule
+from actors.subscription import AnySubscription, BatchSubscription, Subscription
+from links._job import Job
+from links.abc import Broker
+from links.errors import NotConnected
+from settlement.callables import sync_call_problem
+from settlement.delivery import NO_HEADERS, Delivery
+from settlement.failures import FailureRecord
+from settlement.outcomes import Duration
+
+S = TypeVar("S")
+T = TypeVar("T")
+V = TypeVar("V")
+OnDeadLetter: TypeAlias = (
+    Callable[[Delivery[T], FailureRecord], object] | Callable[[Delivery[T], FailureRecord, S], object]
+)
+
+
+class App(Generic[S]):
+    """An application: the handlers and schedules of some jobs, and the broker that carries them.
+
+    An app builds a `Subscription` for each handler and runs them in a `Runtime`, with settings that lose no message: a
+    failed job is retried with `Backoff()`, and after five attempts it becomes a dead letter with its cause. Messages
+    are durable, and delays survive a crash. Creating an app does no I/O. Run it with `open`, or with `trio-settlement
+    run`.
+
+    Args:
+        broker: The broker of every job that names no other.
+        lifespan: A function that returns an async context manager, such as `httpx.AsyncClient`. It is entered before
+            the first delivery and left after the drain, in the task that opens the app, and can publish throughout. A
+            handler with a second parameter gets its value.
+        loop: The event loop of the lifespan and the async handlers: `"trio"` or `"asyncio"`. Middleware runs on trio.
+        on_dead_letter: The default for this option of `handle`.
+        **options: Those of `Runtime`: `grace`, `close_timeout`, `observers`, `instruments`, `max_restarts` and
+            `outage_timeout`.
+
+    Attributes:
+        broker: The broker.
+        instruments: The instruments.
+
+    Raises:
+        TypeError: An argument has the wrong type, or an option is unknown.
+        ValueError: `loop` is invalid.
+    """
+
+    @overload
+    def __init__(
+        self: App[None],
+        broker: Broker,
+        *,
+        lifespan: None = None,
+        loop: Loop = "trio",
+        on_dead_letter: Callable[[Delivery[Any], FailureRecord], object] | None = None,
+        **options: Unpack[RuntimeOptions],
+    ) -> None: ...
+    @overload
+    def __init__(
+        self: App[V],
+        broker: Broker,
+        *,
+        lifespan: Callable[[], AbstractAsyncContextManager[V, Any]],
+        loop: Loop = "trio",
+        on_dead_letter: OnDeadLetter[Any, V] | None = None,
+        **options: Unpack[RuntimeOptions],
+    ) -> None: ...
+    def __init__(
+        self,
+        broker: Broker,
+        *,
+        lifespan: Callable[[], AbstractAsyncContextManager[Any, Any]] | None = None,
+        loop: Loop = "trio",
+        on_dead_letter: Callable[..., object] | None = None,
+        **options: Unpack[RuntimeOptions],
+    ) -> None:
+        _check_broker(broker)
+        if loop not in ("trio", "asyncio"):
+            raise ValueError(f"loop must be 'trio' or 'asyncio', not {loop!r}")
+        if lifespan is not None and (
+            not callable(lifespan)
+            or isinstance(lifespan, AbstractAsyncContextManager)
+            or inspect.isasyncgenfunction(lifespan)
+            or sync_call_problem(lifespan)
+        ):
+            raise TypeError(
+                "lifespan must be a function without arguments that returns an async context manager, such as "
+                "httpx.AsyncClient or one decorated with @contextlib.asynccontextmanager"
+            )
+        if unknown := sorted(options.keys() - RuntimeOptions.__annotations__.keys()):
+            raise TypeError(f"App() has no option {', '.join(unknown)}; pass those of a job to handle()")
+        self.broker = broker
+        self._lifespan, self._on_dead_letter = lifespan, on_dead_letter
+        self._loop: Loop = loop
+        self._options: dict[str, Any] = {**options}
+        for name in ("observers", "instruments"):  # every run reads them
+            self._options[name] = tuple(self._options.get(name, ()))
+        self.instruments: tuple[Instrument, ...] = self._options["instruments"]
+        self._jobs: dict[str, Job[Any]] = {}
+        self._handlers: dict[str, DeclaredHandler] = {}
+        self._schedules: dict[str, DeclaredSchedule] = {}
+        self._added: list[AnySubscription | Schedule] = []
+        self._open: tuple[Service, Placement] | None = None
+
+    def __repr__(self) -> str:
+        return f"<App on {self.broker.name}: {', '.join(self._jobs) or 'no jobs'}>"
+
+    @overload
+    def handle(
+        self,
+        job: Job[T],
+        *,
+        serial_by: Callable[[Delivery[T]], Hashable] | None = ...,
+        on_dead_letter: OnDeadLetter[T, S] | None = ...,
+        **options: Unpack[HandlerOptions],
+    ) -> Decorator[Delivery[T], S]: ...
+    @overload
+    def handle(
+        self,
+        job: Job[T],
+        *,
+        size: int,
+        wait: Duration = ...,
+        isolate_failures: bool = ...,
+        on_dead_letter: OnDeadLetter[T, S] | None = ...,
+        **options: Unpack[HandlerOptions],
+    ) -> BatchDecorator[list[Delivery[T]], S]: ...
+    def handle(self, job: Job[Any], **options: Any) -> Any:
+        """Return a decorator that makes a function the handler of a job, and leaves the function as it is.
+
+        The handler takes a `Delivery`, and the value of the lifespan if it has a second parameter. It returns None or
+        an outcome. An `async def` runs on the app's event loop. A `def` runs in a thread, as with `in_thread`, and
+        Django's old connections are closed around it as they are around a request.
+
+        Args:
+            job: The job.
+            **options: Those of `Subscription`, such as `concurrency` and `within`, or with `size` those of
+                `BatchSubscription`. Also those of `Policy`, such as `max_attempts`, either directly or as `policy=`;
+                the ones that you leave out keep their safe values. `on_dead_letter` runs as the handler does, and gets
+                the value of the lifespan if it has a third parameter.
+
+        Returns:
+            The decorator.
+
+        Raises:
+            TypeError: The handler's parameters or annotation do not fit the job, or an option is unknown.
+            ValueError: The job has a handler already, an option is invalid, or the transport lacks one.
+            RuntimeError: The app is open.
+        """
+        self._check_job(job)
+        on_dead_letter = options.pop("on_dead_letter", self._on_dead_letter)
+        if "middleware" in options:  # every run reads it
+            options["middleware"] = tuple(options["middleware"])
+
+        def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
+            self._check_job(job)
+            if job.name in self._handlers:
+                first = getattr(self._handlers[job.name].function, "__qualname__", "another function")
+                raise ValueError(f"job {job.name!r} is already handled by {first}; declare a job for each handler")
+            declared = DeclaredHandler(job, function, on_dead_letter, options)
+            check_annotation(job, function, batches="size" in options)
+            declared.build(Placement(self.broker), self._loop, self._lifespan)  # to raise its errors now
+            self._jobs[job.name], self._handlers[job.name] = job, declared
+            return function
+
+        return decorate
+
+    def schedule(
+        self,
+        job: Job[T],
+        when: str | Duration,
+        message: Callable[[datetime], T] | T,
+        *,
+        zone: str | tzinfo = "UTC",
+        name: str | None = None,
+        headers: Mapping[str, bytes] = NO_HEADERS,
+        priority: int | None = None,
+    ) -> None:
+        """Publish a job at regular times, once for each tick however many processes run the app. See `Schedule`.
+
+        Args:
+            job: A job with `unique_key=True`, on a SQL or memory broker.
+            when: A cron expression such as `"0 3 * * *"`, which needs the `cron` extra, or an interval in seconds or as
+                a `timedelta`.
+            message: The message, or a synchronous function that makes it from the tick, a `datetime` in `zone`. It is
+                called when the message is published, which is up to one interval ahead.
+            zone: The time zone of a cron expression, such as `"Europe/Berlin"`.
+            name: The schedule's name, which is the job's by default. A second schedule of a job needs its own.
+            headers: The message's headers.
+            priority: The message's priority.
+
+        Raises:
+            TypeError: The message has the wrong type.
+            ValueError: An argument is invalid, the name is in use, or the job or its transport has no unique keys.
+            RuntimeError: The app is open.
+        """
+        self._check_job(job)
+        if callable(message) and (problem := sync_call_problem(message, "tick")):
+            raise TypeError(f"job {job.name!r}: message must be a message or a function of the tick, but {problem}")
+        options = {"zone": zone, "headers": headers, **({} if priority is None else {"priority": priority})}
+        declared = DeclaredSchedule(job, job.name if name is None else name, when, message, options)
+        declared.build(Placement(self.broker))  # to raise its errors now
+        if declared.name in self._schedules:
+            raise ValueError(f"two schedules are named {declared.name!r}: give one a different name=")
+        self._jobs[job.name], self._schedules[declared.name] = job, declared
+
+    def add(self, *items: Job[Any] | AnySubscription | Schedule) -> None:
+        """Add subscriptions and schedules that you have built yourself, or jobs that this app only publishes.
+
+        Args:
+            *items: Subscriptions and schedules run as they are, with their own defaults. A job needs to be added only
+                if it has a broker of its own, which the app then opens.
+
+        Raises:
+            TypeError: An item is none of these.
+            RuntimeError: The app is open.
+        """
+        for item in items:
+            if isinstance(item, Subscription | BatchSubscription | Schedule):
+                self._check_closed()
+                self._added.append(item)
+            else:
+                self._check_job(item)
+                Placement(self.broker).queue(item)  # to raise its errors now
+                self._jobs[item.name] = item
+
+    def _check_job(self, job: Job[Any]) -> None:
+        self._check_closed()
+        _check_is_job(job)
+        if self._jobs.get(job.name, job) is not job:
+            raise ValueError(f"two jobs are named {job.name!r}: declare it once, or give one a different name")
+
+    def _check_closed(self) -> None:
+        if self._open is not None:
+            raise RuntimeError("the app is already open; declare its handlers first, and open it only once at a time")
+
+    def publish(
+        self,
+        job: Job[T],
+        message: T,
+        *,
+        headers: Mapping[str, bytes] = NO_HEADERS,
+        key: str | None = None,
+        delay: Duration | None = None,
+        due: datetime | None = None,
+        priority: int | None = None,
+        unique_key: str | None = None,
+    ) -> Coroutine[Any, Any, bool]:
+        """Publish a job and wait for the broker to confirm it. Await the result, while the app is open.
+
+        If the broker is reconnecting, the call waits for it. A handler in a thread calls this through
+        `trio.from_thread.run`. To publish in a database transaction of your own, use `links.sql.insert`.
+
+        Args:
+            job: The job, which needs no handler in this app.
+            message: An instance of the job's model.
+            headers: The message's headers.
+            key: The ordering or partition key.
+            delay: How long to postpone delivery, in seconds or as a `timedelta`.
+            due: The earliest delivery time, as a timezone-aware `datetime`.
+            priority: Lower values are handled first. Needs `Job(…, priority=True)`.
+            unique_key: Skip the message if one with this key is in the queue. Needs `Job(…, unique_key=True)`.
+
+        Returns:
+            True, or False if the message was skipped because of its `unique_key`.
+
+        Raises:
+            TypeError: The message has the wrong type, or would not arrive unchanged. Nothing was published.
+            ValueError: An option is invalid, or the job or its transport lacks it. Nothing was published.
+            NotConnected: The app is not open. Nothing was published.
+            PublishNotAccepted: The broker refused the message.
+            LinkBroken: The connection was lost, and the message may or may not have been published.
+            RuntimeError: The caller is not in an event loop, and so could not await the result.
+
+        Cancellation:
+            The message may or may not have been published.
+        """
+        _check_is_job(job)
+        if current_loop() is None:
+            raise RuntimeError(
+                f"app.publish() is async, so job {job.name!r} was not published. In a handler that is a plain def, "
+                "call trio.from_thread.run(app.publish, job, message); elsewhere, use links.sql.insert"
+            )
+        if self._open is None:
+            raise NotConnected(f"job {job.name!r} was not published; publish inside `async with app.open():`")
+        (service, placement), body = self._open, job.encode(message)
+        given = {"delay": delay, "due": due, "priority": priority, "unique_key": unique_key}
+        options = {name: value for name, value in given.items() if value is not None}
+        publisher: Any = placement.queue(job).publisher
+        check_message_options(job, publisher.broker, [*options])
+        if not publisher.broker.is_open:
+            raise NotConnected(
+                f"job {job.name!r} was not published, because {publisher.broker.name} is not open; if that is the "
+                "job's own broker, call app.add(job) before opening the app"
+            )
+
+        async def send() -> bool:
+            if options.pop("unique_key", None) is not None:
+                return cast("bool", await publisher.publish_unique(unique_key, body, headers, key=key, **options))
+            await publisher.publish(body, headers, key=key, **options)
+            return True
+
+        return service.call(send)
+
+    if not TYPE_CHECKING and sys.version_info >= (3, 12):  # so that `mock.patch` makes an async mock
+        inspect.markcoroutinefunction(publish)
+
+    @overload
+    def open(
+        self, *, consume: Literal[True] = True, create: bool = False, broker: Broker | None = None
+    ) -> AbstractAsyncContextManager[Runtime, None]: ...
+    @overload
+    def open(
+        self, *, consume: bool, create: bool = False, broker: Broker | None = None
+    ) -> AbstractAsyncContextManager[Runtime | None, None]: ...
+    def open(
+        self, *, consume: bool = True, create: bool = False, broker: Broker | None = None
+    ) -> AbstractAsyncContextManager[Runtime | None, Any]:
+        """Run the app in the background of an `async with` block. Leaving the block normally drains it.
+
+        Under trio, a failure of the runtime cancels the block. Under asyncio it is logged, `Runtime.finished` returns,
+        and leaving the block raises it.
+
+        Args:
+            consume: With False, the app only publishes: its lifespan, handlers and schedules do not run. That works
+                under either event loop.
+            create: Whether to first create the missing tables, queues and topics, as `trio-settlement create` does.
+            broker: A broker to use in place of the app's, such as one on a test's database.
+
+        Returns:
+            An async context manager that yields the running `Runtime`, or None if the app only publishes.
+
+        Raises:
+            RuntimeError: The app is open already, or the caller is not on the app's event loop.
+            ValueError: There is nothing to run, or the transport lacks an option.
+            LinkRefused: A broker refused a connection or a queue is missing. See `open_runtime` for other errors.
+
+        Cancellation:
+            Deliveries in flight are left unsettled. The lifespan is left after the handlers have been cancelled.
+        """
+        if broker is not None:
+            _check_broker(broker)
+        return self._opened(Placement(broker or self.broker), consume=consume, create=create)
+
+    @asynccontextmanager
+    async def in_memory(self) -> AsyncGenerator[AppTest, None]:
+        """Run the app's lifespan and handlers on a new `MemoryBroker` during an `async with` block, for a test.
+
+        `publish` then reaches that broker. Schedules, added subscriptions, `rate` and `breaker` are left out, and
+        the order of a key is not kept across retries. To test a handler that uses `links.sql.transaction`, pass a SQL
+        broker to `open` instead.
+
+        Yields:
+            An object with the methods `finished`, `dead` and `waiting`.
+
+        Cancellation:
+            As for `open`.
+        """
+        placement = Placement(import_module("links.memory").MemoryBroker(), in_memory=True)  # only tests need it
+        service = self._service(placement)
+        async with service.open():
+            yield AppTest(cast("Runtime", service.runtime), placement.broker, service.call)
+
+    @asynccontextmanager
+    async def _opened(self, placement: Placement, *, consume: bool, create: bool) -> AsyncGenerator[Runtime | None]:
+        service = self._service(placement, consume=consume)
+        if create:
+            from actors.admin._creating import create_all  # noqa: PLC0415 -- importing the tools takes time
+
+            await _under_trio(partial(create_all, *self._parts(placement, service)))
+        async with service.open():
+            yield service.runtime
+
+    @contextmanager
+    def _publishing_to(self, placement: Placement, service: Service) -> Generator[None]:
+        self._check_closed()
+        self._open = service, placement
+        try:
+            yield
+        finally:
+            self._open = None
+
+    def _parts(self, placement: Placement, service: Service) -> tuple[list[AnySubscription], list[Schedule]]:
+        value = None if self._lifespan is None else lambda: service.value
+        subscriptions = [each.build(placement, self._loop, value) for each in self._handlers.values()]
+        if placement.in_memory:
+            return subscriptions, []
+        subscriptions += [each for each in self._added if not isinstance(each, Schedule)]
+        schedules = [each.build(placement) for each in self._schedules.values()]
+        return subscriptions, schedules + [each for each in self._added if isinstance(each, Schedule)]
+
+    def _service(self, placement: Placement, *, consume: bool = True, **overrides: Any) -> Service:
+        options = {**self._options, **overrides}
+        service = Service(self._loop, self._lifespan or nullcontext, options, partial(self._publishing_to, placement))
+        brokers = [placement.broker, *(placement.queue(job).publisher.broker for job in self._jobs.values())]
+        if consume:
+            subscriptions, schedules = self._parts(placement, service)
+            if not subscriptions and not schedules:
+                raise ValueError(
+                    "the app has no handler, so there is nothing to run; import the modules that declare its handlers, "
+                    "or open it with consume=False"
+                )
+            service.runtime = Runtime(*subscriptions, schedules=schedules, **options)
+        service.brokers = [*dict.fromkeys(brokers)]
+        return service
+
+
+def service_of(app: App[Any], **overrides: Any) -> Service:
+    """Internal. Build what the app runs, with other options for its runtime. This does no I/O."""
+    return app._service(Placement(app.broker), **overrides)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+
+
+async def _under_trio(function: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    if trio.lowlevel.in_trio_task():
+        await function()
+    else:
+        from actors.portal.asyncio_portal import run_trio  # noqa: PLC0415 -- importing asyncio takes time
+
+        await run_trio(function)
+
+
+def _check_broker(broker: object) -> None:
+    if not isinstance(broker, Broker):  # it could be a URL with a password
+        raise TypeError(f"broker must be a broker, such as SqlBroker(url), not a {type(broker).__name__}")
+
+
+def _check_is_job(job: object) -> None:
+    if not isinstance(job, Job):
+        raise TypeError(f"expected a Job(name, model), not a {type(job).__name__}")

@@ -1,0 +1,91 @@
+"""The order in which an application starts and stops: its brokers, then its lifespan, then its runtime."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    nullcontext,
+)
+from typing import Any, TypeVar, cast
+
+import trio
+
+from actors._app.handlers import Loop
+from actors._event_loops import current_loop, name_remedy
+from actors.runtime import Runtime, run_during_block
+from actors.supervision.connection import connected
+from links.abc import Broker
+
+R = TypeVar("R")
+
+_CONNECTION_OPTIONS = ("close_timeout", "max_restarts", "outage_timeout")
+"""The options of a runtime that also apply to a broker that is only connected."""
+
+
+class Service:
+    """One run of an application. Creating it does no I/O. `while_open` encloses `open`.
+
+    Attributes:
+        runtime: The runtime, or None if the application only publishes.
+        loop: The event loop of its lifespan and handlers.
+        brokers: The brokers to keep connected from before the lifespan until after it.
+        value: The value of the lifespan, once that has been entered.
+        consuming: Whether the runtime has been started, so that it reacts to a drain.
+    """
+
+    def __init__(
+        self,
+        loop: Loop,
+        lifespan: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
+        options: Mapping[str, Any] | None = None,
+        while_open: Callable[[Service], AbstractContextManager[object]] = nullcontext,
+    ) -> None:
+        self.runtime: Runtime | None = None
+        self.loop = loop
+        self.brokers: Sequence[Broker] = ()
+        self.value: object = None
+        self.consuming = False
+        self._lifespan, self._while_open = lifespan, while_open
+        self._options = {name: value for name, value in (options or {}).items() if name in _CONNECTION_OPTIONS}
+        self._portal: Any = None
+
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None, None]:
+        """Run during a block, under trio or asyncio. Cancellation: as for `open_runtime`."""
+        loop = current_loop()
+        if self.runtime is not None and loop != self.loop:
+            raise RuntimeError(
+                f"the app's handlers run on {self.loop}, but it was opened under {loop}; create it with App(…, "
+                f"loop={loop!r}), or pass consume=False if this program only publishes"
+            )
+        async with AsyncExitStack() as stack:
+            stack.enter_context(self._while_open(self))
+            if loop == "trio":
+                run = run_during_block
+                for broker in self.brokers:
+                    await stack.enter_async_context(connected(broker, **self._options))
+            else:
+                from actors.portal.asyncio_portal import BarePortal  # noqa: PLC0415 -- importing asyncio takes time
+
+                self._portal = BarePortal(brokers=self.brokers, **self._options)
+                run = self._portal.running_during_block
+                await stack.enter_async_context(self._portal)
+            if self.runtime is not None:
+                try:
+                    self.value = await stack.enter_async_context(self._lifespan())
+                except Exception as error:
+                    name_remedy(error)
+                    raise
+                self.consuming = True
+                await stack.enter_async_context(run(self.runtime))
+            yield
+
+    async def call(self, function: Callable[[], Awaitable[R]]) -> R:
+        """Call a trio function where the brokers are open. Cancellation: it is cancelled too."""
+        if self._portal is None or trio.lowlevel.in_trio_task():
+            return await function()
+        return cast("R", await self._portal.call(function))

@@ -1,0 +1,68 @@
+"""The types in the signatures of `App`."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import Any, Protocol, TypedDict, TypeVar, overload
+
+from actors.subscription import Middleware
+from settlement.breaker import Breaker
+from settlement.delivery import Destination
+from settlement.outcomes import Duration, Outcome
+from settlement.policy import FailureAnswer, Policy
+
+D = TypeVar("D")
+S = TypeVar("S")
+
+_One = Outcome | None
+_Many = Outcome | Sequence[Outcome | None] | None
+R = TypeVar("R", bound=_One | Awaitable[_One])
+B = TypeVar("B", bound=_Many | Awaitable[_Many])
+
+
+class Decorator(Protocol[D, S]):
+    """Accepts a handler of `D`, which may take an `S` too, and returns it."""
+
+    @overload
+    def __call__(self, handler: Callable[[D, S], R], /) -> Callable[[D, S], R]: ...
+    @overload
+    def __call__(self, handler: Callable[[D], R], /) -> Callable[[D], R]: ...
+
+
+class BatchDecorator(Protocol[D, S]):
+    """The same for a handler that may return an outcome for each delivery."""
+
+    @overload
+    def __call__(self, handler: Callable[[D, S], B], /) -> Callable[[D, S], B]: ...
+    @overload
+    def __call__(self, handler: Callable[[D], B], /) -> Callable[[D], B]: ...
+
+
+class HandlerOptions(TypedDict, total=False):
+    """The options that `Subscription` and `BatchSubscription` share, and those of their `Policy`."""
+
+    concurrency: int
+    within: Duration | None
+    rate: float | None
+    middleware: Iterable[Middleware]
+    stuck_after: Duration | None
+    breaker: Breaker | None
+    policy: Policy
+    max_attempts: int
+    dead_letter: str | Destination
+    on_error: FailureAnswer
+    on_undecodable: FailureAnswer
+    failures: Mapping[type[Exception], FailureAnswer]
+    record_failure: bool
+    isolate_crashes: bool
+
+
+class RuntimeOptions(TypedDict, total=False):
+    """The options of a `Runtime`."""
+
+    grace: Duration
+    close_timeout: Duration
+    observers: Iterable[Callable[[Any], object]]
+    instruments: Iterable[Any]
+    max_restarts: int | None
+    outage_timeout: Duration | None

@@ -1,0 +1,407 @@
+"""An `App` as its user sees it, under trio and under asyncio."""
+
+import asyncio
+import functools
+import logging
+import sqlite3
+import threading
+from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass
+from datetime import date
+
+import pytest
+import trio
+
+from actors import App, Job, Subscription
+from links.errors import LinkRefused, NotConnected
+from links.memory import MemoryBroker
+from links.sql import SqlBroker, Table, transaction
+from settlement import Ack, Backoff, Breaker, DeadLetter, Delivery, Drop, Policy, RetryAfter
+
+
+@dataclass
+class Email:
+    to: str
+
+
+@dataclass
+class Digest:
+    day: date
+
+
+EMAILS = Job("emails", Email)
+DIGESTS = Job("digests", Digest, unique_key=True)
+ADA, BOB = Email("ada"), Email("bob")
+
+
+def unreachable():
+    """A broker that a test in memory must not touch."""
+    broker = MemoryBroker()
+    broker.refuse_connection()
+    return broker
+
+
+def test_a_failing_job_has_five_attempts_in_a_test_and_does_not_wait_for_them(loop):
+    causes, attempts = [], []
+    app = App(unreachable(), loop=loop.name, on_dead_letter=lambda _, cause: causes.append(cause.reason))
+
+    @app.handle(EMAILS, on_error=Backoff(600), rate=0.001, breaker=Breaker(on=OSError, after=1))
+    async def send(delivery):
+        await loop.sleep(0)
+        attempts.append((delivery.message.to, delivery.attempt))
+        if delivery.message == BOB:
+            raise OSError("no such mailbox")
+        await app.publish(DIGESTS, Digest(date(2030, 1, 1)))
+
+    @loop.run
+    async def _():
+        async with app.in_memory() as test:
+            await app.publish(EMAILS, ADA, delay=86400)
+            await app.publish(EMAILS, BOB)
+            await test.finished()
+            assert (test.dead(EMAILS), test.waiting(EMAILS)) == ([BOB], [])
+            assert test.waiting(DIGESTS) == [Digest(date(2030, 1, 1))]
+
+    assert attempts == [*(("bob", n) for n in range(1, 6)), ("ada", 1)]
+    assert causes == ["no such mailbox"]
+
+
+async def test_a_test_of_a_job_that_never_ends_names_it(autojump_clock):
+    app = App(unreachable())
+    app.handle(EMAILS)(functools.partial(lambda _: None))
+    app.handle(DIGESTS)(forever)
+    async with app.in_memory() as test:
+        await app.publish(DIGESTS, Digest(date.min))
+        with pytest.raises(TimeoutError, match="jobs of digests had not finished after 30 s"):
+            await test.finished()
+
+
+async def forever(_delivery):
+    await trio.sleep(1)
+    return RetryAfter(5, counted=False)
+
+
+@pytest.mark.parametrize("batches", [False, True])
+@pytest.mark.parametrize("kind", ["async", "def", "decorated"])
+def test_handlers_get_the_value_of_a_lifespan_that_encloses_them(loop, kind, batches):
+    events, threads = [], set()
+
+    @asynccontextmanager
+    async def lifespan():
+        events.append("entered")
+        await app.publish(EMAILS, ADA)
+        yield "client"
+        await app.publish(DIGESTS, Digest(date.min))
+        events.append("left")
+
+    def blocking(given, value):
+        events.append(((given[0] if batches else given).message, value))
+        threads.add(threading.current_thread())
+        return DeadLetter("unwanted")
+
+    async def asynchronous(given, value):
+        await loop.sleep(0)
+        return blocking(given, value)
+
+    @functools.wraps(asynchronous)
+    async def decorated(*arguments, **keywords):
+        return await asynchronous(*arguments, **keywords)
+
+    async def on_dead_letter(delivery, cause, value):
+        await loop.sleep(0)
+        events.append((delivery.message, cause.reason, value))
+
+    app = App(MemoryBroker(), lifespan=lifespan, loop=loop.name)
+    handler = {"async": asynchronous, "def": blocking, "decorated": decorated}[kind]
+    assert app.handle(EMAILS, on_dead_letter=on_dead_letter, **({"size": 5} if batches else {}))(handler) is handler
+
+    @loop.run
+    async def _():
+        async with app.open() as runtime:
+            await runtime.wait_for("emails", dead_lettered=1)
+
+    assert events == ["entered", (ADA, "client"), (ADA, "unwanted", "client"), "left"]
+    assert (threads == {threading.current_thread()}) == (kind != "def")
+    assert len(app.broker.ready("digests")) == 1
+
+
+@pytest.mark.parametrize("ending", ["drain", "error"])
+def test_the_lifespan_is_left_only_after_the_running_handlers_have_ended(loop, ending):
+    events = []
+
+    @loop.run
+    async def _():
+        began, released = loop.Event(), loop.Event()
+
+        @asynccontextmanager
+        async def lifespan():
+            try:
+                yield
+            finally:
+                events.append("left")
+
+        app = App(MemoryBroker(), lifespan=lifespan, loop=loop.name)
+
+        @app.handle(EMAILS)
+        async def send(_delivery):
+            began.set()
+            try:
+                await released.wait()
+                await loop.sleep(0.02)
+                events.append("finished")
+            finally:
+                events.append("ended")
+
+        try:
+            async with app.open():
+                await app.publish(EMAILS, ADA)
+                await began.wait()
+                if ending == "error":
+                    raise KeyError("mine")  # noqa: TRY301
+                released.set()
+        except KeyError:
+            events.append("raised")
+        assert len(app.broker.ready("emails")) == (ending == "error")
+
+    assert events == (["finished", "ended", "left"] if ending == "drain" else ["ended", "left", "raised"])
+
+
+def test_an_error_in_the_lifespan_ends_start_up_before_anything_is_claimed(loop):
+    @asynccontextmanager
+    async def lifespan():
+        raise KeyError("API_TOKEN")
+        yield
+
+    app = App(MemoryBroker(log=True), lifespan=lifespan, loop=loop.name)
+    app.handle(EMAILS)(print)
+    app.broker.fill("emails", [EMAILS.encode(ADA)])
+
+    @loop.run
+    async def _():
+        for _ in range(2):  # it can be opened again
+            with pytest.raises(KeyError, match="API_TOKEN"):
+                async with app.open():
+                    pytest.fail("the block was entered")
+
+    assert len(app.broker.log) == 1
+
+
+async def test_a_task_in_the_nursery_of_the_lifespan_runs_beside_the_handlers():
+    @asynccontextmanager
+    async def lifespan():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(app.publish, EMAILS, ADA)
+            yield nursery
+
+    app, later = App(MemoryBroker(), lifespan=lifespan), []
+
+    @app.handle(EMAILS)
+    async def send(delivery, nursery):
+        nursery.start_soon(trio.to_thread.run_sync, later.append, delivery.message)
+
+    async with app.open() as runtime:
+        await runtime.wait_for("emails", acked=1)
+    assert later == [ADA]
+
+
+def test_an_app_creates_its_tables_and_can_publish_without_consuming_under_either_loop(loop, tmp_path):
+    app, handled = App(SqlBroker(tmp_path / "jobs.db"), lifespan=lambda: pytest.fail("entered")), []
+    app.handle(DIGESTS)(handled.append)
+
+    @loop.run
+    async def _():
+        with pytest.raises(LinkRefused):
+            async with app.open(consume=False):
+                pass
+        async with app.open(consume=False, create=True) as runtime:
+            assert runtime is None
+            assert [await app.publish(DIGESTS, Digest(date.min), unique_key="one") for _ in "ab"] == [True, False]
+
+    with closing(sqlite3.connect(tmp_path / "jobs.db")) as connection:
+        assert connection.execute("SELECT body FROM digests").fetchall() == [(b'{"day":"0001-01-01"}',)]
+    assert handled == []
+
+
+async def test_on_dead_letter_can_write_to_the_database_that_the_failed_handler_had_locked(tmp_path):
+    app, broker = App(unreachable()), SqlBroker(tmp_path / "jobs.db")
+
+    async def note(delivery, cause):
+        async with broker.transaction() as connection:
+            await connection.execute("CREATE TABLE failed AS SELECT ? AS why", [cause.error_type])
+
+    @app.handle(EMAILS, max_attempts=1, on_dead_letter=note)
+    async def send(delivery):
+        async with transaction(delivery) as connection:
+            await connection.execute("CREATE TABLE sent (id)")
+        raise KeyError
+
+    async with app.open(broker=broker, create=True) as runtime:
+        await app.publish(EMAILS, ADA)
+        await runtime.wait_for("emails", dead_lettered=1)
+    with closing(sqlite3.connect(tmp_path / "jobs.db")) as connection:
+        assert connection.execute("SELECT why FROM failed").fetchall() == [("KeyError",)]
+        assert not connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'sent'").fetchall()
+
+
+async def test_schedules_other_brokers_and_plain_subscriptions_run_in_the_app(autojump_clock):
+    other, seen = MemoryBroker("other"), []
+    remote = Job("remote", Email, broker=MemoryBroker("third"))
+    sourced = Job("sourced", Email, source=other.queue("legacy.emails"))
+    app = App(MemoryBroker())
+
+    async def handler(delivery):
+        seen.append(delivery.message)
+
+    app.handle(DIGESTS)(handler)
+    app.handle(sourced)(handler)
+    app.schedule(DIGESTS, "0 3 * * *", lambda tick: Digest(tick.date()), zone="Europe/Berlin")
+    app.add(remote, Subscription(other.queue("raw"), handler))
+    other.fill("raw", [b"raw"])
+    async with app.open() as runtime:
+        await app.publish(sourced, ADA)
+        await app.publish(remote, BOB)
+        await runtime.wait_for("digests", acked=2)
+    assert seen[:2] == [b"raw", ADA]
+    assert (seen[3].day - seen[2].day).days == 1
+    assert [each.body for each in remote.broker.ready("remote")] == [b'{"to":"bob"}']
+
+
+@pytest.mark.parametrize(
+    ("options", "changed"),
+    [
+        ({}, {}),
+        ({"max_attempts": 9}, {"max_attempts": 9}),
+        ({"policy": Policy(max_attempts=9)}, {"max_attempts": 9}),
+        ({"policy": Policy(on_error=Drop()), "record_failure": False}, {"on_error": Drop(), "record_failure": False}),
+        ({"policy": Policy(dead_letter="mine")}, {"dead_letter": "mine", "record_failure": False}),
+        ({"failures": {KeyError: DeadLetter()}}, {"failures": {KeyError: DeadLetter()}}),
+    ],
+)
+async def test_the_options_of_a_policy_that_are_left_out_stay_safe(options, changed):
+    app = App(MemoryBroker())
+    app.handle(EMAILS, **options)(forever)
+    safe = {"max_attempts": 5, "on_error": Backoff(), "dead_letter": "emails.dead", "record_failure": True}
+    async with app.open() as runtime:
+        assert runtime.subscriptions[0].policy == Policy(**{**safe, **changed})
+
+
+async def for_digests(delivery: Delivery[Digest]): ...
+async def for_message(email: Email): ...
+async def for_batches(batch: list[Delivery[Email]]): ...
+async def for_one(delivery: Delivery[Email]): ...
+async def with_client(delivery, client): ...
+async def generator():
+    yield
+
+
+MISTAKES = {
+    "annotated for Digest": lambda app: app.handle(EMAILS)(for_digests),
+    "delivery.message": lambda app: app.handle(EMAILS)(for_message),
+    "pass size=": lambda app: app.handle(EMAILS)(for_batches),
+    "remove size=": lambda app: app.handle(EMAILS, size=2)(for_one),
+    "if the App has a lifespan": lambda app: app.handle(EMAILS)(with_client),
+    "already handled by for_one": lambda app: [app.handle(EMAILS)(for_one) for _ in "ab"],
+    "two jobs are named": lambda app: app.add(EMAILS, Job("emails", Digest)),
+    "expected a Job": lambda app: app.handle(for_one),
+    "no option retries": lambda app: app.handle(EMAILS, retries=3)(for_one),
+    "no option wait": lambda app: app.handle(EMAILS, wait=3)(for_one),
+    "concurrency must be": lambda app: app.handle(EMAILS, concurrency=0)(for_one),
+    "uses ordered, which MemoryBroker": lambda app: app.handle(Job("a", Email, ordered=True))(for_one),
+    "uses table, which MemoryBroker": lambda app: app.add(Job("a", Email, table=Table.standard("a"))),
+    r"Job\(…, unique_key=True\)": lambda app: app.schedule(EMAILS, 60, ADA),
+    "must be a Digest": lambda app: app.schedule(DIGESTS, 60, ADA),
+    "function of the tick": lambda app: app.schedule(DIGESTS, 60, lambda: Digest(date.min)),
+    "two schedules": lambda app: [app.schedule(DIGESTS, 60, Digest(date.min)) for _ in "ab"],
+    "name of a job": lambda _: Job("orders.created", Email),
+    "not with 'dead_'": lambda _: Job("dead_emails", Email),
+    "has a source": lambda app: Job("a", Email, source=app.broker.queue("a"), priority=True),
+    "in its Table": lambda _: Job("a", Email, table=Table.standard("a"), priority=True),
+    "not a str$": lambda _: App("postgresql://user:secret@localhost/shop"),
+    "asynccontextmanager": lambda app: App(app.broker, lifespan=generator),
+    "loop must be": lambda app: App(app.broker, loop="curio"),
+    "pass those of a job": lambda app: App(app.broker, concurrency=3),
+}
+
+
+@pytest.mark.parametrize("text", MISTAKES)
+def test_a_mistake_in_a_declaration_is_refused_where_it_is_made(text):
+    with pytest.raises((TypeError, ValueError), match=text):
+        MISTAKES[text](App(MemoryBroker()))
+
+
+def test_a_mistake_in_a_publish_is_refused_before_anything_is_written(loop):
+    app = App(MemoryBroker())
+
+    @loop.run
+    async def _():
+        with pytest.raises(NotConnected, match="app.open"):
+            await app.publish(EMAILS, ADA)
+        with pytest.raises(ValueError, match="no handler.*consume=False"):
+            async with app.open():
+                pass
+        async with app.open(consume=False):
+            for error, text, job, message, options in [
+                (TypeError, "must be a", EMAILS, Digest(date.min), {}),
+                (TypeError, "to", EMAILS, Email(5), {}),
+                (ValueError, "priority=True", EMAILS, ADA, {"priority": 1}),
+                (ValueError, "unique_key=True", EMAILS, ADA, {"unique_key": "a"}),
+                (ValueError, "delay", EMAILS, ADA, {"delay": -1}),
+                (NotConnected, r"app.add\(job\)", Job("a", Email, broker=MemoryBroker()), ADA, {}),
+            ]:
+                with pytest.raises(error, match=text):
+                    await app.publish(job, message, **options)
+            with pytest.raises(RuntimeError, match="already open"):
+                app.handle(EMAILS)
+
+    assert app.broker.published == 0
+
+
+def test_opening_an_app_under_the_other_loop_names_the_option(loop):
+    app = App(MemoryBroker(), loop={"trio": "asyncio", "asyncio": "trio"}[loop.name])
+    app.handle(EMAILS)(for_one)
+
+    @loop.run
+    async def _():
+        with pytest.raises(RuntimeError, match=f"loop='{loop.name}'"):
+            async with app.open():
+                pass
+
+
+def test_a_handler_that_uses_the_wrong_loop_is_told_the_remedy(loop, caplog):
+    app = App(unreachable(), loop=loop.name)
+
+    @app.handle(EMAILS, max_attempts=1)
+    async def send(_delivery):
+        await (asyncio if loop.name == "trio" else trio).sleep(0.01)
+
+    @app.handle(DIGESTS, max_attempts=2)
+    def digest(delivery):
+        if delivery.attempt == 1:
+            app.publish(EMAILS, ADA)
+        trio.from_thread.run(app.publish, EMAILS, BOB)
+        return Ack()
+
+    @loop.run
+    async def _():
+        async with app.in_memory() as test:
+            await app.publish(DIGESTS, Digest(date.min))
+            await test.finished()
+            assert test.dead(EMAILS) == [BOB]
+
+    assert "call trio.from_thread.run(app.publish" in caplog.text
+    assert ("Use App(…, loop='asyncio')" if loop.name == "trio" else "This code needs trio") in caplog.text
+
+
+def test_a_runtime_that_fails_under_asyncio_says_so_at_once_and_raises_when_the_block_ends(caplog):
+    app = App(MemoryBroker(), loop="asyncio")
+    app.handle(EMAILS, on_error=lambda *_: "no outcome")(lambda _: 1 / 0)
+
+    async def main():
+        async with app.open() as runtime:
+            await app.publish(EMAILS, ADA)
+            await runtime.finished()
+
+    with pytest.raises(ExceptionGroup, match="the runtime failed"):
+        asyncio.run(main())
+    assert [each.levelno for each in caplog.records if "runtime failed" in each.message] == [logging.CRITICAL]
+    assert len(app.broker.ready("emails")) == 1
