@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from types import MappingProxyType
@@ -11,8 +11,10 @@ from typing import Any, TypeVar
 
 import trio
 
-from links.abc import Broker, Publisher, QueueAdmin, Source, keep_open
+from links.abc import Broker, Creation, JobQueue, Publisher, QueueAdmin, Source, keep_open
 from links.errors import LinkRefused
+from links.sql._creations import creations
+from links.sql._jobs import choose_table, job_queue
 from links.sql.engine.admin import TableAdmin
 from links.sql.engine.create import create_tables
 from links.sql.engine.database import Connections, Database
@@ -28,7 +30,7 @@ from links.sql.urls import Url, dialect_for, url_text
 from settlement.aliases import ShadowableAlias
 from settlement.callables import sync_call_problem
 from settlement.outcomes import Duration, as_seconds, seconds
-from settlement.policy import positive
+from settlement.policy import Policy, positive
 from settlement.sql import ClaimStrategy
 
 R = TypeVar("R")
@@ -68,6 +70,8 @@ class SqlBroker(Broker):
         ValueError: An argument is invalid, or the database does not support an option.
         ModuleNotFoundError: The database driver is not installed.
     """
+
+    job_options = frozenset({"table", "unique_key", "priority", "ordered", "delay", "due"})
 
     def __init__(
         self,
@@ -159,8 +163,6 @@ class SqlBroker(Broker):
         """
         if not isinstance(table, OutboxTable | InboxTable):
             check_table(table)
-        if isinstance(table, Table) and table.payload is None:
-            raise ValueError(f"table {table.name!r} has no payload column; add your columns to its ddl() and run that")
         await create_tables(self._database.dialect, table)
 
     def transaction(self, *, isolation: str | None = None) -> AbstractAsyncContextManager[SqlConnection]:
@@ -279,6 +281,24 @@ class SqlBroker(Broker):
             return super().admin(queue)
         publisher = SqlPublisher(self._database, queue.table, queue.group)
         return TableAdmin(queue, publisher, queue.custom_events if isinstance(queue, SqlQueue) else ())
+
+    def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:
+        """Choose the table of a job; see `links.abc.Broker.job_queue`.
+
+        In a table with a `group` column, a job without a source uses its name as the group. Dead letters stay in place
+        if the table has a `dead_at` column, and otherwise go to the group `<group>.dead` or the table `dead_<name>`.
+        """
+        if source is None:
+            table, group = choose_table(name, **options)
+            source = self.queue(table, group=group)
+        if not isinstance(source, SqlQueue):
+            return super().job_queue(name, source)
+        return job_queue(self._database, source)
+
+    def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:
+        """List the tables of a queue, publisher or inbox; see `links.abc.Broker.creations`."""
+        known = [table for routes in self._routes.values() for table, _ in routes]
+        return creations(self._database, known, queue, policy)
 
     def publisher(self, to: str | Table[Any], *, group: str | None = None) -> SqlPublisher:
         """Return a publisher that inserts rows into a table. Does no I/O.

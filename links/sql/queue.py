@@ -315,6 +315,8 @@ class SqlQueue(Source[R]):
             self._note_destination(to.database, to.table.name, to.group)
         elif isinstance(to, str) and to != self.table.dead_at:
             self._note_destination(self._database, *((self.table.name, to) if self.group else (to, None)))
+        if isinstance(to, str) and moves_dead_letters(self.table, policy, self.custom_events):
+            self._database.moved_to.add(self._database.identify(to, None))
 
     def _note_destination(self, database: Database, table: str, group: str | None) -> None:
         """Let a replay find out that several queues share their dead letters."""

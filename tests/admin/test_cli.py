@@ -243,6 +243,8 @@ app = [
     consume(broker.queue(groups, group="b"), broker.publisher(Table.standard("rejects"))),
 ]
 rows = Subscription(broker.queue(Table("rows", id="id", locked_until="lease")), handle)
+keyed = Table.standard("keyed", unique_key=True)
+named = [consume(broker.queue(keyed), "failed")]
 unreachable = [consume(SqlBroker("sqlite:///shop.py/x.db").queue(Table.standard("lost")), "dead_lost"), app[1]]
 """
 
@@ -257,7 +259,7 @@ def test_create_makes_what_the_subscriptions_need_and_a_dry_run_prints_it(tmp_pa
     script = call("create shop:app --dry-run").stdout
     assert not database.exists()
     for _ in range(2):
-        assert [each["table"] for each in objects("create shop:app")] == ["jobs", "mail", "work", "bounces", "rejects"]
+        assert [each["table"] for each in objects("create shop:app")] == ["jobs", "mail", "bounces", "work", "rejects"]
     assert "error" not in {each["level"] for each in objects("check shop:app")}
     created = tables()
     assert "dead_dead_jobs" not in created
@@ -265,6 +267,16 @@ def test_create_makes_what_the_subscriptions_need_and_a_dry_run_prints_it(tmp_pa
     with closing(sqlite3.connect(database)) as connection:
         connection.executescript(script)
     assert tables() == created
+
+
+@pytest.mark.parametrize("app", ["named", "[*named, reader()]", "[reader(), *named]"])
+def test_create_lets_a_dead_letter_table_of_any_name_repeat_unique_keys(tmp_path, app):
+    reader = "def reader(): return consume(broker.queue(keyed.renamed('failed')), 'dead_failed')"
+    (tmp_path / "shop.py").write_text(f"{TABLES}{reader}\napp = {app}")
+    assert call("create shop:app --dry-run").stdout.count("UNIQUE") == 1
+    call("create shop:app")
+    sql("INSERT INTO failed (body, unique_key) VALUES ('', 'same'), ('', 'same')")
+    assert ("dead_failed" in tables()) == bool(sql("PRAGMA index_list(failed)")) == (app != "named")
 
 
 def test_create_says_what_it_could_not_do(tmp_path):

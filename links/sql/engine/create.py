@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
 import trio
 
-from links.errors import ConnectionBroken, LinkRefused
+from links.errors import ConnectionBroken, LinkError, LinkRefused
 from links.sql.engine.dialect import Dialect
 from links.sql.engine.runner import connect, while_busy
 from links.sql.engine.schema import Column, TableSchema
@@ -19,20 +19,51 @@ from links.sql.table import InboxTable, OutboxTable, Table, split_name
 _CREATE: Final = "\nCREATE TABLE IF NOT EXISTS "
 
 
-async def create_tables(dialect: Dialect, table: Table[Any] | OutboxTable | InboxTable) -> None:
-    """See `SqlBroker.create`."""
+async def create_tables(dialect: Dialect, table: Table[Any] | OutboxTable | InboxTable, *, unique: bool = True) -> None:
+    """See `SqlBroker.create`. Without `unique`, a queue table accepts repeated unique keys."""
     ddl, name = dialect.catalog.ddl, table.table if isinstance(table, OutboxTable) else table.name
     if isinstance(table, OutboxTable):
         script = ddl.outbox(split_name(name), table.roles)
+    elif isinstance(table, InboxTable):
+        script = ddl.inbox(table)
+    elif table.payload is None:
+        raise ValueError(_row_mode(table))
     else:
-        script = ddl.queue(table) if isinstance(table, Table) else ddl.inbox(table)
+        script = ddl.queue(table, unique=unique)
     dead = ddl.dead_letter_name(table) if isinstance(table, Table) else None
     steps = {name: partial(_create, dialect, name, script[:-1] if dead else script)}
     if dead and isinstance(table, Table):
-        dead_name = ".".join(dead)
-        steps.setdefault(dead_name, partial(_create_dead_letters, dialect, dead_name, table, script[-1:]))
+        steps.setdefault(".".join(dead), partial(_create_dead_letters, dialect, ".".join(dead), table))
     await trio.to_thread.run_sync(dialect.create_database)
+    await _run(dialect, steps)
+
+
+async def create_dead_letters(dialect: Dialect, table: Table[Any], name: str) -> None:
+    """Create a dead-letter table of any name. Cancellation: it is created or not."""
+    await _run(dialect, {name: partial(_create_dead_letters, dialect, name, table)})
+
+
+async def require_table(dialect: Dialect, table: Table[Any]) -> None:
+    """Raise `ValueError` unless a table in row mode, which cannot be created, exists. Cancellation: no effect."""
+
+    async def look(session: Session) -> None:
+        if await dialect.catalog.describe(session, table.name) is None:
+            raise ValueError(f"{dialect.name}: there is no such table, and it was not created: {_row_mode(table)}")
+
+    try:
+        await _run(dialect, {table.name: look})
+    except LinkError as error:
+        raise ValueError(f"{error}, and it was not created: {_row_mode(table)}") from error
+
+
+def _row_mode(table: Table[Any]) -> str:
+    return f"table {table.name!r} has no payload column; add your columns to its ddl() and run that"
+
+
+async def _run(dialect: Dialect, steps: Mapping[str, Callable[[Session], Coroutine[Any, Any, None]]]) -> None:
+    """Run a step for each table, on a connection of their own."""
     runner = await connect(dialect.session(durable=True), dialect.name, identify=not dialect.single_writer)
+    name = ""
     try:
         for name, step in steps.items():  # noqa: B007 -- an error names the table
             with trio.fail_after(TIMING.statement):
@@ -45,13 +76,13 @@ async def create_tables(dialect: Dialect, table: Table[Any] | OutboxTable | Inbo
         await runner.aclose()
 
 
-async def _create_dead_letters(
-    dialect: Dialect, name: str, table: Table[Any], script: Sequence[str], session: Session
-) -> None:
+async def _create_dead_letters(dialect: Dialect, name: str, table: Table[Any], session: Session) -> None:
     """Give the dead-letter table the columns that the queue really has, if another tool created that."""
-    queue = await dialect.catalog.describe(session, table.name)
-    if queue is not None and not _is_as_generated(dialect, table, queue):
-        script = dialect.catalog.ddl.dead_letters_beside(table, queue)
+    ddl, queue = dialect.catalog.ddl, await dialect.catalog.describe(session, table.name)
+    if queue is None or _is_as_generated(dialect, table, queue):
+        script = ddl.dead_letters(table, split_name(name))
+    else:
+        script = ddl.dead_letters_beside(table, split_name(name), queue)
     await _create(dialect, name, script, session)
 
 

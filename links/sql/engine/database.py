@@ -210,6 +210,8 @@ class Database:
         self._next_polls: dict[float, float] = {}
         self.dead_lettering: dict[Identity, dict[Identity, str]] = {}
         """For each destination of dead letters, the queues whose subscriptions name it, and their names."""
+        self.moved_to: set[Identity] = set()
+        """The tables to which a subscription moves dead letters."""
 
     def identify(self, table: str, group: str | None) -> Identity:
         """Return a value that is equal for all spellings of a queue."""

@@ -125,7 +125,7 @@ class Ddl(ABC):
         """Quote a table name."""
         return ".".join(map(self.quote, name))
 
-    def queue(self, table: Table[Any]) -> list[str]:
+    def queue(self, table: Table[Any], *, unique: bool = True) -> list[str]:
         """Return the statements for a queue table, its indexes and any `dead_letter_name`, which comes last."""
         name, roles = split_name(table.name), table.roles
         index = claim_index(roles, [roles[role] for role in ("priority", "retry_after", "id") if role in roles])
@@ -134,30 +134,37 @@ class Ddl(ABC):
         comment = "queue table"
         if "payload" not in roles:
             comment += " (the whole row is the message: add your columns here and to any dead-letter table)"
+        key = ", ".join(self.quote(roles[role]) for role in ("group", "unique_key") if role in roles)
+        constraints = [f"UNIQUE ({key})"] if table.unique_key and unique else []
+        statements = self._table(
+            comment, name, [*self._queue_columns(table), *constraints], indexes, self.queue_options
+        )
+        dead = self.dead_letter_name(table)
+        return statements + (self.dead_letters(table, dead) if dead else [])
+
+    def dead_letters(self, table: Table[Any], name: Name) -> list[str]:
+        """Return the statement for a dead-letter table of a queue that `queue` has created."""
+        return self._table(_DEAD_LETTERS, name, self._queue_columns(table), ())
+
+    def _queue_columns(self, table: Table[Any]) -> list[str]:
         types = {**self.types, **(self.fifo_types if table.fifo else {})}
         if table.id_type != "integer":
             types["id"] = self.id_types[table.id_type]
-        columns = self._columns(roles, types, generated=table.id_type == "integer")
-        unique = ", ".join(self.quote(roles[role]) for role in ("group", "unique_key") if role in roles)
-        constraints = [f"UNIQUE ({unique})"] if table.unique_key else []
-        statements = self._table(comment, name, [*columns, *constraints], indexes, self.queue_options)
-        if dead := self.dead_letter_name(table):
-            statements += self._table(_DEAD_LETTERS, dead, columns, ())
-        return statements
+        return self._columns(table.roles, types, generated=table.id_type == "integer")
 
     def dead_letter_name(self, table: Table[Any]) -> Name | None:
         """Return the name of the dead-letter table, unless the queue keeps its dead letters."""
         *schema, name = split_name(table.name)
         return None if table.group or table.dead_at else (*schema, self.shortened(f"dead_{name}"))
 
-    def dead_letters_beside(self, table: Table[Any], queue: TableSchema[Column]) -> list[str]:
+    def dead_letters_beside(self, table: Table[Any], name: Name, queue: TableSchema[Column]) -> list[str]:
         """Return the statement for a dead-letter table with the types of an existing queue, and no other constraint."""
         key = queue.get(table.id) if table.id in queue else None
         columns = [
             f"{self.quote(column.name)} {self._key(column) if column is key else f'{column.declared} NULL'}"
             for column in queue.writable
         ]
-        return self._table(_DEAD_LETTERS, self.dead_letter_name(table) or (), columns, ())
+        return self._table(_DEAD_LETTERS, name, columns, ())
 
     def _key(self, column: Column) -> str:
         return f"{column.declared} NOT NULL{self.counter if column.integer and column.filled else ''} PRIMARY KEY"
