@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription
-from links.abc import Creation, Publisher, resources_of
+from actors.supervision.stored_delay_relay import relay_subscriptions
+from links.abc import Creation, Publisher, Resource, resources_of
 
 
 def creations_of(subscriptions: Iterable[AnySubscription], schedules: Iterable[Schedule]) -> list[tuple[str, Creation]]:
@@ -16,10 +17,11 @@ def creations_of(subscriptions: Iterable[AnySubscription], schedules: Iterable[S
     """
     subscriptions = [*subscriptions]
     needed = [(each.name, each.source.broker.creations(each.source, each.policy)) for each in subscriptions]
+    others: list[tuple[str, Publisher | Resource]]
     others = [(each.name, to) for each in subscriptions if isinstance(to := each.policy.dead_letter, Publisher)]
-    inboxes = [(each.name, resource) for each in subscriptions for resource in resources_of(each.handler)]
-    targets = [(each.name, each.target) for each in schedules if isinstance(each.target, Publisher)]
-    needed += [(name, queue.broker.creations(queue, None)) for name, queue in (*others, *inboxes, *targets)]
+    others += [(each.name, resource) for each in subscriptions for resource in resources_of(each.handler)]
+    others += [(each.name, each.target) for each in schedules if isinstance(each.target, Publisher)]
+    needed += [(name, queue.broker.creations(queue, None)) for name, queue in others]
     found: dict[tuple[str, str, str], tuple[str, Creation]] = {}
     for name, creations in needed:
         for each in creations:
@@ -27,7 +29,7 @@ def creations_of(subscriptions: Iterable[AnySubscription], schedules: Iterable[S
     return [*found.values()]
 
 
-async def create_all(subscriptions: Iterable[AnySubscription], schedules: Iterable[Schedule]) -> None:
+async def create_all(subscriptions: Sequence[AnySubscription], schedules: Iterable[Schedule]) -> None:
     """Create what is missing. Raises as `Creation.run` does. Cancellation: some things may have been created."""
-    for _, creation in creations_of(subscriptions, schedules):
+    for _, creation in creations_of([*subscriptions, *relay_subscriptions(subscriptions)], schedules):
         await creation.run()

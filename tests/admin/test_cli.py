@@ -94,7 +94,7 @@ def test_message_text_is_escaped(line):
         ("run shop.py", 2, "MODULE:NAME"),
         ("run absent:app", 2, "No module named"),
         ("run shop:absent", 2, "no attribute"),
-        ("run shop:ship", 2, "must be a subscription"),
+        ("run shop:ship", 2, "must be an App, a subscription"),
         ("run shop:app --grace -1", 2, "grace"),
         ("dead list shop:app -s absent", 2, "one of: orders"),
         ("dead list shop:app --since soon", 2, "30m"),

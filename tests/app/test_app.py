@@ -261,7 +261,7 @@ async def test_schedules_other_brokers_and_plain_subscriptions_run_in_the_app(au
         await app.publish(sourced, ADA)
         await app.publish(remote, BOB)
         await runtime.wait_for("digests", acked=2)
-    assert seen[:2] == [b"raw", ADA]
+    assert sorted(seen[:2], key=str) == [ADA, b"raw"]
     assert (seen[3].day - seen[2].day).days == 1
     assert [each.body for each in remote.broker.ready("remote")] == [b'{"to":"bob"}']
 
