@@ -6,12 +6,13 @@ import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
+from functools import partial
 from importlib.util import find_spec
 
 import pytest
 import trio
 
-from actors import HandlerFailed, LinkGaveUp, Subscription, in_thread
+from actors import HandlerFailed, LinkGaveUp, Runtime, Subscription, in_thread
 from actors.portal import AsyncioPortal, Portal, PortalClosed, in_asyncio
 from links.errors import LinkRefused, NotConnected, PublishNotAccepted
 from links.memory import MemoryBroker
@@ -224,11 +225,51 @@ def test_asyncio_cancels_a_call_and_a_start_up(broker):
     run_asyncio(main)
 
 
-def test_an_asyncio_handler_without_a_loop_drops_nothing(broker):
-    portal = Portal(Subscription(broker.queue("jobs"), in_asyncio(fail), policy=DROP))
-    with pytest.RaisesGroup(pytest.RaisesExc(match="in an AsyncioPortal")), portal:
-        portal.finished()
-    assert len(broker.ready("jobs")) == 1
+@pytest.mark.parametrize("hidden", [False, True])
+async def test_an_asyncio_handler_without_a_loop_is_refused_and_uses_no_attempt(broker, hidden):
+    async def wrapper(delivery):
+        return await in_asyncio(fail)(delivery)
+
+    runtime = Runtime(Subscription(broker.queue("jobs"), wrapper if hidden else partial(in_asyncio(fail)), policy=DROP))
+    with pytest.RaisesGroup(pytest.RaisesExc(match="in an AsyncioPortal"), allow_unwrapped=True):
+        await runtime.run()
+    assert runtime.ledger("jobs").received == hidden
+    assert [each.attempt for each in broker.store("jobs").ready()] == [1]
+
+
+@pytest.mark.parametrize("ending", ["within", "grace"])
+def test_a_call_that_a_blocked_loop_never_began_uses_no_attempt(broker, ending, monkeypatch):
+    monkeypatch.setattr("actors.portal.asyncio_portal._PATIENCE", 0.01)
+    calls, reported, returned = [], threading.Event(), threading.Event()
+
+    async def handle(delivery):
+        calls.append(delivery.attempt)
+
+    def observe(event):
+        if "asyncio loop is blocked" in str(portal.runtime.health().problems):
+            reported.set()
+        if portal.runtime.ledger("jobs").unsettled + portal.runtime.ledger("jobs").delayed:
+            returned.set()
+
+    policy = Policy(max_attempts=2, dead_letter="dead")
+    jobs = Subscription(broker.queue("jobs"), in_asyncio(handle), policy=policy, within={"within": 0.05}.get(ending))
+    portal = AsyncioPortal(jobs, grace=0, observers=[observe])
+    portal.runtime.pause()
+
+    async def main():
+        async with portal:
+            portal.runtime.resume()
+            assert reported.wait(60)  # this blocks the loop
+            if ending == "grace":
+                portal.drain()
+            assert returned.wait(60)
+            portal.drain()
+
+    run_asyncio(main)
+    assert (
+        calls,
+        [each.attempt for each in [*broker.store("jobs").ready()] or broker.store("jobs").delayed[0][2:]],
+    ) == ([], [1])
 
 
 SIGNALS = """

@@ -7,9 +7,15 @@ import pytest
 import trio
 
 
+def run_asyncio(main):
+    """Use a standard loop, even if another test has imported trio-asyncio."""
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        return runner.run(main())
+
+
 @pytest.fixture(params=["trio", "asyncio"])
 def loop(request):
     """An event loop's name, its `run`, its `Event` and its `sleep`. `@loop.run` runs the function that it decorates."""
     if request.param == "trio":
         return SimpleNamespace(name="trio", run=trio.run, Event=trio.Event, sleep=trio.sleep)
-    return SimpleNamespace(name="asyncio", run=lambda main: asyncio.run(main()), Event=asyncio.Event, sleep=asyncio.sleep)
+    return SimpleNamespace(name="asyncio", run=run_asyncio, Event=asyncio.Event, sleep=asyncio.sleep)

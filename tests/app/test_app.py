@@ -157,7 +157,7 @@ def test_the_lifespan_is_left_only_after_the_running_handlers_have_ended(loop, e
                 await app.publish(EMAILS, ADA)
                 await began.wait()
                 if ending == "error":
-                    raise KeyError("mine")  # noqa: TRY301
+                    raise KeyError("mine")
                 released.set()
         except KeyError:
             events.append("raised")
@@ -334,9 +334,9 @@ def test_a_mistake_in_a_publish_is_refused_before_anything_is_written(loop):
 
     @loop.run
     async def _():
-        with pytest.raises(NotConnected, match="app.open"):
+        with pytest.raises(NotConnected, match=r"app\.open"):
             await app.publish(EMAILS, ADA)
-        with pytest.raises(ValueError, match="no handler.*consume=False"):
+        with pytest.raises(ValueError, match=r"no handler.*consume=False"):
             async with app.open():
                 pass
         async with app.open(consume=False):
@@ -392,7 +392,8 @@ def test_a_handler_that_uses_the_wrong_loop_is_told_the_remedy(loop, caplog):
     assert ("Use App(…, loop='asyncio')" if loop.name == "trio" else "This code needs trio") in caplog.text
 
 
-def test_a_runtime_that_fails_under_asyncio_says_so_at_once_and_raises_when_the_block_ends(caplog):
+@pytest.mark.parametrize("loop", ["asyncio"], indirect=True)
+def test_a_runtime_that_fails_under_asyncio_says_so_at_once_and_raises_when_the_block_ends(loop, caplog):
     app = App(MemoryBroker(), loop="asyncio")
     app.handle(EMAILS, on_error=lambda *_: "no outcome")(lambda _: 1 / 0)
 
@@ -402,6 +403,6 @@ def test_a_runtime_that_fails_under_asyncio_says_so_at_once_and_raises_when_the_
             await runtime.finished()
 
     with pytest.raises(ExceptionGroup, match="the runtime failed"):
-        asyncio.run(main())
+        loop.run(main)
     assert [each.levelno for each in caplog.records if "runtime failed" in each.message] == [logging.CRITICAL]
     assert len(app.broker.ready("emails")) == 1

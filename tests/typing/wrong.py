@@ -6,11 +6,12 @@ This file is never run and is excluded from the repository-wide checks. `tests/t
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import Any
 
 import attrs
 
-from actors import BatchSubscription, Runtime, Subscription, open_runtime
+from actors import App, BatchSubscription, Job, Runtime, Subscription, open_runtime
 from actors.testing import make_delivery, run_once
 from links.amqp import AmqpBroker
 from links.memory import MemoryBroker
@@ -211,3 +212,28 @@ async def in_a_transaction() -> None:
         await connection.execute("SELECT %s", 1)  # wrong
         inbox.table.record(connection, consumer="billing", id="a")  # wrong
         await inbox.table.record(connection, consumer="billing", id=1.5)  # wrong
+
+
+# --- jobs and apps
+
+ORDERS = Job("orders", Order)
+app = App(MemoryBroker(), lifespan=lambda: nullcontext(1))
+
+
+async def ship_with(delivery: Delivery[Order], client: str) -> None: ...
+async def ship_one(delivery: Delivery[Order]) -> None: ...
+async def ship_and_tell(delivery: Delivery[Order]) -> str:
+    return "shipped"
+
+
+app.handle(ORDERS)(bill)  # wrong
+app.handle(ORDERS)(ship_with)  # wrong
+app.handle(ORDERS)(ship_and_tell)  # wrong
+app.handle(ORDERS, size=2)(ship_one)  # wrong
+app.handle(ORDERS, retries=2)  # wrong
+app.schedule(ORDERS, 60, lambda _: Invoice(1))  # wrong
+
+
+async def publishing() -> None:
+    await app.publish(ORDERS, Invoice(1))  # wrong
+    app.publish(ORDERS, Order(1))  # wrong

@@ -1,0 +1,67 @@
+"""Correct uses of `App`, which both type checkers must accept. This file is never run."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import assert_type
+
+import httpx
+
+from actors import App, Job, Runtime
+from links.memory import MemoryBroker
+from settlement import Ack, Backoff, Delivery, FailureRecord, Outcome
+
+
+@dataclass
+class Email:
+    """A message."""
+
+    to: str
+
+
+@asynccontextmanager
+async def lifespan() -> AsyncGenerator[int]:
+    """Share a number."""
+    yield 1
+
+
+EMAILS, LISTS = Job("emails", Email), Job("lists", list[Email])
+EITHER: Job[Email | int] = Job("either", Email | int)
+app = App(MemoryBroker(), lifespan=httpx.AsyncClient, grace=5)
+assert_type(App(MemoryBroker(), lifespan=lifespan), App[int])
+assert_type(App(MemoryBroker()), App[None])
+app.schedule(EMAILS, "0 3 * * *", lambda tick: Email(tick.isoformat()))
+app.schedule(EMAILS, 60, Email("ada"))
+
+
+async def _alert(_delivery: Delivery[Email], _cause: FailureRecord, _http: httpx.AsyncClient) -> None: ...
+
+
+@app.handle(EMAILS, concurrency=8, max_attempts=3, on_error=Backoff(), on_dead_letter=_alert)
+async def send(_delivery: Delivery[Email], _http: httpx.AsyncClient) -> None:
+    """Take the value of the lifespan."""
+
+
+@app.handle(LISTS, serial_by=lambda delivery: delivery.message[0].to)
+def blocking(_delivery: Delivery[list[Email]]) -> Outcome:
+    """Run in a thread."""
+    return Ack()
+
+
+@app.handle(EMAILS, size=10)
+async def batches(batch: list[Delivery[Email]]) -> list[Outcome]:
+    """Return an outcome for each."""
+    return [Ack() for _ in batch]
+
+
+async def main(delivery: Delivery[Email], http: httpx.AsyncClient) -> None:
+    """Use the app."""
+    await send(delivery, http)
+    assert_type(await batches([delivery]), list[Outcome])
+    async with app.open() as runtime:
+        assert_type(runtime, Runtime)
+        assert_type(await app.publish(EITHER, 1, delay=60), bool)
+    async with app.in_memory() as test:
+        assert_type(test.dead(EMAILS), list[Email])
