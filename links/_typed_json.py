@@ -4,10 +4,16 @@ from __future__ import annotations
 
 import dataclasses
 import importlib
+import re
 import sys
 import typing
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, TypeVar, cast, overload
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from datetime import datetime
+from enum import Enum
+from functools import lru_cache, partial
+from typing import Any, Final, TypeAlias, TypeVar, cast, overload
 
 from links.extras import missing_extra
 
@@ -17,6 +23,19 @@ T = TypeVar("T")
 
 _TEXT: Final = (bytes, bytearray, str)
 _REPORTED_FIELDS: Final = 5
+_EXACT: Final = frozenset({str, int, bool, type(None)})
+"""The types whose values JSON always keeps."""
+_PLAIN: Final = _EXACT | {float, list, dict}
+_MISSING: Final = object()
+_NO_EQ: Final[object] = object.__eq__
+_WITHOUT_VALUES: Final = re.compile(
+    r"Expected `[^`]*`, got `\w+`|(?:missing required|unknown) field `\w+`|Field required|Input should be a valid \w+"
+    r"|(?<=- )at `\$[^`]*`"
+)
+"""The parts of a decoder's error that can be shown. The rest may come from a validator that quotes its input."""
+
+_Dump: TypeAlias = Callable[[object], bytes]
+_Decode: TypeAlias = Callable[[object], Any]
 
 
 @overload
@@ -42,7 +61,7 @@ def from_json(model: object, *, lax: bool = False) -> Callable[[object], Any]:
             would otherwise count as undecodable.
         ModuleNotFoundError: `model` is not a pydantic type, and the `json` extra is not installed.
     """
-    name = model.__qualname__ if isinstance(model, type) else repr(model)
+    name = _name(model)
     try:
         return _pydantic_decoder(model, lax) if _is_pydantic_type(model) else _msgspec_decoder(model, name, lax)
     except (TypeError, NameError) as error:
@@ -52,6 +71,10 @@ def from_json(model: object, *, lax: bool = False) -> Callable[[object], Any]:
 def to_json(message: object) -> bytes:
     """Encode a message as JSON, as in `await publisher.publish(to_json(order))`.
 
+    Each model in the message is decoded again by its own class, which runs its validators, and is compared field by
+    field. Private attributes are not compared, a tuple may arrive as a list, and a pydantic default may arrive as its
+    validators convert it.
+
     Args:
         message: An instance of a type that `from_json` accepts. pydantic models are written with their aliases and
             without computed fields.
@@ -60,16 +83,51 @@ def to_json(message: object) -> bytes:
         The body, in UTF-8.
 
     Raises:
-        TypeError: The message contains a value that has no JSON form.
+        TypeError: The message contains a value that has no JSON form, or that `from_json` would refuse or change, such
+            as a `SecretStr` or an excluded field. The error names the field without quoting its value.
         ModuleNotFoundError: The message contains no pydantic model, and the `json` extra is not installed.
     """
-    if "pydantic" in sys.modules and _has_pydantic_value(message):
-        core = importlib.import_module("pydantic_core")
+    try:
+        dump = _dump_pydantic if "pydantic" in sys.modules and _has_pydantic_value(message) else _msgspec().json.encode
+        body = _write(message, dump)
+        _check_undeclared(message, dump, body)
+    except (_RoundTripError, RecursionError) as error:
+        raise TypeError(f"to_json() cannot encode {_name(type(message))}: {error}") from None
+    return body
+
+
+def encoder_for(model: object, decode: _Decode) -> _Dump:
+    """Create the encoder of a job, which raises `TypeError` for a message that `decode` would not give back."""
+    if _is_pydantic_type(model):  # a type such as list[Order] may have serializers that its values do not know
+        dump: _Dump = partial(_adapter(model).dump_json, by_alias=True, round_trip=True, warnings=False)
+    else:
+        dump = _msgspec().json.encode
+    required = _layout(model)[0] if isinstance(model, type) and _layout(model)[1] is not None else object
+
+    def encode(message: object) -> bytes:
+        if not isinstance(message, required):
+            raise TypeError(f"the message must be a {_name(model)}, not a {_name(type(message))}")
         try:
-            return cast("bytes", core.to_json(message, by_alias=True, round_trip=True))
-        except core.PydanticSerializationError as error:
-            raise TypeError(f"to_json() cannot encode {type(message).__qualname__}: {error}") from error
-    return cast("bytes", _msgspec().json.encode(message))
+            body = _write(message, dump)
+            _compare(message, _read(body, decode))
+        except (_RoundTripError, RecursionError) as error:
+            raise TypeError(f"cannot encode this {_name(type(message))}: {error}") from None
+        return body
+
+    return encode
+
+
+def _class(value: object) -> Any:
+    """Like `type`, whose result type checkers do not take for hashable."""
+    return type(value)
+
+
+def _name(model: object) -> str:
+    return model.__qualname__ if isinstance(model, type) else repr(model)
+
+
+def _dump_pydantic(message: object) -> bytes:
+    return cast("bytes", sys.modules["pydantic_core"].to_json(message, by_alias=True, round_trip=True))
 
 
 def _is_pydantic_type(model: object) -> bool:
@@ -92,14 +150,19 @@ def _has_pydantic_value(value: object) -> bool:
     return any(_has_pydantic_value(getattr(value, field.name, None)) for field in fields)
 
 
-def _pydantic_decoder(model: Any, lax: bool) -> Callable[[object], Any]:
-    pydantic, strict = importlib.import_module("pydantic"), False if lax else None
+def _adapter(model: Any) -> Any:
+    pydantic = importlib.import_module("pydantic")
     try:
         adapter = model if isinstance(model, pydantic.TypeAdapter) else pydantic.TypeAdapter(model)
         if hasattr(adapter, "rebuild"):  # since 2.10, an undefined annotation otherwise fails only on first use
             adapter.rebuild()
     except pydantic.PydanticUserError as error:
         raise TypeError(str(error)) from error
+    return adapter
+
+
+def _pydantic_decoder(model: Any, lax: bool) -> Callable[[object], Any]:
+    pydantic, adapter, strict = importlib.import_module("pydantic"), _adapter(model), False if lax else None
 
     def decode(message: object) -> Any:
         try:
@@ -116,13 +179,17 @@ def _pydantic_decoder(model: Any, lax: bool) -> Callable[[object], Any]:
     return decode
 
 
+class _MixedError(TypeError):
+    """A class that is not pydantic's has a field that only pydantic can decode."""
+
+
 def _msgspec_decoder(model: object, name: str, lax: bool) -> Callable[[object], Any]:
     msgspec = _msgspec()
     parse = msgspec.json.Decoder(model, strict=not lax).decode
     for node in _type_nodes(msgspec.inspect.type_info(model), set()):
         cls = getattr(node, "cls", None)
         if _is_pydantic_type(cls):
-            raise TypeError(f"it contains the pydantic type {cls!r}; pass pydantic.TypeAdapter({name}) instead")
+            raise _MixedError(f"it contains the pydantic type {cls!r}; pass pydantic.TypeAdapter({name}) instead")
         if isinstance(node, msgspec.inspect.CustomType) and cls is not object:
             raise TypeError(f"{cls!r} is not a type with a JSON form; use a model class, or write a decode function")
 
@@ -157,17 +224,190 @@ def _msgspec() -> Any:
     return msgspec
 
 
-def encoder_for(model: object, decode: Callable[[object], object]) -> Callable[[object], bytes]:
-    """Create the encoder of a job, which raises `TypeError` for a message that `decode` would not give back."""
+class _RoundTripError(Exception):
+    """A part of a message does not arrive as it was sent. The path to it grows while the exception propagates."""
 
-    def encode(message: object) -> bytes:
-        if isinstance(model, type) and not typing.is_typeddict(model) and not isinstance(message, model):
-            raise TypeError(f"the message must be a {model.__qualname__}, not a {type(message).__qualname__}")
-        body = to_json(message)
+    path = ""
+
+    def inside(self, kind: type, key: object) -> _RoundTripError:
+        if kind is list:
+            self.path = f"[{key}]{self.path}"
+        elif kind is dict:
+            self.path = f"[{key!r}]{self.path}" if isinstance(key, str) and key.isidentifier() else f"[...]{self.path}"
+        else:  # the keys of a dict may be those of a TypedDict, but in a field they are part of its value
+            self.path = f".{key}" + re.sub(r"\['.*?'\]", "[...]", self.path)
+        return self
+
+    def __str__(self) -> str:
+        return f"{f'`${self.path}`' if self.path else 'it'} {self.args[0]}"
+
+
+def _write(value: object, dump: _Dump) -> bytes:
+    try:
+        return dump(value)
+    except (TypeError, ValueError, OverflowError) as error:  # its text may quote the value
+        declared = isinstance(dump, partial)  # an adapter cannot write the parts on their own
+        _each_part(value, partial(_write, dump=_dump_pydantic if declared else dump))
+        raise _RoundTripError(
+            f"is of type {_name(type(value))}, and has no JSON form ({type(error).__name__})"
+        ) from None
+
+
+def _read(body: bytes, decode: _Decode) -> object:
+    try:
+        return decode(body)
+    except Exception as error:  # noqa: BLE001 -- a consumer too counts any exception as undecodable
+        details = ", ".join(_WITHOUT_VALUES.findall(str(error))).replace(", at `", " at `") or type(error).__name__
+        raise _RoundTripError(
+            f"would be undecodable ({details}); look for a value of the wrong type, a NaN or an infinity, an excluded "
+            "field, or an alias, serializer or validator that works only one way"
+        ) from None
+
+
+def _check_undeclared(value: object, dump: _Dump, body: bytes | None = None) -> None:
+    """Check a value by its own class or, if that does not say how it will be decoded, check its parts."""
+    cls = _class(value)
+    if cls in _EXACT:
+        return
+    decode, generic = _own_decoder(cls, dump is _dump_pydantic)
+    if decode is not None:
         try:
-            decode(body)
-        except ValueError as error:
-            raise TypeError(str(error)) from None
-        return body
+            received = _read(body or _write(value, dump), decode)
+        except _RoundTripError:
+            if not generic:  # otherwise, its validators may need the type arguments
+                raise
+        else:
+            _compare(value, received, dump if generic else None)
+            return
+    _each_part(value, partial(_check_undeclared, dump=dump))
 
-    return encode
+
+@lru_cache(maxsize=1024)
+def _own_decoder(cls: Any, pydantic: bool) -> tuple[_Decode | None, bool]:
+    """Return a class's decoder, if it has one, and whether the class lacks type arguments, for which `Any` is used."""
+    if _layout(cls)[0] in (list, dict, set) and not hasattr(cls, "_fields"):
+        return None, False
+    metadata = getattr(cls, "__pydantic_generic_metadata__", None)
+    parameters = metadata["parameters"] if metadata else getattr(cls, "__parameters__", ())
+    with suppress(TypeError, NameError):  # from_json would refuse the class too, so something else reads the body
+        model = cls[(Any,) * len(parameters)] if parameters else cls
+        if not pydantic:
+            with suppress(_MixedError):
+                return _msgspec_decoder(model, _name(cls), lax=False), bool(parameters)
+        return _pydantic_decoder(model, lax=False), bool(parameters)
+    return None, False
+
+
+def _compare(sent: Any, received: Any, generic: _Dump | None = None) -> None:
+    """Raise `_RoundTripError` at the first difference. A model's `__eq__` may be missing, or may skip fields.
+
+    With `generic`, a part may have been decoded as `Any`. It is then checked by its own class.
+    """
+    if sent is received:
+        return
+    if generic is not None and type(received) in _PLAIN:
+        with suppress(TypeError, ValueError):
+            if generic(sent) == generic(received):
+                _check_undeclared(sent, generic)
+                return
+    kind, names = _layout(_class(sent))
+    if (names is not None or kind in (list, dict)) and kind is _layout(_class(received))[0]:
+        ours, theirs = _parts(sent), _parts(received)
+        for key, part in ours.items():
+            other = theirs.get(key, _MISSING)
+            if type(part) is type(other) and type(part) in _EXACT and part == other:  # only for speed
+                continue
+            try:
+                _compare(part, other, generic)
+            except _RoundTripError as error:
+                if not _is_validated_default(sent, key, other):
+                    raise error.inside(kind, key) from None
+        if len(ours) == len(theirs):
+            return
+    elif names is None and _equal(sent, received):
+        return
+    if received is _MISSING:
+        raise _RoundTripError("would not arrive; declare it with its type, or leave it out")
+    if type(sent) is not type(received):
+        raise _RoundTripError(
+            f"would change from {_name(_class(sent))} to {_name(_class(received))}; look for a type that is not "
+            "declared exactly, a NaN or an infinity, an excluded field, or an alias that works only one way"
+        )
+    raise _RoundTripError(
+        "would arrive with another value; look for a secret, an excluded field, or an alias, serializer or validator "
+        "that works only one way"
+    )
+
+
+def _equal(sent: Any, received: Any) -> bool:
+    """Compare values that have no fields, keys or positions."""
+    cls = _class(sent)
+    with suppress(Exception):  # what cannot be compared is not known to be equal
+        if cls is _class(received) and cls.__eq__ is _NO_EQ and not isinstance(sent, Enum | type):
+            _compare(sent.__getstate__(), received.__getstate__())
+            return True
+        if isinstance(sent, datetime):  # in an hour that the clocks repeat, times in different zones are never ==
+            return not sent - received
+        if _layout(cls)[0] is set and sent != received:  # its members may have no __eq__
+            left = list(received - sent)
+            for member in sent - received:
+                del left[next(index for index, other in enumerate(left) if _is_same(member, other))]
+            return not left
+        equal = sent == received
+        if hasattr(equal, "all"):  # an array
+            return bool(equal.all())
+        return bool(equal or (sent != sent and received != received))  # noqa: PLR0124 -- NaN
+    return False
+
+
+def _is_validated_default(model: Any, name: str, received: object) -> bool:
+    """Allow for a default such as `path: Path = "/tmp"`, which pydantic validates only when it is decoded."""
+    if hasattr(model, "model_fields_set") and name not in model.model_fields_set:
+        with suppress(Exception):
+            copy = model.__pydantic_validator__.validate_assignment(model.model_copy(), name, model.__dict__[name])
+            return _is_same(copy.__dict__[name], received)
+    return False
+
+
+def _is_same(sent: object, received: object) -> bool:
+    with suppress(_RoundTripError):
+        _compare(sent, received)
+        return True
+    return False
+
+
+@lru_cache(maxsize=1024)
+def _layout(cls: Any) -> tuple[type, tuple[str, ...] | None]:
+    """Return the class that a value must keep, and the names of its fields if it is a model."""
+    if metadata := getattr(cls, "__pydantic_generic_metadata__", None):
+        return metadata["origin"] or cls, tuple(cls.model_fields)
+    if hasattr(cls, "__struct_fields__"):
+        return cls, cls.__struct_fields__
+    if hasattr(cls, "__attrs_attrs__") or hasattr(cls, "__dataclass_fields__"):
+        fields: Iterable[Any] = cls.__attrs_attrs__ if hasattr(cls, "__attrs_attrs__") else dataclasses.fields(cls)
+        return cls, tuple(field.name for field in fields if field.init or not field.name.startswith("_"))
+    for kind, bases in ((dict, Mapping), (list, (list, tuple, deque)), (set, (set, frozenset))):
+        if issubclass(cls, bases):
+            return kind, None
+    return cls, None
+
+
+def _parts(value: Any) -> Mapping[Any, Any]:
+    kind, names = _layout(_class(value))
+    if names is None:
+        return (
+            value if kind is dict else dict(enumerate(cast("Iterable[object]", value) if kind in (list, set) else ()))
+        )
+    if hasattr(value, "__pydantic_extra__"):  # reading a deprecated field as an attribute would warn
+        return {name: value.__dict__.get(name, _MISSING) for name in names} | (value.__pydantic_extra__ or {})
+    return {name: getattr(value, name, _MISSING) for name in names}
+
+
+def _each_part(value: object, check: Callable[[object], object]) -> None:
+    kind = _layout(_class(value))[0]
+    for key, part in _parts(value).items():
+        try:
+            if part is not _MISSING:
+                check(part)
+        except _RoundTripError as error:
+            raise error.inside(list if kind is set else kind, key) from None
