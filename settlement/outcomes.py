@@ -99,7 +99,13 @@ class Retry:
     """Deliver the message again without a delay. The retry counts towards `Policy.max_attempts`."""
 
 
+_INSTEAD_OF_NO_DELAY = 1.0
+"""Nothing limits uncounted retries, so without a delay they would spin. A `Retry-After` header has whole seconds."""
+
+
 def _delay(delay: Duration) -> float:
+    if isinstance(number := as_seconds(delay), int | float) and -math.inf < number < 0:
+        return number  # whether it is allowed depends on `counted`
     return seconds("RetryAfter(delay)", delay)
 
 
@@ -108,11 +114,12 @@ class RetryAfter:
     """Deliver the message again after a delay. By default the retry counts towards `Policy.max_attempts`.
 
     Raises:
-        ValueError: If `delay` is negative, NaN, infinite or not a duration, or is zero with `counted=False`.
+        ValueError: If `delay` is NaN, infinite or not a duration, or is negative and the retry is counted.
 
     Attributes:
         delay: The delay, in seconds or as a `timedelta`; stored as seconds. It starts when the runtime applies the
-            outcome. Zero is allowed if the retry is counted.
+            outcome. With `counted=False`, zero or less becomes one second, so the value of a `Retry-After` header
+            needs no check even if its date has passed.
         counted: If False, the next delivery has the same `attempt`, and the retry limit does not apply. Nothing then
             limits the repeats. Where the attempt cannot be given back, as on Pub/Sub, it counts, with a warning.
     """
@@ -122,11 +129,12 @@ class RetryAfter:
 
     def __attrs_post_init__(self) -> None:
         if self.counted is True:
-            return
-        if self.counted is not False:
+            if self.delay < 0:
+                seconds("RetryAfter(delay)", self.delay)  # raises
+        elif self.counted is not False:
             raise ValueError(f"RetryAfter(counted) must be True or False, not {self.counted!r}")
-        if not self.delay:
-            raise ValueError("RetryAfter(delay) must be above 0 with counted=False, or the message could loop forever")
+        elif self.delay <= 0:
+            object.__setattr__(self, "delay", _INSTEAD_OF_NO_DELAY)
 
     def __repr__(self) -> str:
         return f"RetryAfter(delay={self.delay!r}{'' if self.counted else ', counted=False'})"

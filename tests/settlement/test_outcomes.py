@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from datetime import timedelta
 from typing import Any
 
 import attrs
@@ -23,6 +24,17 @@ def test_a_valid_delay_is_stored_as_float_seconds(delay: float, kept: float) -> 
     delay = RetryAfter(delay).delay
 
     assert (kept, float) == (delay, type(delay))
+
+
+@pytest.mark.parametrize(("delay", "kept"), [(0, 1.0), (-3, 1.0), (timedelta(seconds=-0.2), 1.0), (0.25, 0.25)])
+def test_an_uncounted_retry_always_has_a_delay(delay: float | timedelta, kept: float) -> None:
+    assert RetryAfter(delay, counted=False).delay == kept
+
+
+@pytest.mark.parametrize("delay", [-math.inf, math.inf, math.nan, False, "0", None])
+def test_an_uncounted_retry_needs_a_duration_too(delay: Any) -> None:
+    with pytest.raises(ValueError, match=r"^RetryAfter\(delay\) must be a finite number"):
+        RetryAfter(delay, counted=False)
 
 
 @pytest.mark.parametrize("value", [0, 0.0, -1, math.nan, math.inf, True, "1"])
