@@ -47,6 +47,7 @@ function drawQueues({ subscriptions, depth_interval: interval }) {
   const urgency = ({ degraded, state }) => 2 * degraded + (state !== "consuming");
   const figure = (value, show = format) => (value === null ? element("span", "zero", "unknown") : show(value));
   const none = () => element("span", "zero", "none");
+  const words = (name) => name.split(/(?=[A-Z][a-z])/).flatMap((word) => [word, element("wbr")]);
   const counted = (age) => (age === null ? "" : note(`counted ${duration(age)} ago`));
   const columns = {
     Subscription: (each) => [element("b", "", each.name)],
@@ -64,6 +65,8 @@ function drawQueues({ subscriptions, depth_interval: interval }) {
     ],
     "In flight here": ({ deliveries }) => [format(deliveries.in_flight)],
     "Oldest handler": (each) => [each.oldest_handler === null ? none() : duration(each.oldest_handler)],
+    "Latest error": (each) =>
+      each.latest_error === null ? [none()] : [...words(each.latest_error), note(`${duration(each.latest_error_age)} ago`)],
   };
   const cell = (each, [label, content]) => {
     const node = element("td", "", ...content(each));
@@ -76,6 +79,20 @@ function drawQueues({ subscriptions, depth_interval: interval }) {
     ...[...subscriptions]
       .sort((a, b) => urgency(b) - urgency(a))
       .map((each) => element("tr", "", ...Object.entries(columns).map((column) => cell(each, column)))),
+  );
+}
+
+function drawSchedules(schedules) {
+  const tick = ({ next_tick: time, next_tick_in: seconds }) =>
+    time === null
+      ? [element("span", "zero", "none")]
+      : [`${time.slice(0, 19).replace("T", " ")} UTC`, note(`in ${duration(seconds)}`)];
+  byId("schedules").parentElement.hidden = !schedules.length;
+  byId("schedules").replaceChildren(
+    element("tr", "", element("th", "", "Schedule"), element("th", "", "Next tick")),
+    ...schedules.map((each) =>
+      element("tr", "", element("td", "", element("b", "", each.schedule)), element("td", "", ...tick(each))),
+    ),
   );
 }
 
@@ -163,6 +180,7 @@ async function refresh() {
   }
   drawHealth(status);
   drawQueues(status);
+  drawSchedules(status.schedules);
   drawChart(status);
   drawLedgers(status.subscriptions);
   drawTree(status);

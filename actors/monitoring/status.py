@@ -6,6 +6,7 @@ import json
 import math
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from datetime import UTC, datetime
 from functools import partial
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any
@@ -44,8 +45,8 @@ _HEADERS = {
 class StatusApp(Instrument):
     """An ASGI application that reports on the runtime to which it was last passed as an instrument.
 
-    It runs under any ASGI server, also in another thread than the runtime. It has no authentication, and shows names
-    and counts, but no messages, credentials or error texts.
+    It runs under any ASGI server, also in another thread than the runtime. It has no authentication, and shows names,
+    counts and the classes of errors, but no messages, credentials or error texts.
 
     Args:
         metrics: What to serve at `/metrics`, if anything. Pass it to the runtime too.
@@ -153,7 +154,18 @@ class StatusApp(Instrument):
     def _status(self) -> dict[str, object]:
         brokers: list[object] = []
         subscriptions: list[object] = []
+        schedules: list[object] = []
         if (runtime := self._runtime) is not None:
+            now, ticking = datetime.now(UTC), runtime.health().state in ("starting", "running")
+            for schedule in runtime.schedules:
+                tick = schedule.next_tick(now) if ticking else None
+                schedules.append(
+                    {
+                        "schedule": schedule.name,
+                        "next_tick": tick and tick.isoformat(),
+                        "next_tick_in": tick and (tick - now).total_seconds(),
+                    }
+                )
             brokers += [
                 {"name": each.name, "connected": connection_of(each).state is ConnectionState.UP}
                 for each in runtime.brokers
@@ -161,6 +173,7 @@ class StatusApp(Instrument):
             for name, statistics in runtime.statistics().items():
                 subscription, ledger = self._subscriptions[name], runtime.ledger(name)
                 queue, dead = self._sampler.sample(name), self._sampler.sample(name, dead=True)
+                error, error_age = statistics.latest_error or (None, None)
                 subscriptions.append(
                     {
                         "subscription": name,
@@ -172,6 +185,8 @@ class StatusApp(Instrument):
                         "state": statistics.state.value,
                         "reason": statistics.reason,
                         "oldest_handler": statistics.oldest_handler,
+                        "latest_error": error,
+                        "latest_error_age": error_age,
                         "depth": attrs.asdict(queue.depth),
                         "depth_sample_age": queue.age,
                         "dead_letters": dead.stored,
@@ -190,6 +205,7 @@ class StatusApp(Instrument):
             "health": self._health(),
             "brokers": brokers,
             "subscriptions": subscriptions,
+            "schedules": schedules,
             "depth_interval": None if self._sampler.interval == math.inf else self._sampler.interval,
         }
 

@@ -73,6 +73,8 @@ class Statistics:
         oldest_handler: The seconds for which the longest-running handler has run, or None if none is running.
         breaker: `"closed"`, `"open"`, `"probing"` or `"recovering"`, even during a pause. None without a `Breaker`.
         duplicates: The deliveries that `Inbox.tracked` or `Outbox.tracked` has skipped, because they had a record.
+        latest_error: The class name of the handler's or decoder's latest exception, and its age in seconds, or None if
+            there has been none. For an exception group, it is the class of the first exception inside.
     """
 
     attached: bool
@@ -87,6 +89,7 @@ class Statistics:
     oldest_handler: float | None = attrs.field(default=None, eq=False)
     breaker: str | None = attrs.field(default=None, eq=False)
     duplicates: int = attrs.field(default=0, eq=False)
+    latest_error: tuple[str, float] | None = attrs.field(default=None, eq=False)
 
     @property
     def in_flight(self) -> int:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import trio
@@ -26,6 +26,7 @@ from actors.reporting.rapid_retries import RapidRetries
 from links.abc import Received, log, log_fields
 from settlement.delivery import Delivery
 from settlement.failures import describe_error
+from settlement.groups import leaves
 from settlement.ledger import CopiesLost, CopiesOwed, CopiesPublished, Ended, Entry, FinalStatus, Ledger, Took
 from settlement.outcomes import DeadLetter, Drop
 from settlement.plans import AttemptCounted, DelayBeyondLease, Notice, Plan, Unsayable
@@ -64,6 +65,8 @@ class LedgerRecorder:
         self.ledger = Ledger()
         self.duplicates = 0
         """How many deliveries an inbox or outbox has skipped."""
+        self._latest_error: tuple[str, float, Callable[[], float]] | None = None
+        """Its class and time, and the clock, which other threads cannot look up."""
         self.rapid_retries = RapidRetries(subscription)
         self.degraded: dict[str, str] = {}
         """The latest error of each failing operation."""
@@ -76,6 +79,13 @@ class LedgerRecorder:
         """Whether anything reads the deliveries of an entry."""
         self._warned: set[Notice] = set()
         """The notices that are logged as a warning only once."""
+
+    def latest_error(self) -> tuple[str, float] | None:
+        """Return the value of `Statistics.latest_error`. Any thread can call this."""
+        if self._latest_error is None:
+            return None
+        name, when, now = self._latest_error
+        return name, now() - when
 
     def received(self, received: Sequence[Received[Any]]) -> None:
         """Record deliveries as received."""
@@ -104,7 +114,9 @@ class LedgerRecorder:
             self._dispatch(Recorded(self.subscription, entry, tuple([each.delivery for each in received])))
 
     def handler_raised(self, delivery: Delivery[Any], error: Exception, answer: Answer) -> None:
-        """Report a handler's or decoder's exception, and the policy's response, to the observers."""
+        """Note a handler's or decoder's exception, and report it with the policy's response to the observers."""
+        now = trio.lowlevel.current_clock().current_time
+        self._latest_error = type(leaves(error)[0]).__name__, now(), now
         if self._dispatch:
             self._dispatch(HandlerRaised(self.subscription, delivery, error, answer))
 

@@ -3,6 +3,7 @@
 import itertools
 import re
 import sys
+from datetime import UTC, datetime, timedelta
 
 import httpx  # noqa: ASYNC127 -- the locked test client
 import pytest
@@ -10,7 +11,7 @@ import trio
 from prometheus_client import CollectorRegistry
 from starlette.routing import Mount, Router
 
-from actors import Runtime, Subscription, open_runtime
+from actors import Runtime, Schedule, Subscription, open_runtime
 from actors.monitoring.metrics import Metrics
 from actors.monitoring.status import StatusApp
 from links.memory import MemoryBroker
@@ -64,6 +65,23 @@ async def test_a_problem_is_shown_without_its_cause_or_message(autojump_clock):
     assert 'trio_settlement_degraded{subscription="q"} 1' in text
 
 
+async def test_each_schedule_is_shown_with_its_next_tick_until_the_drain(autojump_clock):
+    schedules = [
+        Schedule("call", timedelta(days=366), trio.lowlevel.checkpoint),
+        Schedule("publish", "0 0 1 1 *", MemoryBroker().publisher("q"), b"private", zone="Asia/Tokyo"),
+    ]
+    client = mounted(app := StatusApp())
+    async with open_runtime(schedules=schedules, instruments=[app]):
+        before, response, after = datetime.now(UTC), await client.get("/status.json"), datetime.now(UTC)
+    assert "private" not in response.text
+    for schedule, shown in zip(schedules, response.json()["schedules"], strict=True):
+        tick = datetime.fromisoformat(shown["next_tick"])
+        now = tick - timedelta(seconds=shown["next_tick_in"])
+        assert (shown["schedule"], tick) == (schedule.name, schedule.next_tick(now))
+        assert before <= now <= after
+    assert [each["next_tick"] for each in (await client.get("/status.json")).json()["schedules"]] == [None, None]
+
+
 async def test_a_broker_is_shown_without_its_password():
     queue = SqlBroker("postgresql://shop:hunter2@127.0.0.1/shop").queue(Table("q", id="id", payload="body"))
     Runtime(Subscription(queue, answers()), instruments=[app := StatusApp()])  # never run, so it does not connect
@@ -93,15 +111,19 @@ async def test_the_page_in_chromium(tmp_path, nursery):
     broker, app = MemoryBroker(), StatusApp()
     broker.fill("q", numbered(1234))
     (url,) = await nursery.start(app.serve, 0)
-    async with open_runtime(Subscription(broker.queue("q"), answers(), name="<i>q</i>"), instruments=[app]) as runtime:
+    subscription = Subscription(broker.queue("q"), answers(), name="<i>q</i>")
+    schedule = Schedule("<i>yearly</i>", "0 3 1 1 *", trio.lowlevel.checkpoint)
+    async with open_runtime(subscription, schedules=[schedule], instruments=[app]) as runtime:
         await broker.until_empty("q")
         runtime.pause()
         dom, console = await render(url, tmp_path, "--virtual-time-budget=3500")
     assert console == []
     assert "<td>&lt;i&gt;q&lt;/i&gt;</td><td>1,234</td><td>1,234</td>" in dom
     assert "<i>" not in dom
+    assert re.search(r"yearly&lt;/i&gt;</b></td><td>\d+-01-01 03:00:00 UTC<small>in \d+ ", dom)
+    assert "hidden" not in dom
     cells = {label: re.sub("<.*?>", "", cell) for label, cell in re.findall(r'<td data-label="(.*?)">(.*?)</td>', dom)}
-    assert (cells["State"], cells["Dead letters"]) == ("pausedit was paused", "unknown")
+    assert (cells["State"], cells["Dead letters"], cells["Latest error"]) == ("pausedit was paused", "unknown", "none")
     assert re.fullmatch(r"[\d,]+counted \d+ s ago", cells["Ready"])
     assert {"running", "ready", "paused", "connected", "delay timer"} <= set(re.findall(r">([^<]+)<", dom))
     assert re.search(r'<polyline [^>]*points="[\d.,]+ [\d., ]+"', dom)
