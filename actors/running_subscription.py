@@ -327,4 +327,5 @@ class RunningSubscription:
             oldest_handler=None if session is None else session.oldest_handler,
             breaker=None if self._breaker is None else self._throttle.phase.value,
             duplicates=self.recorder.duplicates,
+            latest_error=self.recorder.latest_error(),
         )

@@ -99,7 +99,7 @@ def check_annotation(job: Job[Any], handler: Callable[..., object], *, batches: 
 
 def _misfit(declared: Any, model: object, *, batches: bool) -> str | None:
     origin, item = typing.get_origin(declared) or declared, next(iter(typing.get_args(declared)), None)
-    if declared == model and model not in (Any, object):
+    if declared == model and declared not in (Any, object):
         return "as the message itself; read that from delivery.message"
     if origin is list:
         return _misfit(item, model, batches=False) if batches else "as a list; pass size= to get batches"

@@ -221,14 +221,14 @@ async def run_asyncio(function: Callable[[], Coroutine[Any, Any, None]]) -> None
         if not (task.cancelled() and cancelled.done()):
             task.result()
 
-    async def forward_cancellation(task_status: trio.TaskStatus[None]) -> None:
+    async def hold(task_status: trio.TaskStatus[None]) -> None:
         try:
             task_status.started()
             await trio.sleep_forever()
         finally:
             cancelled.set_result(None)
 
-    async with in_background(forward_cancellation):
+    async with in_background(hold):
         await trio.to_thread.run_sync(lambda: asyncio.run(main()))
 
 

@@ -82,6 +82,29 @@ async def test_each_schedule_is_shown_with_its_next_tick_until_the_drain(autojum
     assert [each["next_tick"] for each in (await client.get("/status.json")).json()["schedules"]] == [None, None]
 
 
+async def test_the_latest_error_is_shown_by_its_class_and_age_alone(autojump_clock):
+    broker, client = MemoryBroker(), mounted(app := StatusApp())
+
+    async def handle(delivery):
+        if delivery.message == 1:
+            raise ExceptionGroup("private", [KeyError("private")])
+
+    policy = Policy(max_attempts=1, dead_letter="dead")
+    async with open_runtime(Subscription(broker.queue("q"), handle, decode=int, policy=policy), instruments=[app]):
+        for body, expected in [
+            (b"0", (None, None)),
+            (b"private", ("ValueError", 60)),
+            (b"1", ("KeyError", 60)),
+            (b"0", ("KeyError", 120)),
+        ]:
+            broker.fill("q", [body])
+            await trio.sleep(60)
+            response = await client.get("/status.json")
+            (shown,) = response.json()["subscriptions"]
+            assert (shown["latest_error"], shown["latest_error_age"]) == expected
+            assert "private" not in response.text
+
+
 async def test_a_broker_is_shown_without_its_password():
     queue = SqlBroker("postgresql://shop:hunter2@127.0.0.1/shop").queue(Table("q", id="id", payload="body"))
     Runtime(Subscription(queue, answers()), instruments=[app := StatusApp()])  # never run, so it does not connect
