@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import copy
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from contextvars import copy_context
 from functools import partial
 from typing import Any, TypeVar, cast
 
@@ -408,12 +409,14 @@ class Runtime:
         dependents: dict[Broker, list[str]] = {broker: [] for broker in self.brokers}
         for name, running in self._subscriptions.items():
             dependents[running.source.broker].append(name)
+        context, stopped = copy_context(), trio.Event()
         async with trio.open_nursery() as nursery:
 
             def connect(broker: Broker) -> None:
-                if broker not in self._connections:
+                """A handler may call this, even from a task that outlives the runtime."""
+                if not stopped.is_set() and broker not in self._connections:
                     connection = self._new_connection(broker, dependents.get(broker))
-                    connection.start(nursery, startup)
+                    context.run(connection.start, nursery, startup)
                     self._connections[broker] = connection
 
             token = OPEN_BROKER.set(connect)
@@ -422,6 +425,7 @@ class Runtime:
                     connect(broker)
                 await self._run_subscriptions(startup, started)
             finally:
+                stopped.set()
                 OPEN_BROKER.reset(token)
                 self._blocking.close()
                 for connection in self._connections.values():

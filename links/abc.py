@@ -36,6 +36,7 @@ from links.cleanup import cleaning_up as cleaning_up  # noqa: PLC0414 -- the sam
 from links.errors import NotConnected, RolledBack, SettlementError
 from links.logs import log, log_fields
 from links.sharing import ConnectionState, SharedConnection
+from links.sharing import Role as Role  # noqa: PLC0414 -- for the runtime
 from settlement.aliases import AttributeAlias, InheritsKeywordAliases, ShadowableAlias, keyword_aliases, link_overrides
 from settlement.attempts import REPLAY_HEADER, RETRY_HEADER
 from settlement.callables import argument_problem
@@ -1090,19 +1091,19 @@ async def using(
 
     Cancellation: if the broker has no other user, its connection is closed within `close_timeout`.
     """
-    shared, user = connection_of(broker), object()
+    shared, user, entered = connection_of(broker), object(), trio.Event()
 
     async def hold(task_status: trio.TaskStatus[None]) -> None:
+        def connected() -> None:
+            if not entered.is_set():
+                entered.set()
+                task_status.started()
+
         with waiting:
             await shared.until_usable(user)
-        if shared.leads(user):
-            await shared.hold(close_timeout, task_status.started)
-        else:
-            task_status.started()
-            await shared.until_leading(user)
-            await shared.hold(close_timeout, lambda: None)
+        await shared.hold(user, close_timeout, connected)
 
-    shared.join(user)
+    shared.join(user, Role.VISITS)
     try:
         async with in_background(hold):
             yield

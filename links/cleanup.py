@@ -21,9 +21,9 @@ class CleanupLimit:
         self.running: set[trio.CancelScope] = set()
 
     @contextmanager
-    def applied(self) -> Generator[None, None, None]:
-        """Apply the limit during the block, and for good in the tasks that it starts."""
-        token = _LIMITS.set((*_LIMITS.get(), self))
+    def applied(self, *, alone: bool = False) -> Generator[None, None, None]:
+        """Apply the limit during the block, and for good in the tasks that it starts. `alone` lifts any others."""
+        token = _LIMITS.set((self,) if alone else (*_LIMITS.get(), self))
         try:
             yield
         finally:

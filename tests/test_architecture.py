@@ -42,7 +42,7 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
         "links.logs",
         "links.sharing",
     },
-    "links.sharing": {"trio", "attrs", "settlement", "links.errors"},
+    "links.sharing": {"trio", "attrs", "settlement", "links.errors", "links.cleanup", "links.logs"},
     "links.cleanup": {"trio"},
     "links.logs": {"settlement"},
     "links.background": {"trio", "settlement"},

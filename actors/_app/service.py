@@ -17,7 +17,7 @@ import trio
 from actors._app.handlers import Loop
 from actors._event_loops import current_loop, name_remedy
 from actors.runtime import Runtime, run_during_block
-from actors.supervision.connection import connected
+from actors.supervision.connection import keep_connected
 from links.abc import Broker
 
 R = TypeVar("R")
@@ -67,7 +67,7 @@ class Service:
             if loop == "trio":
                 run = run_during_block
                 for broker in self.brokers:
-                    await stack.enter_async_context(connected(broker, **self._options))
+                    await stack.enter_async_context(keep_connected(broker, **self._options))
             else:
                 from actors.portal.asyncio_portal import BarePortal  # noqa: PLC0415 -- importing asyncio takes time
 

@@ -22,7 +22,7 @@ import trio
 from actors.portal.start_limit import StartLimit
 from actors.runtime import Runtime
 from actors.subscription import AnySubscription
-from actors.supervision.connection import connected
+from actors.supervision.connection import keep_connected
 from links.abc import Broker, ConnectionState, Publisher, connection_of, log
 from links.errors import NotConnected
 from settlement.groups import alone, raise_bare
@@ -201,7 +201,7 @@ class BasePortal:
             async with AsyncExitStack() as stack:
                 for broker in self._brokers:
                     await stack.enter_async_context(
-                        connected(broker, close_timeout=self._close_timeout, **self._limits)
+                        keep_connected(broker, close_timeout=self._close_timeout, **self._limits)
                     )
                 try:
                     async with trio.open_nursery() as nursery:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
+from typing import Final, NoReturn
 
 import trio
 
@@ -17,17 +18,20 @@ from actors.supervision.drain import DRAIN_RETRY_DELAY, Drain
 from actors.supervision.restart_policy import RestartLimits
 from actors.supervision.startup import StartUp
 from actors.supervision.supervisor import Supervisor, unless_broken
-from links.abc import Broker, ConnectionState, connection_of, require_trio
+from links.abc import Broker, Role, connection_of, require_trio
 from links.errors import ConnectionBroken, LinkError, LinkRefused
 from settlement.aliases import keyword_aliases
 from settlement.groups import alone, raise_bare
 from settlement.outcomes import Duration
 
-__all__ = ["Connection", "connected"]
+__all__ = ["Connection", "connected", "keep_connected"]
+
+_MAX_RESTARTS: Final = 5
+_OUTAGE_TIMEOUT: Final = 600.0
 
 
 class Connection:
-    """Keeps one broker connected, whenever no earlier user of the broker does.
+    """Keeps one broker connected, as one of its users.
 
     `dependents` names the subscriptions that consume from the broker. `on_failure` is called with each connection
     failure after start-up. During a drain, the broker is reconnected only while `needed()` is true or others use it.
@@ -41,12 +45,13 @@ class Connection:
         drain: Drain,
         supervisor: Supervisor,
         *,
+        role: Role = Role.SUPERVISES,
         dependents: tuple[str, ...] = (),
         on_failure: Callable[[LinkError], None] = lambda _: None,
         needed: Callable[[], bool] = lambda: True,
         paused: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._broker = broker
+        self._broker, self._role = broker, role
         self._shared = connection_of(broker)
         self._close_timeout = close_timeout
         self._drain = drain
@@ -59,7 +64,7 @@ class Connection:
 
     def start(self, nursery: trio.Nursery, startup: StartUp) -> None:
         """Open the broker now, and keep it connected until `finish`. The nursery receives any `LinkGaveUp`."""
-        self._shared.join(self)
+        self._shared.join(self, self._role)
         nursery.start_soon(self._supervise, startup)
         nursery.start_soon(self._leave)
 
@@ -72,22 +77,22 @@ class Connection:
         """Cancellation: deferred until `finish`."""
         with trio.CancelScope(shield=True):
             await self._finished.wait()
-        await self._shared.leave(self, self._close_timeout)
+        await self._shared.leave(self, self._drain.close_timeout)
 
     async def _supervise(self, startup: StartUp) -> None:
         """Cancellation: deferred until `finish`."""
         with self._scope:
-            await trio.lowlevel.checkpoint_if_cancelled()
-            await self._follow(startup)
             self._supervisor.reset()
-            while (error := await unless_broken(self._hold(startup))) is not None:
+            while True:
+                error = await unless_broken(self._hold(startup))
                 if startup.gate.is_set():
                     self._on_failure(error)
                 else:
                     await self._fail_start_up(startup, error)
-                await self._back_off(self._supervisor.failed(error, paused=startup.gate.is_set() and self._paused()))
+                excused = self._shared.stands_by(self) or (startup.gate.is_set() and self._paused())
+                await self._back_off(self._supervisor.failed(error, paused=excused))
 
-    async def _hold(self, startup: StartUp) -> None:
+    async def _hold(self, startup: StartUp) -> NoReturn:
         """Connect, and raise what ends the connection. Cancellation: it stays as it is."""
 
         def connected() -> None:
@@ -98,31 +103,30 @@ class Connection:
 
         began = trio.current_time()
         with trio.move_on_at(self._supervisor.history.attempt_deadline(began)) as attempt:
-            return await self._shared.hold(self._close_timeout, connected)
+            await self._shared.hold(self, self._close_timeout, connected)
         raise ConnectionBroken(f"{self._broker.name}: not connected after {trio.current_time() - began:.0f} s")
 
-    async def _follow(self, startup: StartUp) -> None:
-        """Wait for as long as an earlier user keeps the broker connected."""
-        if not self._shared.leads(self) and self._shared.state is not ConnectionState.UP:
-            self._fail_dependents(startup)
-            startup.failed(self._broker)
-            await self._shared.until_usable(self)
-        if not self._shared.leads(self):
-            startup.attached(self._broker)
-            await self._shared.until_leading(self)
-
-    def _fail_dependents(self, startup: StartUp) -> None:
+    async def _fail_start_up(self, startup: StartUp, error: LinkError) -> None:
         for dependent in self._dependents:
             startup.failed(dependent)
-
-    async def _fail_start_up(self, startup: StartUp, error: LinkError) -> None:
-        self._fail_dependents(startup)
         if isinstance(error, LinkRefused):
             startup.refused(self._broker, self._with_dependents(error))
             await trio.sleep_forever()  # `StartUp.complete` raises it with the other refusals
         startup.failed(self._broker)
 
     async def _back_off(self, delay: float) -> None:
+        """Wait before the next attempt, unless another user starts one."""
+        async with trio.open_nursery() as nursery:
+
+            async def wait() -> None:
+                await self._sleep(delay)
+                nursery.cancel_scope.cancel()
+
+            nursery.start_soon(wait)
+            await self._shared.until(lambda: self._shared.is_trying)
+            nursery.cancel_scope.cancel()
+
+    async def _sleep(self, delay: float) -> None:
         if await self._drain.unless_requested(delay):
             return
         await trio.sleep(min(delay, DRAIN_RETRY_DELAY))  # there is little time left
@@ -144,14 +148,15 @@ async def connected(
     broker: Broker,
     *,
     close_timeout: Duration = 5.0,
-    max_restarts: int | None = 5,
-    outage_timeout: Duration | None = 600.0,
+    max_restarts: int | None = _MAX_RESTARTS,
+    outage_timeout: Duration | None = _OUTAGE_TIMEOUT,
 ) -> AsyncGenerator[None, None]:
     """Keep a broker connected during the block, reconnecting after transient failures.
 
     Use this to publish on a broker that no subscription uses. The block is entered once the broker is connected.
-    Runtimes, other blocks and operator calls share the connection, which is closed when the last of them ends. An
-    exception from the block is not wrapped in a group.
+    Runtimes, other blocks and operator calls share the connection, which is closed when the last of them ends. While
+    a runtime uses the broker, a block with the default limits leaves it to that runtime when to give up. An exception
+    from the block is not wrapped in a group.
 
     Args:
         broker: A broker of any transport.
@@ -168,9 +173,23 @@ async def connected(
         The connection stays open while the block cleans up, and is then closed within `close_timeout`.
     """
     require_trio("connected()")
+    role = Role.DEFERS if (max_restarts, outage_timeout) == (_MAX_RESTARTS, _OUTAGE_TIMEOUT) else Role.SUPERVISES
+    async with keep_connected(broker, role, close_timeout, max_restarts, outage_timeout):
+        yield
+
+
+@asynccontextmanager
+async def keep_connected(
+    broker: Broker,
+    role: Role = Role.DEFERS,
+    close_timeout: Duration = 5.0,
+    max_restarts: int | None = _MAX_RESTARTS,
+    outage_timeout: Duration | None = _OUTAGE_TIMEOUT,
+) -> AsyncGenerator[None, None]:
+    """Internal. Implement `connected`. By default it defers to a runtime, with any limits. Cancellation: the same."""
     drain = Drain(0.0, close_timeout)
     supervisor = Supervisor(broker.name, EventDispatcher(()), RestartLimits.of(max_restarts, outage_timeout))
-    connection = Connection(broker, drain.close_timeout, drain, supervisor)
+    connection = Connection(broker, drain.close_timeout, drain, supervisor, role=role)
     startup = StartUp([broker])
     try:
         async with trio.open_nursery() as nursery:

@@ -1,13 +1,18 @@
 """Runtimes, `connected` blocks and operator calls share one connection, whichever of them comes and goes first."""
 
-from contextlib import asynccontextmanager
+import inspect
+import signal
+from contextlib import asynccontextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from itertools import product
 
 import pytest
 import trio
 
-from actors import Subscription, connected, open_runtime
+from actors import App, Job, LinkGaveUp, Subscription, connected, open_runtime
 from actors.admin import DeadLetters, depth
+from actors.events import Disconnected
+from links.abc import keep_open
 from links.errors import ConnectionBroken, LinkRefused
 from links.memory import MemoryBroker
 from settlement import Policy
@@ -190,3 +195,147 @@ async def test_users_can_leave_together(autojump_clock):
             for steps in range(2):
                 nursery.start_soon(use, steps)
         assert not broker.is_open
+
+
+async def acknowledge(_delivery):
+    await trio.lowlevel.checkpoint()
+
+
+@asynccontextmanager
+async def inside(outer, broker, **options):
+    """Open a runtime for the queue `q` inside another user of its broker."""
+    if outer == "app":
+        app = App(broker, **options)
+        app.handle(Job("q", int))(acknowledge)
+        opening = app.open()
+    else:
+        opening = open_runtime(Subscription(broker.queue("q"), answers()), **options)
+    other = open_runtime(Subscription(broker.queue("other"), answers()), outage_timeout=None)
+    async with {"connected": connected(broker), "runtime": other}.get(outer, nullcontext()), opening as running:
+        yield running
+
+
+@pytest.mark.parametrize("outer", ["nothing", "connected", "app", "runtime"])
+@pytest.mark.parametrize(("limit", "paused"), [(100, False), (100, True), (None, False)])
+async def test_a_runtime_reports_an_outage_and_applies_its_limits_inside_any_user(
+    outer, limit, paused, autojump_clock, caplog
+):
+    broker, events, ended = MemoryBroker(), [], False
+    try:
+        async with inside(outer, broker, outage_timeout=limit, observers=[events.append]) as running:
+            if paused:
+                running.pause()
+            await trio.sleep(1)
+            broker.refuse_connection()
+            broker.sever_connection()
+            await trio.sleep(60)
+            assert paused or "refuses" in str(running.health().problems)
+            failures = [each for each in events if isinstance(each, Disconnected) and each.name == broker.name]
+            assert len(failures) > 5
+            assert outer == "runtime" or caplog.text.count("trying again") == len(failures), "a block stays quiet"
+            await trio.sleep(1800)
+            broker.admit_connection()
+            running.resume()
+            broker.fill("q", [b"1"])
+            await running.wait_for("q", acked=1, within=31)
+    except* LinkGaveUp:
+        ended = trio.current_time() < 140
+    assert ended == (limit is not None and not paused)
+
+
+async def test_a_block_with_limits_of_its_own_applies_them_around_a_runtime(autojump_clock):
+    broker = MemoryBroker()
+    with pytest.raises(LinkGaveUp):  # noqa: PT012 -- raised when the block exits
+        async with connected(broker, outage_timeout=50), inside("nothing", broker):
+            broker.refuse_connection()
+            broker.sever_connection()
+            await trio.sleep(100)
+
+
+async def test_a_block_reconnects_by_itself_after_a_runtime_has_left_during_an_outage(autojump_clock):
+    broker = MemoryBroker()
+    async with connected(broker):
+        async with inside("nothing", broker):
+            broker.break_connects(12)
+            broker.sever_connection()
+            await trio.sleep(5)
+        with trio.fail_after(300):
+            await broker.publisher("q").publish(b"1")
+
+
+async def test_a_run_that_returns_is_a_bug(autojump_clock):
+    class Returns(MemoryBroker):
+        async def run(self, *arguments, **options):
+            with suppress(ConnectionBroken):
+                await super().run(*arguments, **options)
+
+    with pytest.raises(RuntimeError, match="must raise ConnectionBroken"):  # noqa: PT012 -- raised when the block exits
+        async with connected(broker := Returns()):
+            broker.sever_connection()
+            await trio.sleep(5)
+
+
+@pytest.mark.parametrize("close_timeout", [5, 1])
+async def test_a_bug_in_a_slow_closing_is_raised_or_else_logged(close_timeout, autojump_clock, caplog):
+    class Faulty(MemoryBroker):
+        async def run(self, *arguments, **options):
+            try:
+                await super().run(*arguments, **options)
+            finally:
+                with trio.move_on_after(3, shield=True):
+                    await trio.sleep_forever()
+                raise ZeroDivisionError  # noqa: ASYNC120 -- the bug
+
+    broker, raised = Faulty(), False
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(USERS["connected"], broker, "a", 2)
+            await trio.sleep(1)
+            async with inside("nothing", broker, close_timeout=close_timeout):
+                await trio.sleep(5)
+    except* ZeroDivisionError:
+        raised = True
+    await trio.sleep(5)
+    assert (raised, "ZeroDivisionError" in caplog.text) == (close_timeout == 5, close_timeout == 1)
+
+
+async def test_a_handler_gives_a_broker_neither_its_context_nor_a_runtime_that_has_stopped(autojump_clock):
+    tenant, seen, stopped = ContextVar("tenant", default=None), [], trio.Event()
+
+    class Watched(MemoryBroker):
+        async def run(self, *arguments, **options):
+            seen.append(tenant.get())
+            await super().run(*arguments, **options)
+
+    broker, early, late = MemoryBroker(), Watched(), Watched()
+
+    async def later():
+        await stopped.wait()
+        keep_open(late)
+
+    async def handle(_delivery):
+        tenant.set("first")
+        keep_open(early)
+        nursery.start_soon(later)
+        await early.until_up()
+
+    broker.fill("q", [b"1"])
+    async with trio.open_nursery() as nursery:
+        async with open_runtime(Subscription(broker.queue("q"), handle)) as running:
+            await running.wait_for("q", acked=1)
+        stopped.set()
+    assert (seen, late.is_open) == ([None], False)
+
+
+def test_ctrl_c_interrupts_a_blocking_call_of_the_transport():
+    class Blocking(MemoryBroker):
+        async def run(self, *_arguments, **_options):
+            signal.getsignal(signal.SIGINT)(signal.SIGINT, inspect.currentframe())
+            pytest.fail("it went on")
+
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            trio.run(USERS["connected"], Blocking(), "q", 1)
+    finally:
+        signal.signal(signal.SIGINT, previous)

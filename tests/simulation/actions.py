@@ -242,7 +242,7 @@ async def watch(world: World, step: Any) -> None:
 
 @action(1, process=PROCESSES, seconds=(math.inf, 0, 2, 100))
 async def hold(world: World, step: Any) -> None:
-    """Keep the broker open, as a program that also publishes does. It exits if that fails."""
+    """Keep the broker open around any runtimes, as an `App` does. The process exits if that fails while none runs."""
     process = await world.process(step.process)
 
     async def run() -> None:
@@ -251,6 +251,9 @@ async def hold(world: World, step: Any) -> None:
                 async with connected(process.broker):
                     await trio.sleep(step.seconds)
             except* (LinkError, LinkGaveUp):
+                inside = [each for each in world.workers if each.process is process and each.live]
+                running = [each.name for each in inside if each.runtime.health().state == "running"]
+                assert process.broker.crashed or not running, f"connected() gave up around {running}"
                 if not process.broker.crashed:
                     world.crash(process)
 
