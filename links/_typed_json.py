@@ -106,7 +106,7 @@ def encoder_for(model: object, decode: _Decode) -> _Dump:
 
     def encode(message: object) -> bytes:
         if not isinstance(message, required):
-            raise TypeError(f"the message must be a {_name(model)}, not a {_name(type(message))}")
+            raise TypeError(f"the message must be of type {_name(model)}, not {_name(type(message))}")
         try:
             body = _write(message, dump)
             _compare(message, _read(body, decode))

@@ -1,5 +1,8 @@
 """The application object."""
 
+# ruff: noqa: SLF001 -- the functions below the class are its interface to the command
+# pyright: reportPrivateUsage=false
+
 from __future__ import annotations
 
 import inspect
@@ -22,6 +25,7 @@ from actors._event_loops import current_loop
 from actors.runtime import Instrument, Runtime
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription, BatchSubscription, Subscription
+from actors.supervision.stored_delay_relay import relay_subscriptions
 from links._job import Job
 from links.abc import Broker
 from links.errors import NotConnected
@@ -33,6 +37,7 @@ from settlement.outcomes import Duration
 S = TypeVar("S")
 T = TypeVar("T")
 V = TypeVar("V")
+Lifespan: TypeAlias = Callable[[], AbstractAsyncContextManager[T, Any]]
 OnDeadLetter: TypeAlias = (
     Callable[[Delivery[T], FailureRecord], object] | Callable[[Delivery[T], FailureRecord, S], object]
 )
@@ -80,7 +85,7 @@ class App(Generic[S]):
         self: App[V],
         broker: Broker,
         *,
-        lifespan: Callable[[], AbstractAsyncContextManager[V, Any]],
+        lifespan: Lifespan[V],
         loop: Loop = "trio",
         on_dead_letter: OnDeadLetter[Any, V] | None = None,
         **options: Unpack[RuntimeOptions],
@@ -89,7 +94,7 @@ class App(Generic[S]):
         self,
         broker: Broker,
         *,
-        lifespan: Callable[[], AbstractAsyncContextManager[Any, Any]] | None = None,
+        lifespan: Lifespan[Any] | None = None,
         loop: Loop = "trio",
         on_dead_letter: Callable[..., object] | None = None,
         **options: Unpack[RuntimeOptions],
@@ -97,16 +102,7 @@ class App(Generic[S]):
         _check_broker(broker)
         if loop not in ("trio", "asyncio"):
             raise ValueError(f"loop must be 'trio' or 'asyncio', not {loop!r}")
-        if lifespan is not None and (
-            not callable(lifespan)
-            or isinstance(lifespan, AbstractAsyncContextManager)
-            or inspect.isasyncgenfunction(lifespan)
-            or sync_call_problem(lifespan)
-        ):
-            raise TypeError(
-                "lifespan must be a function without arguments that returns an async context manager, such as "
-                "httpx.AsyncClient or one decorated with @contextlib.asynccontextmanager"
-            )
+        _check_lifespan(lifespan)
         if unknown := sorted(options.keys() - RuntimeOptions.__annotations__.keys()):
             raise TypeError(f"App() has no option {', '.join(unknown)}; pass those of a job to handle()")
         self.broker = broker
@@ -156,8 +152,9 @@ class App(Generic[S]):
             job: The job.
             **options: Those of `Subscription`, such as `concurrency` and `within`, or with `size` those of
                 `BatchSubscription`. Also those of `Policy`, such as `max_attempts`, either directly or as `policy=`;
-                the ones that you leave out keep their safe values. `on_dead_letter` runs as the handler does, and gets
-                the value of the lifespan if it has a third parameter.
+                the ones that you leave out keep their safe values, and only the direct `record_failure=False` turns
+                causes off. `on_dead_letter` runs as the handler does, and gets the value of the lifespan if it has a
+                third parameter.
 
         Returns:
             The decorator.
@@ -179,7 +176,7 @@ class App(Generic[S]):
                 raise ValueError(f"job {job.name!r} is already handled by {first}; declare a job for each handler")
             declared = DeclaredHandler(job, function, on_dead_letter, options)
             check_annotation(job, function, batches="size" in options)
-            declared.build(Placement(self.broker), self._loop, self._lifespan)  # to raise its errors now
+            self._built(declared, Placement(self.broker))  # to raise its errors now
             self._jobs[job.name], self._handlers[job.name] = job, declared
             return function
 
@@ -228,8 +225,8 @@ class App(Generic[S]):
         """Add subscriptions and schedules that you have built yourself, or jobs that this app only publishes.
 
         Args:
-            *items: Subscriptions and schedules run as they are, with their own defaults. A job needs to be added only
-                if it has a broker of its own, which the app then opens.
+            *items: Subscriptions and schedules run as they are, with their own defaults. Adding a job makes `create`
+                cover it, and opens its broker if it has one of its own.
 
         Raises:
             TypeError: An item is none of these.
@@ -243,6 +240,29 @@ class App(Generic[S]):
                 self._check_job(item)
                 Placement(self.broker).queue(item)  # to raise its errors now
                 self._jobs[item.name] = item
+
+    def subscription(self, job: Job[T]) -> AnySubscription:
+        """Build the subscription that the app runs for a job, for `actors.admin.DeadLetters` and `check`.
+
+        Args:
+            job: A job that has a handler in this app.
+
+        Returns:
+            A subscription for tools. Run the app instead of it, because its handler gets nothing from the lifespan.
+
+        Raises:
+            KeyError: The job has no handler.
+        """
+        _check_is_job(job)
+        if job.name not in self._handlers:
+            raise KeyError(f"job {job.name!r} has no handler in this app; available: {', '.join(self._handlers)}")
+        return self._built(self._handlers[job.name], Placement(self.broker))
+
+    def _built(
+        self, declared: DeclaredHandler, placement: Placement, service: Service | None = None
+    ) -> AnySubscription:
+        value = None if self._lifespan is None else lambda: None if service is None else service.value
+        return declared.build(placement, self._loop, value)
 
     def _check_job(self, job: Job[Any]) -> None:
         self._check_closed()
@@ -268,7 +288,8 @@ class App(Generic[S]):
     ) -> Coroutine[Any, Any, bool]:
         """Publish a job and wait for the broker to confirm it. Await the result, while the app is open.
 
-        If the broker is reconnecting, the call waits for it. A handler in a thread calls this through
+        If the broker is reconnecting, the call waits for it, so use `trio.fail_after` or `asyncio.timeout` where that
+        must not take long. A handler in a thread calls this through
         `trio.from_thread.run`. To publish in a database transaction of your own, use `links.sql.insert`.
 
         Args:
@@ -327,14 +348,24 @@ class App(Generic[S]):
 
     @overload
     def open(
-        self, *, consume: Literal[True] = True, create: bool = False, broker: Broker | None = None
+        self,
+        *,
+        consume: Literal[True] = True,
+        create: bool = False,
+        broker: Broker | None = None,
+        lifespan: Lifespan[S] | None = None,
     ) -> AbstractAsyncContextManager[Runtime, None]: ...
     @overload
     def open(
-        self, *, consume: bool, create: bool = False, broker: Broker | None = None
+        self, *, consume: bool, create: bool = False, broker: Broker | None = None, lifespan: Lifespan[S] | None = None
     ) -> AbstractAsyncContextManager[Runtime | None, None]: ...
     def open(
-        self, *, consume: bool = True, create: bool = False, broker: Broker | None = None
+        self,
+        *,
+        consume: bool = True,
+        create: bool = False,
+        broker: Broker | None = None,
+        lifespan: Lifespan[S] | None = None,
     ) -> AbstractAsyncContextManager[Runtime | None, Any]:
         """Run the app in the background of an `async with` block. Leaving the block normally drains it.
 
@@ -346,6 +377,7 @@ class App(Generic[S]):
                 under either event loop.
             create: Whether to first create the missing tables, queues and topics, as `trio-settlement create` does.
             broker: A broker to use in place of the app's, such as one on a test's database.
+            lifespan: A lifespan to use in place of the app's, such as one that yields a test's client.
 
         Returns:
             An async context manager that yields the running `Runtime`, or None if the app only publishes.
@@ -360,15 +392,18 @@ class App(Generic[S]):
         """
         if broker is not None:
             _check_broker(broker)
-        return self._opened(Placement(broker or self.broker), consume=consume, create=create)
+        return self._opened(Placement(broker or self.broker), lifespan, consume=consume, create=create)
 
     @asynccontextmanager
-    async def in_memory(self) -> AsyncGenerator[AppTest, None]:
+    async def in_memory(self, *, lifespan: Lifespan[S] | None = None) -> AsyncGenerator[AppTest, None]:
         """Run the app's lifespan and handlers on a new `MemoryBroker` during an `async with` block, for a test.
 
         `publish` then reaches that broker. Schedules, added subscriptions, `rate` and `breaker` are left out, and
-        the order of a key is not kept across retries. To test a handler that uses `links.sql.transaction`, pass a SQL
-        broker to `open` instead.
+        the order of a key is not kept across retries. To test code that uses `links.sql.insert` or `transaction`, pass
+        a SQL broker to `open` instead.
+
+        Args:
+            lifespan: A lifespan to use in place of the app's, such as one that yields a test's client.
 
         Yields:
             An object with the methods `finished`, `dead` and `waiting`.
@@ -377,17 +412,19 @@ class App(Generic[S]):
             As for `open`.
         """
         placement = Placement(import_module("links.memory").MemoryBroker(), in_memory=True)  # only tests need it
-        service = self._service(placement)
+        service = self._service(placement, lifespan)
         async with service.open():
             yield AppTest(cast("Runtime", service.runtime), placement.broker, service.call)
 
     @asynccontextmanager
-    async def _opened(self, placement: Placement, *, consume: bool, create: bool) -> AsyncGenerator[Runtime | None]:
-        service = self._service(placement, consume=consume)
+    async def _opened(
+        self, placement: Placement, lifespan: Lifespan[S] | None, *, consume: bool, create: bool
+    ) -> AsyncGenerator[Runtime | None]:
+        service = self._service(placement, lifespan, consume=consume)
         if create:
             from actors.admin._creating import create_all  # noqa: PLC0415 -- importing the tools takes time
 
-            await _under_trio(partial(create_all, *self._parts(placement, service)))
+            await _under_trio(partial(create_all, *everything_of(self, placement)))
         async with service.open():
             yield service.runtime
 
@@ -400,18 +437,22 @@ class App(Generic[S]):
         finally:
             self._open = None
 
-    def _parts(self, placement: Placement, service: Service) -> tuple[list[AnySubscription], list[Schedule]]:
-        value = None if self._lifespan is None else lambda: service.value
-        subscriptions = [each.build(placement, self._loop, value) for each in self._handlers.values()]
+    def _parts(self, placement: Placement, service: Service | None) -> tuple[list[AnySubscription], list[Schedule]]:
+        subscriptions = [self._built(each, placement, service) for each in self._handlers.values()]
         if placement.in_memory:
             return subscriptions, []
         subscriptions += [each for each in self._added if not isinstance(each, Schedule)]
         schedules = [each.build(placement) for each in self._schedules.values()]
         return subscriptions, schedules + [each for each in self._added if isinstance(each, Schedule)]
 
-    def _service(self, placement: Placement, *, consume: bool = True, **overrides: Any) -> Service:
+    def _service(
+        self, placement: Placement, lifespan: Lifespan[S] | None = None, *, consume: bool = True, **overrides: Any
+    ) -> Service:
         options = {**self._options, **overrides}
-        service = Service(self._loop, self._lifespan or nullcontext, options, partial(self._publishing_to, placement))
+        _check_lifespan(lifespan)
+        service = Service(
+            self._loop, lifespan or self._lifespan or nullcontext, options, partial(self._publishing_to, placement)
+        )
         brokers = [placement.broker, *(placement.queue(job).publisher.broker for job in self._jobs.values())]
         if consume:
             subscriptions, schedules = self._parts(placement, service)
@@ -427,7 +468,16 @@ class App(Generic[S]):
 
 def service_of(app: App[Any], **overrides: Any) -> Service:
     """Internal. Build what the app runs, with other options for its runtime. This does no I/O."""
-    return app._service(Placement(app.broker), **overrides)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+    return app._service(Placement(app.broker), **overrides)
+
+
+def everything_of(app: App[Any], placement: Placement | None = None) -> tuple[list[AnySubscription], list[Schedule]]:
+    """Internal. Build what `create` covers: what the app runs, and a subscription for each job that has no handler."""
+    placement = placement or Placement(app.broker)
+    subscriptions, schedules = app._parts(placement, None)
+    others = [DeclaredHandler(job, id, None, {}) for name, job in app._jobs.items() if name not in app._handlers]
+    subscriptions += [each.build(placement, "trio", None) for each in others]
+    return [*subscriptions, *relay_subscriptions(subscriptions)], schedules
 
 
 async def _under_trio(function: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -442,6 +492,19 @@ async def _under_trio(function: Callable[[], Coroutine[Any, Any, None]]) -> None
 def _check_broker(broker: object) -> None:
     if not isinstance(broker, Broker):  # it could be a URL with a password
         raise TypeError(f"broker must be a broker, such as SqlBroker(url), not a {type(broker).__name__}")
+
+
+def _check_lifespan(lifespan: object) -> None:
+    if lifespan is not None and (
+        not callable(lifespan)
+        or isinstance(lifespan, AbstractAsyncContextManager)
+        or inspect.isasyncgenfunction(lifespan)
+        or sync_call_problem(lifespan)
+    ):
+        raise TypeError(
+            "lifespan must be a function without arguments that returns an async context manager, such as "
+            "httpx.AsyncClient or one decorated with @contextlib.asynccontextmanager"
+        )
 
 
 def _check_is_job(job: object) -> None:

@@ -96,13 +96,10 @@ class DeclaredHandler:
 
 
 def _chosen(policy: Policy) -> dict[str, Any]:
-    """Return the options that a policy sets. One without a dead-letter destination has not chosen `record_failure`."""
+    """Return the options of a policy that differ from the defaults of the lower level."""
     if not isinstance(policy, Policy):
         raise TypeError(f"policy must be a Policy, not {policy!r}")
-    chosen = {name: value for name in _POLICY_OPTIONS if (value := getattr(policy, name)) is not None}
-    if policy.dead_letter is None:
-        del chosen["record_failure"]
-    return chosen
+    return {name: value for name in _POLICY_OPTIONS if (value := getattr(policy, name)) != getattr(Policy(), name)}
 
 
 @attrs.frozen

@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 class AppTest:
-    """An application that runs on a `MemoryBroker`.
+    """An application that runs on a `MemoryBroker`. `App.in_memory` yields one.
 
     Attributes:
         runtime: Its runtime, with a subscription named after each job.

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription
-from actors.supervision.stored_delay_relay import relay_subscriptions
 from links.abc import Creation, Publisher, Resource, resources_of
 
 
@@ -29,7 +28,7 @@ def creations_of(subscriptions: Iterable[AnySubscription], schedules: Iterable[S
     return [*found.values()]
 
 
-async def create_all(subscriptions: Sequence[AnySubscription], schedules: Iterable[Schedule]) -> None:
+async def create_all(subscriptions: Iterable[AnySubscription], schedules: Iterable[Schedule]) -> None:
     """Create what is missing. Raises as `Creation.run` does. Cancellation: some things may have been created."""
-    for _, creation in creations_of([*subscriptions, *relay_subscriptions(subscriptions)], schedules):
+    for _, creation in creations_of(subscriptions, schedules):
         await creation.run()

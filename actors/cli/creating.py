@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 import trio
 
+from actors._app.app import App, everything_of
 from actors.admin._creating import creations_of
 from actors.cli.application import Application, runtime_of, with_application
 from actors.cli.terminal import BROKER, INCOMPLETE, Terminal
@@ -20,8 +21,11 @@ def create(terminal: Terminal, application: Application, *, dry_run: bool) -> in
 
     Those that exist are neither changed nor checked.
     """
-    runtime = runtime_of(application)
-    needed = creations_of(runtime.subscriptions, runtime.schedules)
+    if isinstance(application, App):
+        needed = creations_of(*everything_of(application))
+    else:
+        runtime = runtime_of(application)
+        needed = creations_of(runtime.subscriptions, runtime.schedules)
     if not needed:
         terminal.note("info", "there is nothing to create on the application's brokers")
     return max((_create(terminal, user, creation, dry_run=dry_run) for user, creation in needed), default=0)

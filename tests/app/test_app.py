@@ -5,7 +5,7 @@ import functools
 import logging
 import sqlite3
 import threading
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, nullcontext
 from dataclasses import dataclass
 from datetime import date
 
@@ -13,6 +13,7 @@ import pytest
 import trio
 
 from actors import App, Job, Subscription
+from actors.admin import DeadLetters
 from links.errors import LinkRefused, NotConnected
 from links.memory import MemoryBroker
 from links.sql import SqlBroker, Table, transaction
@@ -74,6 +75,24 @@ async def test_a_test_of_a_job_that_never_ends_names_it(autojump_clock):
         await app.publish(DIGESTS, Digest(date.min))
         with pytest.raises(TimeoutError, match="jobs of digests had not finished after 30 s"):
             await test.finished()
+
+
+async def test_a_test_can_replace_the_lifespan():
+    app, sent = App(unreachable(), lifespan=lambda: pytest.fail("entered")), []
+    app.handle(EMAILS)(lambda delivery, outbox: outbox.append(delivery.message))
+    async with app.in_memory(lifespan=lambda: nullcontext(sent)) as test:
+        await app.publish(EMAILS, ADA)
+        await test.finished()
+    assert sent == [ADA]
+
+
+async def test_the_tools_take_the_subscription_of_a_job():
+    app = App(MemoryBroker())
+    app.handle(EMAILS)(forever)
+    app.broker.fill("emails.dead", [EMAILS.encode(ADA)])
+    assert (await DeadLetters(app.subscription(EMAILS)).replay()).done == len(app.broker.ready("emails")) == 1
+    with pytest.raises(KeyError, match="available: emails"):
+        app.subscription(DIGESTS)
 
 
 async def forever(_delivery):
@@ -207,6 +226,7 @@ async def test_a_task_in_the_nursery_of_the_lifespan_runs_beside_the_handlers():
 def test_an_app_creates_its_tables_and_can_publish_without_consuming_under_either_loop(loop, tmp_path):
     app, handled = App(SqlBroker(tmp_path / "jobs.db"), lifespan=lambda: pytest.fail("entered")), []
     app.handle(DIGESTS)(handled.append)
+    app.add(EMAILS)
 
     @loop.run
     async def _():
@@ -215,6 +235,7 @@ def test_an_app_creates_its_tables_and_can_publish_without_consuming_under_eithe
                 pass
         async with app.open(consume=False, create=True) as runtime:
             assert runtime is None
+            await app.publish(EMAILS, ADA)
             assert [await app.publish(DIGESTS, Digest(date.min), unique_key="one") for _ in "ab"] == [True, False]
 
     with closing(sqlite3.connect(tmp_path / "jobs.db")) as connection:
@@ -273,7 +294,7 @@ async def test_schedules_other_brokers_and_plain_subscriptions_run_in_the_app(au
         ({"max_attempts": 9}, {"max_attempts": 9}),
         ({"policy": Policy(max_attempts=9)}, {"max_attempts": 9}),
         ({"policy": Policy(on_error=Drop()), "record_failure": False}, {"on_error": Drop(), "record_failure": False}),
-        ({"policy": Policy(dead_letter="mine")}, {"dead_letter": "mine", "record_failure": False}),
+        ({"policy": Policy(dead_letter="mine")}, {"dead_letter": "mine"}),
         ({"failures": {KeyError: DeadLetter()}}, {"failures": {KeyError: DeadLetter()}}),
     ],
 )
@@ -309,7 +330,7 @@ MISTAKES = {
     "uses ordered, which MemoryBroker": lambda app: app.handle(Job("a", Email, ordered=True))(for_one),
     "uses table, which MemoryBroker": lambda app: app.add(Job("a", Email, table=Table.standard("a"))),
     r"Job\(…, unique_key=True\)": lambda app: app.schedule(EMAILS, 60, ADA),
-    "must be a Digest": lambda app: app.schedule(DIGESTS, 60, ADA),
+    "must be of type Digest": lambda app: app.schedule(DIGESTS, 60, ADA),
     "function of the tick": lambda app: app.schedule(DIGESTS, 60, lambda: Digest(date.min)),
     "two schedules": lambda app: [app.schedule(DIGESTS, 60, Digest(date.min)) for _ in "ab"],
     "name of a job": lambda _: Job("orders.created", Email),
@@ -341,7 +362,7 @@ def test_a_mistake_in_a_publish_is_refused_before_anything_is_written(loop):
                 pass
         async with app.open(consume=False):
             for error, text, job, message, options in [
-                (TypeError, "must be a", EMAILS, Digest(date.min), {}),
+                (TypeError, "must be of type", EMAILS, Digest(date.min), {}),
                 (TypeError, "to", EMAILS, Email(5), {}),
                 (ValueError, "priority=True", EMAILS, ADA, {"priority": 1}),
                 (ValueError, "unique_key=True", EMAILS, ADA, {"unique_key": "a"}),
