@@ -9,6 +9,7 @@ from hashlib import sha256
 from typing import Any, Final
 
 from links.abc import Depth, Publisher, QueueAdmin, Received, log
+from links.amqp._jobs import JobSource
 from links.amqp.addresses import Queue, Raw, Topic, is_qualified
 from links.amqp.advice import CopyNeed
 from links.amqp.artemis import ArtemisQueue, artemis_management
@@ -96,7 +97,7 @@ class AmqpAdmin(QueueAdmin):
         """
         info, broker = await self._info(), self._broker
         self._source.review(info, subscription, policy)
-        if broker.durable is None:
+        if broker.durable is None and not isinstance(self._source, JobSource):  # a job's messages are durable
             await broker.durability_check.check(broker.connection, self._source.address)
         if (queue := await self._artemis_queue()) and self._lacks_address(queue):
             log.warning(

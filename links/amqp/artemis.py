@@ -42,6 +42,7 @@ class ArtemisQueue:
         added: How many it has received since the broker started.
         consumers: How many consumers it has.
         ring_size: The number of messages beyond which it discards the oldest, or -1.
+        last_value: Whether a message replaces an earlier one that has the same last-value key.
     """
 
     name: str
@@ -52,6 +53,7 @@ class ArtemisQueue:
     added: int
     consumers: int
     ring_size: int
+    last_value: bool = attrs.field(default=False, kw_only=True)
 
 
 @asynccontextmanager
@@ -109,7 +111,10 @@ class ArtemisManagement:
             condition = json.dumps({"field": field, "operation": "EQUALS", "value": value})
             rows = json.loads(await self.call("broker", "listQueues", condition, 1, 2))["data"]
             if len(rows) == 1 and rows[0][field] == value:
-                return ArtemisQueue(rows[0]["name"], rows[0]["address"], *(int(rows[0][each]) for each in _FIGURES))
+                row = rows[0]
+                figures = (int(row[each]) for each in _FIGURES)
+                last_value = bool(row.get("lastValueKey")) or str(row.get("lastValue")).lower() == "true"
+                return ArtemisQueue(row["name"], row["address"], *figures, last_value=last_value)
         return None
 
     async def settings(self, address: str) -> dict[str, Any]:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
-from links.abc import Publisher, QueueAdmin, Source
+from links.abc import Creation, JobQueue, Publisher, QueueAdmin, Source
+from links.amqp._creating import creations
+from links.amqp._jobs import JobPublisher, JobSource
 from links.amqp.addresses import Address, Queue, Raw, Topic
 from links.amqp.admin import AmqpAdmin
 from links.amqp.base_broker import BaseBroker
@@ -16,6 +18,7 @@ from links.amqp.rabbitmq import Peer
 from links.amqp.source import DEFAULT_DELAYS, AmqpSource
 from settlement.amqp import AT_LEAST_ONCE, Delays, Settle
 from settlement.delays import Hold
+from settlement.policy import Policy
 
 __all__ = ["AmqpBroker"]
 
@@ -144,6 +147,17 @@ class AmqpBroker(BaseBroker):
         if isinstance(queue, AmqpPublisher) and (name := queue.address.queue(Peer("RabbitMQ"))):
             queue = self.queue(name, delays=Hold(1))  # the other kinds warn about retries
         return AmqpAdmin(self, queue) if isinstance(queue, AmqpSource) else super().admin(queue)
+
+    def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:
+        """Carry a job in durable messages, with delays that suit the broker; see `links.abc.Broker.job_queue`."""
+        source = source or self.queue(name)
+        if not isinstance(source, AmqpSource):
+            return super().job_queue(name, source, **options)
+        return JobQueue(JobSource(source), JobPublisher(self, source.address), f"{name}.dead")
+
+    def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:
+        """List a queue, after its dead-letter queue; see `links.abc.Broker.creations`."""
+        return creations(self, queue, policy)
 
     def publisher(self, to: str | Address) -> AmqpPublisher:
         """Create a publisher. This does no I/O.

@@ -15,7 +15,7 @@ from links.amqp.artemis import ArtemisQueue, artemis_management
 from links.amqp.connection import AmqpConnection
 from links.amqp.rabbitmq import QueueInfo
 
-__all__ = ["ArtemisCapacity", "RabbitCapacity"]
+__all__ = ["ArtemisCapacity", "RabbitCapacity", "drops_head"]
 
 _OVERHEAD: Final = 64
 """The bytes that RabbitMQ may count beyond the encoded message and its routing key."""
@@ -41,6 +41,12 @@ def _fitting(sizes: Sequence[int], info: QueueInfo, used: float, held: int) -> i
     return bisect_right(list(accumulate(sizes)), usable - used)
 
 
+def drops_head(info: QueueInfo) -> bool:
+    """Return whether a RabbitMQ queue discards its oldest messages at a limit that can be read."""
+    limits = (info.arguments.get(name) for name in ("x-max-length", "x-max-length-bytes"))
+    return info.arguments.get("x-overflow") != "reject-publish" and any(_usable(each, 0) < math.inf for each in limits)
+
+
 class RabbitCapacity:
     """Follows a RabbitMQ queue through one replay. The methods are those of `QueueAdmin`, and only read."""
 
@@ -58,10 +64,7 @@ class RabbitCapacity:
     @property
     def bounded(self) -> bool:
         """Whether the queue discards messages at a limit that can be read."""
-        limits = (self._info.arguments.get(name) for name in ("x-max-length", "x-max-length-bytes"))
-        return self._info.arguments.get("x-overflow") != "reject-publish" and any(
-            _usable(each, 0) < math.inf for each in limits
-        )
+        return drops_head(self._info)
 
     async def room(self, count: int, sizes: Iterable[int], max_size: int | None) -> int:
         """Apply `x-max-length` and `x-max-length-bytes`. `sizes` is read only for the latter."""
@@ -112,6 +115,11 @@ class ArtemisCapacity:
     def bounded(self) -> bool:
         """Whether the queue discards messages at a limit."""
         return self._queue.ring_size >= 0 or self._drops
+
+    @property
+    def takes_copies(self) -> bool:
+        """Whether the queue always takes a retry copy, and discards no other message for it."""
+        return not (self.bounded or self._stops or self._queue.last_value)
 
     @classmethod
     async def of(cls, connection: AmqpConnection, name: str) -> ArtemisCapacity:

@@ -3,6 +3,7 @@
 Link credit mirrors the subscription's free in-flight slots. `receive` tops the credit up to its limit, and `settle`
 grants one credit per delivery, written after the disposition. The broker therefore never sees more unsettled deliveries
 than the limit, even while dispositions are buffered. With `AT_MOST_ONCE`, credit is granted when the handler finishes.
+If `prefetch` is set, the credit stops at that many unsettled deliveries.
 
 Once `settle` returns, cancellation does not stop its dispositions from being written. Closing the link is shielded and
 has a timeout, and the broker then requeues unsettled deliveries.
@@ -98,7 +99,8 @@ class AmqpLink(Link[bytes]):
         receiver = self._receiver
         self._check()
         await trio.lowlevel.checkpoint_if_cancelled()  # do not grant credit just before closing
-        if not self._stopped and (shortfall := limit - receiver.outstanding) > 0:
+        wanted = limit if self.prefetch is None else min(limit, self.prefetch - len(self._in_flight))
+        if not self._stopped and (shortfall := wanted - receiver.outstanding) > 0:
             receiver.grant(shortfall)
         arrivals = await receiver.receive(limit)
         self._check()

@@ -235,7 +235,7 @@ class Management:
         await self._request(context, "POST", "/bindings", body, hint="declare both first, or correct their names")
 
     async def _get(self, name: str) -> Mapping[str, object]:
-        hint = "declare it, or correct its name or the virtual host"
+        hint = "declare it with `trio-settlement create`, or correct its name or the virtual host"
         return await self._request(f"queue {name!r}", "GET", _path(name), hint=hint)
 
     async def _request(

@@ -95,23 +95,30 @@ class AmqpSource(Source[bytes]):
         self.held = delays.max_held if isinstance(delays, Hold) else None
         self._address = address
         self._credit = None if credit is None else positive("credit", credit)
-        self._delays = delays
         self._counted_by_broker = count == "broker"
-        if isinstance(delays, Stored):
-            delays = self._set_up_store(delays.queue)
-        to: str | Destination = address.name
-        if isinstance(delays, Scheduled):
-            to = AmqpPublisher(broker, address, annotation=delays.annotation)
-        elif not isinstance(address, Queue):
-            to = AmqpPublisher(broker, address)
-        self._facts = Facts(to, delays, settle, broker.retry_header)
-        uses_copies = isinstance(delays, Copies | Scheduled | Stored) and not self.at_most_once
-        self._uncounted = attrs.evolve(self._facts, delays=Hold(1)) if uses_copies else None
+        self._settle = settle
+        self._use(delays)
         self._warnings: set[str] = set()
         self._lookup_failed = False
 
     def __repr__(self) -> str:
         return f"<AmqpSource {self.name!r} on {self.broker.name}>"
+
+    def _use(self, delays: Delays) -> None:
+        """Set the facts with which `decide` plans this kind of delay."""
+        self._delays = delays
+        if isinstance(delays, Stored):
+            delays = self._set_up_store(delays.queue)
+        to = self._copies_to(delays.annotation if isinstance(delays, Scheduled) else None)
+        self._facts = Facts(to, delays, self._settle, self._broker.retry_header)
+        uses_copies = isinstance(delays, Copies | Scheduled | Stored) and not self.at_most_once
+        self._uncounted = attrs.evolve(self._facts, delays=Hold(1)) if uses_copies else None
+
+    def _copies_to(self, annotation: str | None) -> str | Destination:
+        """Return the destination of retry copies."""
+        if annotation is None and isinstance(self._address, Queue):
+            return self.name
+        return AmqpPublisher(self._broker, self._address, annotation=annotation)
 
     def _set_up_store(self, queue: Destination) -> Stored:
         """Set `store`, and return the `Stored` setting with which the decision table publishes to it."""
@@ -157,7 +164,7 @@ class AmqpSource(Source[bytes]):
             `credit`, or `2 * concurrency * size` by default. `Hold` adds its `max_held`.
         """
         credit = 2 * concurrency * size if self._credit is None else self._credit
-        return credit + (self._delays.max_held if isinstance(self._delays, Hold) else 0)
+        return credit + (self.held or 0)
 
     def check(self, policy: Policy) -> None:
         """Check that a policy can be used with this source.

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from links.abc import Publisher, QueueAdmin, Received, log
 from links.errors import LinkRefused
+from links.pubsub._jobs import JobSource
 from links.pubsub.base_broker import BaseBroker
 from links.pubsub.codec import ATTEMPT_HEADER
 from links.pubsub.metadata import publish_time
@@ -83,6 +84,8 @@ class PubSubAdmin(QueueAdmin):
         if settings is None:
             why = "does not exist yet, or cannot be read" if creates else "cannot be read without roles/pubsub.viewer"
             log.warning("%s: Pub/Sub subscription %r %s, so it was not checked", subscription, self.name, why)
+        elif isinstance(self._source, JobSource):
+            self._source.check_order(subscription, ordered=settings.enable_message_ordering)
         declared = policy.dead_letter_name and resource_name("topic", policy.dead_letter_name, broker.project)
         current = settings and settings.dead_letter_policy
         topic = declared or (current and current.dead_letter_topic)

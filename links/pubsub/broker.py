@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
-from links.abc import Publisher, QueueAdmin, Source
+from links.abc import Creation, JobQueue, Publisher, QueueAdmin, Source
+from links.pubsub._creating import creations
+from links.pubsub._jobs import JobSource, SubscriptionPublisher
 from links.pubsub.admin import PubSubAdmin, TopicAdmin
 from links.pubsub.base_broker import BaseBroker
 from links.pubsub.names import resource_name
 from links.pubsub.publisher import PubSubPublisher
 from links.pubsub.source import PubSubSource
 from settlement.outcomes import Duration
+from settlement.policy import Policy
 
 __all__ = ["PubSubBroker"]
 
@@ -38,6 +42,8 @@ class PubSubBroker(BaseBroker):
         ValueError: `project`, `endpoint` or `emulator` is malformed, or `emulator` is combined with `endpoint` or
             `credentials`.
     """
+
+    job_options = frozenset({"ordered"})
 
     def subscription(
         self,
@@ -91,6 +97,18 @@ class PubSubBroker(BaseBroker):
         if isinstance(queue, PubSubPublisher):
             return TopicAdmin(self, queue)
         return PubSubAdmin(self, queue) if isinstance(queue, PubSubSource) else super().admin(queue)
+
+    def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:
+        """Carry a job in a topic and a subscription of its name; see `links.abc.Broker.job_queue`."""
+        if source is None:
+            return JobQueue(JobSource(self, name, **options), self.publisher(name), f"{name}.dead")
+        if isinstance(source, PubSubSource):
+            return JobQueue(source, SubscriptionPublisher(self, source), f"{name}.dead")
+        return super().job_queue(name, source, **options)
+
+    def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:
+        """List topics and subscriptions, those for dead letters first; see `links.abc.Broker.creations`."""
+        return creations(self, queue, policy)
 
     def publisher(self, to: str) -> PubSubPublisher:
         """Create a publisher for a topic. Does no I/O.

@@ -305,7 +305,7 @@ class PubSubSource(Source[bytes]):
     ) -> SubscriptionSettings | None:
         """Create and configure resources as requested. Return the settings, or None if reading them is denied."""
         try:
-            if self._topic is not None:
+            if self._topic is not None and self.creates:
                 await create_missing(connection, self.subscription, self._topic, declared, int(self.lease or 0))
             settings = await read_settings(connection, self.subscription)
             if declared is not None and (

@@ -32,6 +32,8 @@ __all__ = [
     "DeadLetterPolicy",
     "SubscriptionSettings",
     "create_missing",
+    "create_subscription",
+    "create_topic",
     "get_resource",
     "lacks_permission",
     "lacks_subscription",
@@ -44,6 +46,7 @@ __all__ = [
 _POLICY = raw("DeadLetterPolicy")
 _ADVICE_TIMEOUT: Final = 10.0
 """Seconds to spend on finding out whether a topic has a subscription."""
+_CREATE: Final = "check the name and project ID, or create it with `trio-settlement create` or create_with_topic="
 _PAGE_SIZE: Final = 1_000
 _MAX_PAGES: Final = 1_000
 """Ends a listing that would never end. A topic has at most 10,000 subscriptions."""
@@ -108,16 +111,13 @@ async def create_missing(
 
     Raises `LinkRefused` or `LinkBroken`. Cancellation: some of them may have been created.
     """
-    policy = None if declared is None else _policy(declared)
     for each in (topic, *(() if declared is None else (declared.dead_letter,))):
-        await _get_or_create(
-            connection, GET_TOPIC, GET_TOPIC.request(topic=each), CREATE_TOPIC, CREATE_TOPIC.request(name=each)
-        )
-    await _create_subscription(connection, subscription, topic, policy, deadline)
+        await create_topic(connection, each)
+    await create_subscription(connection, subscription, topic, declared, deadline, ordered=True)
     if declared is not None and await lacks_subscription(connection, declared.dead_letter):
         name = declared.dead_letter.replace("/topics/", "/subscriptions/")
         with suppress(LinkRefused):  # the source warns instead
-            await _create_subscription(connection, name, declared.dead_letter, None, deadline)
+            await create_subscription(connection, name, declared.dead_letter, None, deadline, ordered=True)
 
 
 async def get_resource(connection: PubSubConnection, method: Method, name: str, *tolerated: str) -> Any:
@@ -134,7 +134,7 @@ async def get_resource(connection: PubSubConnection, method: Method, name: str, 
 
 
 def _read_error(name: str, failure: Failure) -> LinkRefused | LinkBroken:
-    remedies = {"PERMISSION_DENIED": "grant roles/pubsub.viewer", "NOT_FOUND": "check the name, or create it"}
+    remedies = {"PERMISSION_DENIED": "grant roles/pubsub.viewer", "NOT_FOUND": _CREATE}
     return link_error(name, failure, remedies.get(failure.code, ""))
 
 
@@ -184,15 +184,31 @@ async def lacks_subscription(connection: PubSubConnection, topic: str) -> bool:
     return False
 
 
-async def _create_subscription(
-    connection: PubSubConnection, subscription: str, topic: str, policy: object, deadline: int
+async def create_topic(connection: PubSubConnection, topic: str) -> None:
+    """Create a topic unless it exists. Raises `LinkRefused` or `LinkBroken`. Cancellation: it may have been created."""
+    get_request = GET_TOPIC.request(topic=topic)
+    await _get_or_create(connection, GET_TOPIC, get_request, CREATE_TOPIC, CREATE_TOPIC.request(name=topic))
+
+
+async def create_subscription(
+    connection: PubSubConnection,
+    subscription: str,
+    topic: str,
+    declared: DeadLetterPolicy | None,
+    deadline: int,
+    *,
+    ordered: bool,
 ) -> None:
+    """Create a subscription unless it exists.
+
+    Raises `LinkRefused` or `LinkBroken`. Cancellation: it may have been created.
+    """
     create_request = CREATE_SUBSCRIPTION.request(
         name=subscription,
         topic=topic,
         ack_deadline_seconds=deadline,
-        enable_message_ordering=True,
-        dead_letter_policy=policy,
+        enable_message_ordering=ordered,
+        dead_letter_policy=None if declared is None else _policy(declared),
         expiration_policy=raw("ExpirationPolicy")(),  # without a TTL, it never expires
     )
     get_request = GET_SUBSCRIPTION.request(subscription=subscription)
@@ -215,7 +231,7 @@ async def _get_or_create(
 
 
 def _creation_error(name: str, failure: Failure) -> LinkRefused | LinkBroken:
-    remedy = "grant roles/pubsub.editor on the project, or create the resources and remove create_with_topic="
+    remedy = "grant roles/pubsub.editor on the project, or create the resources and remove any create_with_topic="
     return link_error(name, failure, remedy if failure.code == "PERMISSION_DENIED" else "")
 
 
@@ -233,8 +249,9 @@ async def set_dead_letter_policy(connection: PubSubConnection, subscription: str
             subscription,
             error.failure,
             f"cannot set the dead-letter policy (max_attempts={declared.max_attempts}, "
-            f"dead_letter={declared.dead_letter!r}). Make sure that the topic exists and grant roles/pubsub.editor, "
-            "or configure the policy in Pub/Sub and remove both options from the Policy",
+            f"dead_letter={declared.dead_letter!r}). Make sure that the topic exists (`trio-settlement create` makes "
+            "it) and grant roles/pubsub.editor, or configure the policy in Pub/Sub and remove both options from the "
+            "Policy",
         ) from error
 
 
@@ -248,7 +265,7 @@ def link_error(name: str, failure: Failure, remedy: str = "") -> LinkRefused | L
         return LinkBroken(f"the request for {name!r} failed transiently: {failure}")
     if not remedy:
         remedy = {
-            "NOT_FOUND": "check the name and project ID, or create the subscription (create_with_topic= does that)",
+            "NOT_FOUND": _CREATE,
             "PERMISSION_DENIED": "grant roles/pubsub.subscriber on the subscription",
             "UNAUTHENTICATED": "check that the credentials are valid and have not expired",
         }.get(failure.code, "")
