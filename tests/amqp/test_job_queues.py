@@ -44,7 +44,7 @@ def url(server, name):
         yield addresses[0]
         return
     with rabbit_of(server, "quorum") as rabbit:
-        rabbit._created += [f"queues/%2F/{name}", f"queues/%2F/{name}.dead"]
+        rabbit.deletes(name, f"{name}.dead")
         yield rabbit.url
 
 

@@ -12,4 +12,6 @@ def loop(request):
     """An event loop's name, its `run`, its `Event` and its `sleep`. `@loop.run` runs the function that it decorates."""
     if request.param == "trio":
         return SimpleNamespace(name="trio", run=trio.run, Event=trio.Event, sleep=trio.sleep)
-    return SimpleNamespace(name="asyncio", run=lambda main: asyncio.run(main()), Event=asyncio.Event, sleep=asyncio.sleep)
+    return SimpleNamespace(
+        name="asyncio", run=lambda main: asyncio.run(main()), Event=asyncio.Event, sleep=asyncio.sleep
+    )

@@ -114,6 +114,10 @@ class Rabbit:
         merged = {"x-queue-type": kind or self.kind, **(arguments or {})}
         await self.put(_queue(name), {"durable": True, "arguments": merged})
 
+    def deletes(self, *names: str) -> None:
+        """Delete these queues after the test, although something else creates them."""
+        self._created += map(_queue, names)
+
     async def delete(self, name: str) -> None:
         """Delete a queue if it exists."""
         await self._request("DELETE", _queue(name))
