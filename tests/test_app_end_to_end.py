@@ -16,6 +16,7 @@ from click.testing import CliRunner
 
 from actors.admin import DeadLetters, Filter
 from actors.cli.commands import command
+from links.pubsub import EmbeddedPubSub
 from tests.servers import shared
 from tests.support.availability import skip_if_unavailable
 from tests.support.programs import ROOT
@@ -47,8 +48,6 @@ def clock():
 
 @asynccontextmanager
 async def embedded_pubsub(clock, monkeypatch):
-    from links.pubsub import EmbeddedPubSub
-
     monkeypatch.setattr("links.pubsub.embedded.service.time", clock)
     async with EmbeddedPubSub().serve() as address:
         yield f"pubsub://{address}"

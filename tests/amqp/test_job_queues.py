@@ -11,13 +11,13 @@ from actors import Subscription, connected, open_runtime
 from actors.admin import check, depth
 from links.amqp import AmqpBroker, Topic
 from links.amqp.artemis import artemis_management
-from links.errors import LinkRefused
+from links.errors import LinkRefused, PublishNotAccepted
 from settlement import Ack, Copies, DeadLetter, Drop, Hold, Policy, Retry, RetryAfter
 from tests.servers import activemq, broker_j, shared
 from tests.support.amqp_fixtures import WAIT_TIMEOUT, Handler, raw_of, take
 from tests.support.availability import skip_if_unavailable
 from tests.support.job_queues import create, job
-from tests.support.rabbitmq_fixtures import rabbit_of, version_marks
+from tests.support.rabbitmq_fixtures import rabbit_of, shapes, version_marks
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
@@ -234,6 +234,23 @@ async def test_create_leaves_an_existing_queue_as_it_is(broker, name):
         for _ in range(2):
             await create(job(broker, name, Handler())[0])
         assert (await client.queue(name), await client.count(name)) == (before, 1)
+
+
+@shapes("4.3", "quorum")
+async def test_a_created_queue_refuses_messages_at_a_limit_that_only_a_policy_sets(rabbit, name):
+    """A job cannot see that limit, and its `Native` delays would freeze a queue that drops its head."""
+    rabbit.deletes(name, f"{name}.dead")
+    await rabbit.put_policy(f"^{name}$", {"max-length": 2})
+    subscription, publisher = job(broker := AmqpBroker(rabbit.url), name, Handler())
+    await create(subscription)
+
+    async def fill():
+        for _ in range(100):  # the limit is not exact
+            await publisher.publish(b"one")
+
+    async with connected(broker):
+        with pytest.raises(PublishNotAccepted, match="rejected"):
+            await fill()
 
 
 @on("artemis", "activemq")

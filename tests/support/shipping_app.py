@@ -3,6 +3,8 @@
 It appends what happens to the file `journal` in the current directory, where the test also puts what is in stock.
 """
 
+# ruff: noqa: PLC0415 -- a worker imports only its own transport
+
 import os
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
