@@ -60,6 +60,19 @@ async def test_it(postgres_broker, postgres_connection, again):
     postgres_connection.execute("CREATE TABLE notes (); INSERT INTO jobs (body) VALUES ('new')")
     async with open_runtime(Subscription(postgres_broker.queue(table), handle)) as runtime:
         await runtime.wait_for("jobs", acked=1, within=60)
+
+def test_sqlalchemy(postgres_schema, postgres_connection):
+    import asyncio, sqlalchemy
+    from sqlalchemy.ext.asyncio import create_async_engine
+
+    async def write():
+        async with create_async_engine(postgres_schema, poolclass=sqlalchemy.NullPool).begin() as connection:
+            await connection.exec_driver_sql("INSERT INTO jobs VALUES (1)")
+
+    with sqlalchemy.create_engine(postgres_schema, poolclass=sqlalchemy.NullPool).begin() as connection:
+        connection.exec_driver_sql("CREATE TABLE jobs (own int)")
+    asyncio.run(write())
+    assert postgres_connection.execute("SELECT own FROM jobs").fetchall() == [(1,)]
 """
 
 
@@ -78,7 +91,7 @@ def test_each_test_gets_a_schema_that_hides_the_existing_tables_and_is_dropped(d
     with psycopg.connect(database, autocommit=True) as connection:
         connection.execute(Table.standard("jobs").ddl("postgresql"))
         connection.execute("INSERT INTO jobs (body) VALUES ('real')")
-        assert " 2 passed " in run_with_postgres(tmp_path, monkeypatch, database)
+        assert " 3 passed " in run_with_postgres(tmp_path, monkeypatch, database)
         assert connection.execute("SELECT body FROM jobs").fetchall() == [(b"real",)]
         assert connection.execute("SELECT nspname FROM pg_namespace WHERE nspname ~ '^test_'").fetchall() == []
 
@@ -88,7 +101,7 @@ def test_each_test_gets_a_schema_that_hides_the_existing_tables_and_is_dropped(d
 @pytest.mark.parametrize(
     ("url", "expected"),
     [
-        ("", " 2 skipped "),
+        ("", " 3 skipped "),
         ("mysql://nobody:hunter2@{}/none", "postgres_server must be a URL"),
         ("postgresql://nobody:hunter2@{}/none", 'role "nobody" does not exist'),
     ],

@@ -61,13 +61,13 @@ def postgres_server() -> str:
 
 @pytest.fixture
 def postgres_schema(postgres_server: str) -> Iterator[str]:
-    """A libpq connection string whose search path has only a new schema, which is dropped after the test."""
+    """A URL for psycopg or SQLAlchemy whose search path has only a new schema, which is dropped after the test."""
     from links.errors import LinkError
     from links.sql.postgres.scratch import scratch_schema
 
     try:
-        with scratch_schema(postgres_server, f"test_{uuid.uuid4().hex}") as conninfo:
-            yield conninfo
+        with scratch_schema(postgres_server, f"test_{uuid.uuid4().hex}") as url:
+            yield url
     except (LinkError, ValueError) as error:
         problem = str(error)
     else:

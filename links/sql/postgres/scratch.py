@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+import re
+from collections.abc import Generator, Mapping
 from contextlib import contextmanager
+from urllib.parse import quote
 
 import psycopg
-from psycopg.conninfo import make_conninfo
+from psycopg.conninfo import conninfo_to_dict
 
 from links.errors import OperationFailed
 from links.sql.postgres.errors import connect_error
@@ -16,7 +18,7 @@ from links.sql.urls import dialect_name, url_text
 
 @contextmanager
 def scratch_schema(server: object, name: str) -> Generator[str, None, None]:
-    """Create a schema with a plain name, and yield a connection string for it. Raises `ValueError` or `LinkError`.
+    """Create a schema with a plain name, and yield a URL for it. Raises `ValueError` or `LinkError`.
 
     `public` is left out of the search path, so that a test can never consume a table that the database already has.
     """
@@ -26,9 +28,21 @@ def scratch_schema(server: object, name: str) -> Generator[str, None, None]:
     options = f"{url.parameters.get('options', '')} -csearch_path={name}".lstrip()
     _run(url, f"CREATE SCHEMA {name}", "the user needs the CREATE privilege on the database")
     try:
-        yield make_conninfo(url.conninfo, options=options)
+        yield _as_url({**conninfo_to_dict(url.conninfo), "options": options})
     finally:
         _run(url, f"DROP SCHEMA {name} CASCADE", "the schema remains; close the test's connections, and drop it")
+
+
+def _as_url(parameters: Mapping[str, object]) -> str:
+    """Format a URL that libpq and SQLAlchemy read alike. They agree on unusual hosts and names only in the query."""
+    query = {name: quote(str(value), safe="") for name, value in parameters.items()}
+    user, password = query.pop("user", ""), query.pop("password", "")
+    credentials = f"{user}:{password}@" if password else f"{user}@" if user else ""
+    address = ""
+    if re.fullmatch(r"[\w.-]+", query.get("host", "")):
+        address = query.pop("host") + (f":{query.pop('port')}" if "port" in query else "")
+    database = "" if "%" in query.get("dbname", "") else query.pop("dbname", "")
+    return f"postgresql://{credentials}{address}/{database}?{'&'.join(map('='.join, query.items()))}"
 
 
 def _run(url: PostgresUrl, statement: str, remedy: str) -> None:
