@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 import trio
 
-from links.abc import Broker, Creation, JobQueue, Publisher, QueueAdmin, Source, keep_open
+from links.abc import Broker, Creation, JobQueue, Publisher, QueueAdmin, Source, keep_open, require_trio
 from links.errors import LinkRefused
 from links.sql._creations import creations
 from links.sql._jobs import choose_table, job_queue
@@ -134,6 +134,7 @@ class SqlBroker(Broker):
         Cancellation:
             Links release their rows and the connections are closed, within `close_timeout`.
         """
+        require_trio("opening a broker")
         testing = sys.modules.get("trio.testing")  # importing it would also import pytest, if that is installed
         if testing is not None and isinstance(trio.lowlevel.current_clock(), testing.MockClock):
             raise LinkRefused(
@@ -161,6 +162,7 @@ class SqlBroker(Broker):
         Cancellation:
             Each table is either created with its indexes, or not at all.
         """
+        require_trio("broker.create()")
         if not isinstance(table, OutboxTable | InboxTable):
             check_table(table)
         await create_tables(self._database.dialect, table)
@@ -372,6 +374,7 @@ class SqlBroker(Broker):
         Cancellation:
             Batches that were already committed stay deleted.
         """
+        require_trio("broker.purge()")
         table = table.queue_table if isinstance(table, OutboxTable) else table
         catalog, age = self._database.dialect.catalog, seconds("older_than", older_than)
         purge: Purge | InboxPurge

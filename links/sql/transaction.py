@@ -8,7 +8,7 @@ from typing import Any, Protocol, cast
 
 import trio
 
-from links.abc import PROBLEMS, keep_open, log, log_fields, require_trio
+from links.abc import PROBLEMS, keep_open, log, log_fields
 from links.errors import LinkBroken, OperationFailed, TransactionUsageError, Unavailable
 from links.sql.engine.database import Database
 from links.sql.engine.dialect import Dialect
@@ -97,6 +97,7 @@ async def transaction(delivery: Delivery[Any] | Sequence[Delivery[Any]]) -> Asyn
         TypeError: `delivery` is neither a delivery nor a list of them.
         ValueError: The delivery has neither a SQL queue nor an inbox, is one of a batch claimed with `RowLock` or
             `AdvisoryLock`, or is from a SQLite subscription that allows other deliveries in flight.
+        RuntimeError: The handler does not run on trio.
         TransactionUsageError: The delivery is no longer in flight, or already has an open block. Also raised at the
             end of the block if an `insert` or a `record` on the connection was not awaited.
         OperationFailed: No connection could be opened, or a SQLite database stayed locked for 10 seconds. If the
@@ -107,7 +108,11 @@ async def transaction(delivery: Delivery[Any] | Sequence[Delivery[Any]]) -> Asyn
     Cancellation:
         The block is undone. If the handler is cancelled, so are all others, and the delivery stays unsettled.
     """
-    require_trio("transaction(delivery)")
+    _require_trio(
+        "transaction(delivery)",
+        "make the handler an async function that runs on trio, or write in a transaction of your own driver and call "
+        "InboxTable.record(…) in it, so that the writes take effect once",
+    )
     since = moment()
     first, handle, current = await enter_block(delivery)
     connection = current.connection
@@ -127,6 +132,12 @@ async def transaction(delivery: Delivery[Any] | Sequence[Delivery[Any]]) -> Asyn
         raise
     finally:
         handle.owner.exit_block(current)
+
+
+def _require_trio(what: str, remedy: str) -> None:
+    """A portal, which `links.abc.require_trio` advises, cannot hold a block open."""
+    if not trio.lowlevel.in_trio_task():
+        raise RuntimeError(f"{what} requires trio, but was called outside a trio task; {remedy}")
 
 
 def _claim_of(argument: object) -> tuple[Delivery[Any], ClaimHandle, Sequence[ClaimHandle] | None]:
@@ -201,6 +212,10 @@ def check_isolation(dialect: Dialect, isolation: str | None) -> None:
 @asynccontextmanager
 async def own_transaction(database: Database, isolation: str | None) -> AsyncGenerator[SqlConnection, None]:
     """See `SqlBroker.transaction`."""
+    _require_trio(
+        "broker.transaction()",
+        "run it under trio.run(), or use a transaction of your own driver, which insert(…) accepts too",
+    )
     current, name = PooledTransaction(database.pool, isolation), database.dialect.name
     keep_open(database.broker)
     try:

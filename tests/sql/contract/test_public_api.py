@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import pydoc
 import sqlite3
 from contextlib import closing
@@ -14,6 +15,7 @@ import trio
 
 import links.sql
 from actors import connected
+from actors.testing import make_delivery
 from links.sql import OutboxTable, SqlBroker, Table
 from settlement import Delivery, OutgoingMessage
 from tests.support.sql_variants import BACKENDS, Backend, serving
@@ -64,6 +66,35 @@ def test_ddl_comments_contain_no_semicolons(dialect: str) -> None:
     comments = [line for line in script.splitlines() if "--" in line]
     assert comments
     assert not [line for line in comments if ";" in line]
+
+
+@pytest.mark.sqlite
+def test_every_call_outside_trio_names_trio_and_a_remedy(sqlite: Backend) -> None:
+    async def enter(block: Any) -> None:
+        async with block:
+            pass
+
+    broker, table = sqlite.broker(), Table.standard("jobs", unique_key=True)
+    publisher, outbox = broker.publisher(table), links.sql.Outbox(RECORDS, broker)
+    recording = outbox.register("jobs", publisher)
+    for remedy, call in [
+        ("InboxTable.record", lambda: enter(links.sql.transaction(make_delivery(b"")))),
+        ("your own driver", lambda: enter(broker.transaction())),
+        ("portal", lambda: enter(broker.connect())),
+        ("portal", broker.run),
+        ("portal", partial(broker.create, table)),
+        ("portal", partial(broker.purge, RECORDS, older_than=1)),
+        ("portal", partial(publisher.publish, b"")),
+        ("portal", partial(publisher.publish_many, [b""])),
+        ("portal", partial(publisher.publish_once, 1, b"")),
+        ("portal", partial(publisher.publish_unique, "a", b"")),
+        ("portal", partial(publisher.replace, "a", b"")),
+        ("portal", partial(publisher.cancel, "a")),
+        ("portal", partial(recording.publish, b"")),
+        ("portal", outbox.republish),
+    ]:
+        with pytest.raises(RuntimeError, match=f"requires trio.*{remedy}"):
+            asyncio.run(call())
 
 
 async def acknowledge(_: Delivery[Any]) -> None:
