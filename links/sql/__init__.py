@@ -18,7 +18,7 @@ can relay it to another transport) or record it in an `Outbox`.
 
 from links.sql.broker import SqlBroker
 from links.sql.inbox import Inbox
-from links.sql.inserting import cancel, insert, insert_statement, replace
+from links.sql.inserting import cancel, insert, insert_many, insert_statement, replace
 from links.sql.outbox import OUTBOX_ID, Outbox, OutboxPublisher
 from links.sql.publisher import SqlPublisher, forward
 from links.sql.queue import SqlQueue
@@ -46,6 +46,7 @@ __all__ = [
     "cancel",
     "forward",
     "insert",
+    "insert_many",
     "insert_statement",
     "replace",
     "transaction",

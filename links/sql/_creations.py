@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from links.abc import Creation
 from links.sql.engine.create import create_dead_letters, create_tables, require_table
@@ -32,7 +32,8 @@ def creations(database: Database, known: Sequence[Table[Any]], queue: Any, polic
         return [_queue(database, next((each for each in known if comes_with(each, queue.table.name)), queue.table))]
     if not isinstance(queue, SqlQueue):
         return []
-    table, found = queue.table, [_queue(database, queue.table)]
+    table = cast("Table[Any]", table)
+    found = [_queue(database, table)]
     to = policy.dead_letter_name if policy and moves_dead_letters(table, policy, queue.custom_events) else None
     if to is None or comes_with(table, to):
         return found

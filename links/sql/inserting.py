@@ -1,21 +1,24 @@
 """Insert, replace or cancel a message, or write an inbox record, as part of the application's transaction.
 
-A message's columns are derived from the `Table` definition alone. Only `insert_row` and `insert_record` do I/O.
+A message's columns are derived from the `Table` definition alone.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+import inspect
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from datetime import datetime
 from functools import partial
 from importlib import import_module
-from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypedDict, Unpack, overload
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypedDict, TypeVar, Unpack, overload
 
 import attrs
 
+from links._job import Job
 from links.errors import TransactionUsageError
 from links.sql._connection_types import Awaited, Blocking
-from links.sql.engine.codec import dump_headers, name_of
+from links.sql._jobs import place_of
+from links.sql.engine.codec import dump_headers, load_row, name_of
 from links.sql.engine.explicit_ids import review_insert
 from links.sql.engine.inbox_ids import MessageId, Unstorable, as_text, text_problem
 from links.sql.engine.publish import ApplicationRow, Inserter, Style, When, column_for
@@ -28,6 +31,7 @@ from links.sql.transaction import SqlConnection
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message, check_unique_key
 from settlement.outcomes import Duration, due_time
 
+T = TypeVar("T")
 Message: TypeAlias = bytes | str | Mapping[str, Any]
 """The payload or, in row mode, the values of the columns."""
 _DIALECTS: Final = {"psycopg": "postgresql", "pymysql": "mysql", "sqlite3": "sqlite"}
@@ -303,21 +307,114 @@ def check_style(style: Style) -> None:
         raise ValueError(f"style must be 'text', 'named' or 'pyformat', not {style!r}")
 
 
-class _Options(TypedDict, total=False):
+class _JobOptions(TypedDict, total=False):
     key: str | None
-    group: str | None
     delay: Duration | None
     due: datetime | None
     priority: int | None
-    notify: bool
+    notify: bool | None
 
 
-class _InsertOptions(_Options, total=False):
+class _Options(_JobOptions, total=False):
+    group: str | None
+
+
+class _JobInsertOptions(_JobOptions, total=False):
     id: Any
     once: bool
     unique_key: str | None
 
 
+class _InsertOptions(_JobInsertOptions, total=False):
+    group: str | None
+
+
+class _Destination(NamedTuple):
+    """The table and group that a call writes to, and the job that has named them, if any."""
+
+    table: Table[Any]
+    group: str | None
+    job: Job[Any] | None = None
+
+    def body(self, message: Any) -> Message:
+        """Encode a job's message. Raises `TypeError`."""
+        if self.job is None:
+            body: Message = message
+            return body
+        encoded = self.job.encode(message)
+        return encoded if self.table.payload else load_row(encoded, lambda _column: True)
+
+    def notifies(self, notify: bool | None) -> bool:
+        """Apply the default."""
+        return self.job is not None if notify is None else notify
+
+
+def _destination(to: Table[Any] | Job[Any], group: str | None, **used: bool) -> _Destination:
+    """Find the table of a job, and check that the job has the options that a call uses."""
+    if not isinstance(to, Job):
+        check_table(to)
+        to.check_group(group)
+        return _Destination(to, group)
+    if group is not None:
+        raise ValueError(f"job {to.name!r} decides its own group, so nothing was written; remove group={group!r}")
+    found = _Destination(*place_of(to), to)
+    if to.source is None and "table" not in to.options:  # otherwise, it is the table that lacks a column
+        for option, is_used in used.items():
+            if is_used and option not in to.options:
+                raise ValueError(
+                    f"job {to.name!r} has no {option}, so nothing was written; declare it with Job(…, {option}=True), "
+                    "and add that column to its tables if they exist"
+                )
+    return found
+
+
+def _named(result: Any, function: str) -> Any:
+    """Make Python's warning about a missing `await` name the function that the application has called."""
+    if inspect.iscoroutine(result):
+        result.__qualname__ = f"links.sql.{function}"
+    return result
+
+
+@overload
+def insert(
+    connection: Awaited | SqlConnection,
+    table: Job[T],
+    body: T,
+    headers: Mapping[str, bytes] = ...,
+    *,
+    return_id: Literal[False] = ...,
+    **options: Unpack[_JobInsertOptions],
+) -> Coroutine[Any, Any, bool]: ...
+@overload
+def insert(
+    connection: Awaited | SqlConnection,
+    table: Job[T],
+    body: T,
+    headers: Mapping[str, bytes] = ...,
+    *,
+    return_id: Literal[True],
+    **options: Unpack[_JobInsertOptions],
+) -> Coroutine[Any, Any, str | None]: ...
+@overload
+def insert(
+    connection: Blocking,
+    table: Job[T],
+    body: T,
+    headers: Mapping[str, bytes] = ...,
+    *,
+    return_id: Literal[False] = ...,
+    **options: Unpack[_JobInsertOptions],
+) -> bool: ...
+@overload
+def insert(
+    connection: Blocking,
+    table: Job[T],
+    body: T,
+    headers: Mapping[str, bytes] = ...,
+    *,
+    return_id: Literal[True],
+    **options: Unpack[_JobInsertOptions],
+) -> str | None: ...
 @overload
 def insert(
     connection: Awaited | SqlConnection,
@@ -327,7 +424,7 @@ def insert(
     *,
     return_id: Literal[False] = ...,
     **options: Unpack[_InsertOptions],
-) -> Awaitable[bool]: ...
+) -> Coroutine[Any, Any, bool]: ...
 @overload
 def insert(
     connection: Awaited | SqlConnection,
@@ -337,7 +434,7 @@ def insert(
     *,
     return_id: Literal[True],
     **options: Unpack[_InsertOptions],
-) -> Awaitable[str | None]: ...
+) -> Coroutine[Any, Any, str | None]: ...
 @overload
 def insert(
     connection: Blocking,
@@ -360,8 +457,8 @@ def insert(
 ) -> str | None: ...
 def insert(
     connection: Any,
-    table: Table[Any],
-    body: Message,
+    table: Table[Any] | Job[Any],
+    body: Any,
     headers: Mapping[str, bytes] = NO_HEADERS,
     *,
     key: str | None = None,
@@ -373,7 +470,7 @@ def insert(
     priority: int | None = None,
     unique_key: str | None = None,
     return_id: bool = False,
-    notify: bool = False,
+    notify: bool | None = None,
 ) -> Any:
     """Insert one message using your connection, in its current transaction.
 
@@ -400,9 +497,9 @@ def insert(
     Args:
         connection: A psycopg, PyMySQL or sqlite3 connection, a SQLAlchemy session or connection, Django's connection,
             or the connection from `transaction`. For other drivers, use `insert_statement`.
-        table: The table's definition.
-        body: `bytes`, which must be UTF-8 for a text or JSON column, as from `to_json`. Such a column also takes a
-            `str`. In row mode, a mapping from column names to values.
+        table: A `Job`, or the table's definition.
+        body: For a job, an instance of its model. Otherwise `bytes`, which must be UTF-8 for a text or JSON column, as
+            from `to_json`. Such a column also takes a `str`. In row mode, a mapping from column names to values.
         headers: The message's headers.
         key: The message's partition key.
         group: The group to publish to. Required if the table has a group column, and not allowed otherwise.
@@ -415,15 +512,17 @@ def insert(
         return_id: Whether to return the new row's id as text, as in `Delivery.id`, or None if it was skipped.
         notify: On PostgreSQL, whether the commit wakes the consumers, which otherwise find the row at their next poll.
             Transactions that notify commit one at a time, and cannot be prepared. Other databases ignore this.
+            The default is True for a job, and False for a table.
 
     Returns:
         True if the row was inserted, or False if it was skipped because of `once` or `unique_key`. With an async
         connection or session, including the one from `transaction`, you must await the result.
 
     Raises:
-        TypeError: `table` is not a `Table`, or the connection belongs to an unsupported driver.
-        ValueError: The arguments are invalid or conflict, or a session has several databases and binds the table to
-            none. Nothing was written.
+        TypeError: `table` is neither a `Table` nor a job that has one, the message does not fit the job's model, or the
+            connection belongs to an unsupported driver. Nothing was written.
+        ValueError: The arguments are invalid or conflict, the job lacks an option that they need, or a session has
+            several databases and binds the table to none. Nothing was written.
         PublishNotAccepted: The table has no column for a given value, a trigger suppressed the insert, or `sql_mode` is
             unsuitable. Nothing was written.
         Exception: The driver's or framework's error, if the statement fails. The transaction is left as it is.
@@ -431,21 +530,142 @@ def insert(
     Cancellation:
         With an async connection, the same as for any other statement on it.
     """
+    to = _destination(table, group, unique_key=unique_key is not None, priority=priority is not None)
     row = application_row(
-        table,
-        body,
+        to.table,
+        to.body(body),
         headers,
         key=key,
-        group=group,
+        group=to.group,
         when=due_time(delay, due),
         row_id=id,
         once=once,
         priority=priority,
         unique_key=unique_key,
     )
-    return insert_row(connection, row._replace(returning=name_of if return_id else None, notify=notify))
+    row = row._replace(returning=name_of if return_id else None, notify=to.notifies(notify))
+    return _named(insert_row(connection, row), "insert")
 
 
+@overload
+def insert_many(
+    connection: Awaited | SqlConnection,
+    table: Job[T],
+    messages: Iterable[T],
+    headers: Mapping[str, bytes] = ...,
+    **options: Unpack[_JobOptions],
+) -> Coroutine[Any, Any, None]: ...
+@overload
+def insert_many(
+    connection: Blocking,
+    table: Job[T],
+    messages: Iterable[T],
+    headers: Mapping[str, bytes] = ...,
+    **options: Unpack[_JobOptions],
+) -> None: ...
+@overload
+def insert_many(
+    connection: Awaited | SqlConnection,
+    table: Table[Any],
+    messages: Iterable[Message],
+    headers: Mapping[str, bytes] = ...,
+    **options: Unpack[_Options],
+) -> Coroutine[Any, Any, None]: ...
+@overload
+def insert_many(
+    connection: Blocking,
+    table: Table[Any],
+    messages: Iterable[Message],
+    headers: Mapping[str, bytes] = ...,
+    **options: Unpack[_Options],
+) -> None: ...
+def insert_many(
+    connection: Any,
+    table: Table[Any] | Job[Any],
+    messages: Iterable[Any],
+    headers: Mapping[str, bytes] = NO_HEADERS,
+    *,
+    key: str | None = None,
+    group: str | None = None,
+    delay: Duration | None = None,
+    due: datetime | None = None,
+    priority: int | None = None,
+    notify: bool | None = None,
+) -> Any:
+    """Insert many messages in one statement, using your connection, in its current transaction.
+
+    All messages are checked before any is written. They are inserted in order, and the other arguments apply to each.
+
+    Further statements are used only for what exceeds a limit: 32,767 values on PostgreSQL, 999 on SQLite, and
+    `max_allowed_packet` on MySQL and MariaDB. In row mode, a message with other columns than the one before it also
+    begins a new statement. Outside a transaction, each statement commits by itself.
+
+    Args:
+        connection: As for `insert`.
+        table: A `Job`, or the table's definition.
+        messages: Any number of what `insert` takes as `body`.
+        headers: The headers of every message.
+        key: The partition key of every message.
+        group: The group to publish to. Required if the table has a group column, and not allowed otherwise.
+        delay: How long to postpone delivery by the database's clock, as non-negative seconds or a `timedelta`.
+        due: The earliest delivery time, as a timezone-aware `datetime`. Cannot be combined with `delay`.
+        priority: Lower values are claimed first. Needs a `priority` column.
+        notify: As for `insert`.
+
+    Returns:
+        None. With an async connection or session, you must await the result.
+
+    Raises:
+        TypeError: `messages` is a single body, or a message does not fit the job's model. Nothing was written. See
+            `insert` for other errors.
+        OperationFailed: A trigger suppressed some of the rows. Roll back.
+
+    Cancellation:
+        With an async connection, the same as for any other statement on it.
+    """
+    to, when = _destination(table, group, priority=priority is not None), due_time(delay, due)
+    if isinstance(messages, bytes | bytearray | str | Mapping) or not isinstance(messages, Iterable):
+        raise TypeError("messages must be a list or another iterable, so nothing was written; use insert(…) for one")
+    rows: list[ApplicationRow] = []
+    for number, each in enumerate(messages, 1):
+        try:
+            body = to.body(each)
+            rows.append(application_row(to.table, body, headers, key=key, group=to.group, when=when, priority=priority))
+        except (TypeError, ValueError) as error:
+            error.add_note(f"This was message {number} of insert_many(…), which has written nothing.")
+            raise
+
+    def work(target: _Target) -> Any:
+        inserter: Inserter = dialect_module(target.dialect, "inserting").INSERTER
+        found = to.table.renamed(target.table)
+        moved = [row._replace(table=found) for row in rows]
+        return inserter.apply_many(target.connection, moved, notify=to.notifies(notify))
+
+    return _named(_Call(to.table.name, work, "insert_statement(…)").on(connection), "insert_many")
+
+
+@overload
+def replace(
+    connection: Awaited | SqlConnection,
+    table: Job[T],
+    unique_key: str,
+    body: T,
+    headers: Mapping[str, bytes] = ...,
+    *,
+    keep_due: bool = ...,
+    **options: Unpack[_JobOptions],
+) -> Coroutine[Any, Any, None]: ...
+@overload
+def replace(
+    connection: Blocking,
+    table: Job[T],
+    unique_key: str,
+    body: T,
+    headers: Mapping[str, bytes] = ...,
+    *,
+    keep_due: bool = ...,
+    **options: Unpack[_JobOptions],
+) -> None: ...
 @overload
 def replace(
     connection: Awaited | SqlConnection,
@@ -456,7 +676,7 @@ def replace(
     *,
     keep_due: bool = ...,
     **options: Unpack[_Options],
-) -> Awaitable[None]: ...
+) -> Coroutine[Any, Any, None]: ...
 @overload
 def replace(
     connection: Blocking,
@@ -470,9 +690,9 @@ def replace(
 ) -> None: ...
 def replace(
     connection: Any,
-    table: Table[Any],
+    table: Table[Any] | Job[Any],
     unique_key: str,
-    body: Message,
+    body: Any,
     headers: Mapping[str, bytes] = NO_HEADERS,
     *,
     key: str | None = None,
@@ -481,7 +701,7 @@ def replace(
     due: datetime | None = None,
     priority: int | None = None,
     keep_due: bool = False,
-    notify: bool = False,
+    notify: bool | None = None,
 ) -> Any:
     """Do what `SqlPublisher.replace` does, using your connection, in its current transaction.
 
@@ -489,7 +709,7 @@ def replace(
 
     Args:
         connection: As for `insert`.
-        table: The table's definition, with `unique_key` and `locked_until` columns.
+        table: A `Job` with `unique_key=True`, or a table with `unique_key` and `locked_until` columns.
         unique_key: The key, of 1 to 255 characters.
         body: As for `insert`.
         headers: The message's headers.
@@ -511,42 +731,43 @@ def replace(
         With an async connection, the same as for any other statement on it.
     """
     action = KeyAction.REPLACE_KEEPING_DUE if keep_due else KeyAction.REPLACE
+    to = _destination(table, group, unique_key=True, priority=priority is not None)
     row = application_row(
-        table,
-        body,
+        to.table,
+        to.body(body),
         headers,
         key=key,
-        group=group,
+        group=to.group,
         when=due_time(delay, due),
         priority=priority,
         unique_key=unique_key,
         action=action,
     )
-    return insert_row(connection, row._replace(notify=notify))
+    return _named(insert_row(connection, row._replace(notify=to.notifies(notify))), "replace")
 
 
 @overload
 def cancel(
     connection: Awaited | SqlConnection,
-    table: Table[Any],
+    table: Table[Any] | Job[Any],
     unique_key: str,
     *,
     group: str | None = ...,
-) -> Awaitable[bool]: ...
+) -> Coroutine[Any, Any, bool]: ...
 @overload
 def cancel(
     connection: Blocking,
-    table: Table[Any],
+    table: Table[Any] | Job[Any],
     unique_key: str,
     *,
     group: str | None = ...,
 ) -> bool: ...
-def cancel(connection: Any, table: Table[Any], unique_key: str, *, group: str | None = None) -> Any:
+def cancel(connection: Any, table: Table[Any] | Job[Any], unique_key: str, *, group: str | None = None) -> Any:
     """Do what `SqlPublisher.cancel` does, using your connection, in its current transaction.
 
     Args:
         connection: As for `insert`.
-        table: The table's definition, with `unique_key` and `locked_until` columns.
+        table: A `Job` with `unique_key=True`, or a table with `unique_key` and `locked_until` columns.
         unique_key: The key, of 1 to 255 characters.
         group: The message's group. Required if the table has a group column, and not allowed otherwise.
 
@@ -559,8 +780,9 @@ def cancel(connection: Any, table: Table[Any], unique_key: str, *, group: str | 
     Cancellation:
         With an async connection, the same as for any other statement on it.
     """
-    row = application_row(table, b"", NO_HEADERS, key=None, group=group, unique_key=unique_key, action=KeyAction.CANCEL)
-    return insert_row(connection, row)
+    to, action = _destination(table, group, unique_key=True), KeyAction.CANCEL
+    row = application_row(to.table, b"", NO_HEADERS, key=None, group=to.group, unique_key=unique_key, action=action)
+    return _named(insert_row(connection, row), "cancel")
 
 
 def insert_statement(

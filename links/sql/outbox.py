@@ -8,7 +8,7 @@ any two steps can duplicate a message but does not lose it.
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Coroutine, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Final, TypeVar, overload
@@ -160,7 +160,7 @@ class Outbox:
         headers: Mapping[str, bytes] = ...,
         *,
         key: str | None = ...,
-    ) -> Awaitable[int]: ...
+    ) -> Coroutine[Any, Any, int]: ...
     @overload
     def record(
         self,

@@ -37,6 +37,8 @@ ACCEPTED = {
         "links.sql.SqlQueue: parameter broker removed or moved",
         "links.sql.SqlQueue: new required parameter database",
     },
+    # None means False for a table, which is all that this release accepted.
+    "7aeceff": {f"links.sql.{name}: default of notify changed from False to None" for name in ("insert", "replace")},
     "3d93e6e": {
         *_PICKUP,
         # None adapts the prefetch to the handlers, up to 1000. A fixed 1000 dead-lettered healthy messages.

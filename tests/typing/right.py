@@ -14,13 +14,27 @@ import trio
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from actors import BatchSubscription, Runtime, Statistics, Subscription, open_runtime
+from actors import BatchSubscription, Job, Runtime, Statistics, Subscription, open_runtime
 from actors.events import DrainStarted, Event
 from actors.testing import make_delivery, run_once
 from links.abc import Publisher
 from links.amqp import AT_MOST_ONCE, AmqpBroker, Raw
 from links.memory import MemoryBroker
-from links.sql import Inbox, InboxTable, Lease, Outbox, OutboxTable, SqlBroker, SqlConnection, Table, forward, insert
+from links.sql import (
+    Inbox,
+    InboxTable,
+    Lease,
+    Outbox,
+    OutboxTable,
+    SqlBroker,
+    SqlConnection,
+    Table,
+    cancel,
+    forward,
+    insert,
+    insert_many,
+    replace,
+)
 from settlement import (
     Ack,
     Copies,
@@ -242,6 +256,15 @@ async def in_your_own_transaction(session: Session, awaited: AsyncSession, lite:
     assert_type(inbox.table.record(session, consumer="billing", id="a"), bool)
     assert_type(inbox.table.record(lite, consumer="billing", id=b"a"), bool)
     assert_type(await inbox.table.record(awaited, consumer="billing", id="a"), bool)
+
+
+async def jobs_in_a_transaction(session: Session, awaited: AsyncSession, job: Job[Order], message: Order) -> None:
+    assert_type(insert(session, job, message, unique_key="a"), bool)
+    assert_type(await insert(awaited, job, message, return_id=True), str | None)
+    assert_type(insert_many(session, job, [message], delay=1), None)
+    assert_type(await insert_many(awaited, Table.standard("jobs"), [b""]), None)
+    assert_type(await replace(awaited, job, "a", message), None)
+    assert_type(cancel(session, job, "a"), bool)
 
 
 async def in_a_transaction() -> None:

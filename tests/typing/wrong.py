@@ -10,12 +10,26 @@ from contextlib import nullcontext
 from typing import Any
 
 import attrs
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
 
 from actors import App, BatchSubscription, Job, Runtime, Subscription, open_runtime
 from actors.testing import make_delivery, run_once
 from links.amqp import AmqpBroker
 from links.memory import MemoryBroker
-from links.sql import Inbox, InboxTable, Outbox, OutboxTable, SqlBroker, Table, forward
+from links.sql import (
+    Inbox,
+    InboxTable,
+    Outbox,
+    OutboxTable,
+    SqlBroker,
+    Table,
+    cancel,
+    forward,
+    insert,
+    insert_many,
+    replace,
+)
 from settlement import Ack, Delivery, Drop, FailFast, Outcome, Policy, Retry, RetryAfter, Stored
 
 
@@ -204,6 +218,23 @@ Inbox(Table.standard("seen"), sql)  # wrong
 inbox.tracked(charge, consumer="billing")  # wrong
 inbox.tracked(charge, consumer="billing", id=lambda delivery: delivery.message.missing)  # wrong
 inbox.tracked(charge, consumer="billing", id=lambda delivery: delivery.message)  # wrong
+
+
+async def jobs_in_a_transaction(session: Session, awaited: AsyncSession, job: Job[Order]) -> None:
+    insert(session, job, Invoice(1))  # wrong
+    insert(session, job, b"{}")  # wrong
+    insert(session, job, Order(1), group="orders")  # wrong
+    insert(session, Table.standard("orders"), Order(1))  # wrong
+    insert_many(session, job, [Order(1), Invoice(1)])  # wrong
+    insert_many(session, job, Order(1))  # wrong
+    replace(session, job, "a", Invoice(1))  # wrong
+    await insert(awaited, job, Invoice(1))  # wrong
+    insert(awaited, job, Order(1))  # wrong
+    insert(awaited, Table.standard("orders"), b"")  # wrong
+    insert_many(awaited, job, [Order(1)])  # wrong
+    replace(awaited, job, "a", Order(1))  # wrong
+    cancel(awaited, job, "a")  # wrong
+    outbox.record(awaited, "orders", b"")  # wrong
 
 
 async def in_a_transaction() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
@@ -14,7 +15,7 @@ from typing import Any, ClassVar, Final, Literal, NamedTuple, TypeAlias, TypeVar
 from uuid import UUID
 from weakref import WeakKeyDictionary
 
-from links.errors import LinkError, PublishNotAccepted
+from links.errors import LinkError, OperationFailed, PublishNotAccepted
 from links.sql.engine.catalog import Catalog
 from links.sql.engine.codec import dump_headers, load_row
 from links.sql.engine.explicit_ids import ExplicitIds
@@ -41,6 +42,8 @@ _REJECTED: Final = Failure.BAD_ROW | Failure.SCHEMA_CHANGED
 _MAX_ROWS: Final = 1000
 """Rows per statement. More are no faster."""
 _ID_TRIES: Final = 10
+_TIME_PARAMETERS: Final = 10
+"""More than any `Inserter.time` binds on a database that limits parameters."""
 _SMALL: Final = 256_000
 """The size limit of merged messages. Beyond it, sending takes longer than a round trip."""
 
@@ -214,6 +217,8 @@ class Inserter(ABC):
     style: ClassVar[Style] = "pyformat"
     """The placeholders of that package."""
     unique_keys: ClassVar[type[UniqueKeySql]] = UniqueKeySql
+    max_parameters: ClassVar[float] = math.inf
+    """The most parameters of a statement that every supported version and driver accepts."""
 
     @staticmethod
     @abstractmethod
@@ -273,6 +278,25 @@ class Inserter(ABC):
         """
 
     @abstractmethod
+    async def completed(self, connection: Any, rows: Sequence[ApplicationRow]) -> list[ApplicationRow]:
+        """Adapt rows to the columns that their table really has. Raises `PublishNotAccepted`."""
+
+    @abstractmethod
+    async def insert_all(self, connection: Any, rows: Sequence[ApplicationRow]) -> int:
+        """Insert `completed` rows that have the same columns and times with one statement, and return the count."""
+
+    async def max_size(self, connection: Any) -> int:
+        """Return the size limit for the values of one `insert_all`."""
+        return 400_000_000  # PostgreSQL takes 1 GB, and some drivers send hexadecimal
+
+    def selecting(self, rows: Sequence[ApplicationRow], bind: Binding, value: Callable[[str, Any], str]) -> str:
+        """Return a query for `insert_all`, with the `columns` and then the `times`, which it computes only once."""
+        first = rows[0]
+        values = ", ".join(f"({', '.join(value(name, row.columns[name]) for name in first.columns)})" for row in rows)
+        times = [self.time(first.table, name, when, bind) for name, when in first.times.items()]
+        return f"SELECT {', '.join(['given.*', *times])} FROM (VALUES {values}) AS given"  # noqa: S608 -- bound
+
+    @abstractmethod
     async def execute(self, connection: Any, sql: str, values: Parameters) -> Result:
         """Run any statement in that way."""
 
@@ -287,6 +311,26 @@ class Inserter(ABC):
         """Insert, replace or cancel a row. Returns `row.result`, which is awaitable if the connection `is_async`."""
         applying = self._apply(connection, row)
         return applying if self.is_async(connection) else run_blocking(applying)
+
+    def apply_many(self, connection: Any, rows: Sequence[ApplicationRow], *, notify: bool) -> Any:
+        """Insert rows that have no unique keys. The result is awaitable if the connection `is_async`."""
+        applying = self._apply_many(connection, rows, notify=notify)
+        return applying if self.is_async(connection) else run_blocking(applying)
+
+    async def _apply_many(self, connection: Any, rows: Sequence[ApplicationRow], *, notify: bool) -> None:
+        if not rows:
+            return
+        rows = await self.completed(connection, rows)
+        for run in _runs(rows, self.max_parameters, await self.max_size(connection)):
+            if not run[0].columns:
+                await self.insert(connection, run[0])
+            elif missing := len(run) - await self.insert_all(connection, run):
+                raise OperationFailed(
+                    f"table {run[0].table.name!r}: a trigger suppressed {missing} of the rows, and others may have "
+                    "been written; roll the transaction back"
+                )
+        if notify:
+            await self.notify(connection, rows[0])
 
     async def _apply(self, connection: Any, row: ApplicationRow) -> Any:
         results: list[Any] = []
@@ -311,6 +355,26 @@ class Inserter(ABC):
             if re.search("ON CONFLICT (clause does not|specification)", str(error)):  # only for the sake of advice
                 error.add_note(no_unique_index(row.table, "has no unique index, so nothing was written", "text"))
             raise
+
+
+def _size(row: ApplicationRow) -> int:
+    """Estimate the bytes that a row's values add to a statement, before they are escaped."""
+    return sum(len(each if isinstance(each, bytes) else ascii(each)) + 32 for each in row.columns.values())
+
+
+def _runs(rows: Sequence[ApplicationRow], max_parameters: float, max_size: int) -> Iterator[list[ApplicationRow]]:
+    """Split rows into those that one statement can write. A row that has no values needs its own."""
+    run: list[ApplicationRow] = []
+    size = 0
+    for row in rows:
+        same = run and row.columns and (row.columns.keys(), row.times) == (run[0].columns.keys(), run[0].times)
+        parameters = (len(run) + 1) * len(row.columns) + _TIME_PARAMETERS * len(row.times)
+        if run and not (same and parameters <= max_parameters and size + _size(row) <= max_size):
+            yield run
+            run, size = [], 0
+        run.append(row)
+        size += _size(row)
+    yield run
 
 
 class SchemaCache:

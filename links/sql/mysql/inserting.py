@@ -128,19 +128,24 @@ def _in_session_zone(utc: str) -> str:
     return f"CONVERT_TZ({due} + INTERVAL {early} MICROSECOND, '+00:00', {_ZONE})"
 
 
-def _check_modes(cursor: Cursor, row: ApplicationRow) -> None:
+def _check_modes(cursor: Cursor, rows: Sequence[ApplicationRow]) -> None:
     """The server does the comparing, since the application decides how strings are decoded."""
-    has_mode, table = "SELECT 1 FROM DUAL WHERE INSTR(@@sql_mode, %(mode)s) > 0", row.table
+    has_mode, table = "SELECT 1 FROM DUAL WHERE INSTR(@@sql_mode, %(mode)s) > 0", rows[0].table
     if not cursor.execute(has_mode, {"mode": "STRICT_"}):
         raise PublishNotAccepted(
             f"table {table.name!r}: this session's sql_mode is not strict, so a value that does not fit would be "
             "silently truncated; add STRICT_TRANS_TABLES to sql_mode"
         )
-    if row.columns.get(table.id) == 0 and not cursor.execute(has_mode, {"mode": "NO_AUTO_VALUE_ON_ZERO"}):
+    has_zero = any(row.columns.get(table.id) == 0 for row in rows)
+    if has_zero and not cursor.execute(has_mode, {"mode": "NO_AUTO_VALUE_ON_ZERO"}):
         raise PublishNotAccepted(
             f"table {table.name!r}: this session would replace the id 0 with the next AUTO_INCREMENT value; add "
             "NO_AUTO_VALUE_ON_ZERO to sql_mode, or use another id"
         )
+
+
+def _cursor(connection: pymysql.Connection[Any] | ProxyCursor) -> closing[Any]:
+    return closing(connection if isinstance(connection, ProxyCursor) else connection.cursor(Cursor))
 
 
 def _is_duplicate(error: Exception) -> bool:
@@ -217,10 +222,30 @@ class MysqlInserter(Inserter):
             cursor.execute(sql, values)
             return result_of(cursor)
 
+    async def completed(self, connection: Any, rows: Sequence[ApplicationRow]) -> list[ApplicationRow]:
+        with _cursor(connection) as cursor:
+            _check_modes(cursor, rows)
+            return [_completed(cursor, row) for row in rows]
+
+    async def max_size(self, connection: Any) -> int:
+        """Bytes may be sent in hexadecimal, and text escaped. A statement that is too long ends the connection."""
+        return int((await self.execute(connection, "SELECT @@max_allowed_packet", {})).value) * 2 // 5
+
+    async def insert_all(self, connection: Any, rows: Sequence[ApplicationRow]) -> int:
+        """Compute the times first, because each takes several looks at the catalog."""
+        first, bind, times = rows[0], Binding("pyformat", DDL.quote), list[str]()
+        if asked := [_due(first.table, name, when, bind) for name, when in first.times.items()]:
+            (found,) = (await self.execute(connection, f"SELECT {', '.join(asked)}", bind.values)).rows
+            bind = Binding("pyformat", DDL.quote)
+            times = [bind.value(each.decode() if isinstance(each, bytes) else each) for each in found]
+        values = (", ".join([*(bind.value(row.columns[name]) for name in first.columns), *times]) for row in rows)
+        table, columns = bind.name(*split_name(first.table.name)), map(bind.name, (*first.columns, *first.times))
+        sql = f"INSERT INTO {table} ({', '.join(columns)}) VALUES ({'), ('.join(values)})"
+        return (await self.execute(connection, sql, bind.values)).rowcount
+
     async def insert(self, connection: pymysql.Connection[Any] | ProxyCursor, row: ApplicationRow) -> Any:
-        opened: Any = connection if isinstance(connection, ProxyCursor) else connection.cursor(Cursor)
-        with closing(opened) as cursor:
-            _check_modes(cursor, row)
+        with _cursor(connection) as cursor:
+            _check_modes(cursor, [row])
             try:
                 cursor.execute(*self.statement(_completed(cursor, row), "pyformat"))
             except Exception as error:

@@ -116,7 +116,7 @@ async def _completed(connection: Any, row: ApplicationRow) -> ApplicationRow:
 class PostgresInserter(Inserter):
     """PostgreSQL's inserts."""
 
-    driver = "psycopg"
+    driver, max_parameters = "psycopg", 32_767  # the limit of asyncpg, which SQLAlchemy may use
     quote, time = staticmethod(DDL.quote), staticmethod(_time)
 
     async def insert_rows(
@@ -167,6 +167,25 @@ class PostgresInserter(Inserter):
         returning = f" RETURNING {bind.name(table.id)}" if row.returning else ""
         return f"{guard}INSERT INTO {name} {source if columns else 'DEFAULT VALUES'}{conflict}{returning}", bind.values
 
+    async def completed(self, connection: Any, rows: Sequence[ApplicationRow]) -> list[ApplicationRow]:
+        return [await _completed(connection, row) for row in rows]
+
+    async def insert_all(self, connection: Any, rows: Sequence[ApplicationRow]) -> int:
+        """Values get the types of their columns as in `statement`. In a subquery, they would otherwise become text."""
+        table, bind = rows[0].table, Binding("pyformat", DDL.quote)
+        name, guard = bind.name(*split_name(table.name)), ""
+        typed = {column: f"(CAST(NULL AS {name})).{bind.name(column)}" for column in rows[0].columns}
+
+        def value(column: str, given: Any) -> str:
+            untyped = isinstance(given, bytes | bytearray | memoryview | str | list | None)
+            return f"COALESCE({bind.value(given)}, {typed[column]})" if untyped else bind.value(given)
+
+        if table.payload and any(isinstance(row.columns[table.payload], str) for row in rows):
+            guard = f"WITH a_text AS (SELECT CAST({typed[table.payload]} AS json)) "
+        columns = ", ".join(map(bind.name, (*rows[0].columns, *rows[0].times)))
+        sql = f"{guard}INSERT INTO {name} ({columns}) OVERRIDING SYSTEM VALUE {self.selecting(rows, bind, value)}"
+        return (await _execute(connection, sql, bind.values)).rowcount
+
     def is_async(self, connection: Any) -> bool:
         return isinstance(connection, psycopg.AsyncConnection)
 
@@ -180,6 +199,10 @@ class PostgresInserter(Inserter):
     def apply(self, connection: _Connection, row: ApplicationRow) -> Any:
         _refuse_pipeline(connection, f"use {'record' if row.returning is int else 'insert'}_statement(…)")
         return super().apply(connection, row)
+
+    def apply_many(self, connection: _Connection, rows: Sequence[ApplicationRow], *, notify: bool) -> Any:
+        _refuse_pipeline(connection, "use insert_statement(…)")
+        return super().apply_many(connection, rows, notify=notify)
 
     async def insert(self, connection: Any, row: ApplicationRow) -> Any:
         try:

@@ -70,10 +70,45 @@ def _new_id(cursor: Any, row: ApplicationRow) -> Any:
     return cursor.execute(f"SELECT {bind.name(row.table.id)} FROM {source}", bind.values).fetchall()[0][0]
 
 
+def _cursor(connection: sqlite3.Connection | ProxyCursor) -> contextlib.closing[Any]:
+    return contextlib.closing(connection if isinstance(connection, ProxyCursor) else sqlite3.Cursor(connection))
+
+
+def _completed(cursor: Any, rows: Sequence[ApplicationRow]) -> list[ApplicationRow]:
+    table = rows[0].table
+    unadapted = [kind for kind in (dict, list) if (kind, sqlite3.PrepareProtocol) not in sqlite3.adapters]
+
+    known: dict[tuple[str, str], bool] = {}
+
+    def holds(name: str, condition: str) -> bool:
+        if (name, condition) not in known:
+            bind = Binding("named", quote)
+            query = f"SELECT 1 WHERE {_column(table, name, bind, condition)}"
+            known[name, condition] = bool(cursor.execute(query, bind.values).fetchall())
+        return known[name, condition]
+
+    def complete(row: ApplicationRow) -> ApplicationRow:
+        required = [name for name in row.omitted if holds(name, "`notnull` AND dflt_value IS NULL")]
+        row = row.completed(required, unadapted)
+        if (payload := table.payload) and row.text is not None:
+            declared_json = "" if looks_numeric(row.columns[payload]) else " OR upper(type) IN ('JSON', 'JSONB')"
+            row = row.with_text() if holds(payload, _TEXTUAL + declared_json) else row
+        for name in row.times:
+            if not time_format(table, name) and not holds(name, f"upper(trim(type)) IN {tuple(TIMES)}"):
+                raise PublishNotAccepted(
+                    f"table {table.name!r} cannot store a time: column {name!r} must exist and be declared "
+                    "REAL, INTEGER or TEXT, unless Table(…, times=…) states what it holds"
+                )
+        return row
+
+    return [*map(complete, rows)]
+
+
 class SqliteInserter(Inserter):
     """SQLite's inserts."""
 
     driver, style = "sqlite3", "named"
+    max_parameters = 999  # the limit before 3.32; later versions take quadratic time to bind many more by name
     quote, time = staticmethod(quote), staticmethod(_time)
 
     async def insert_rows(
@@ -110,27 +145,21 @@ class SqliteInserter(Inserter):
         with contextlib.closing(sqlite3.Cursor(connection)) as cursor:
             return result_of(cursor.execute(sql, values))
 
+    async def completed(self, connection: Any, rows: Sequence[ApplicationRow]) -> list[ApplicationRow]:
+        with _cursor(connection) as cursor:
+            return _completed(cursor, rows)
+
+    async def insert_all(self, connection: Any, rows: Sequence[ApplicationRow]) -> int:
+        first, bind = rows[0], Binding("named", quote)
+        table, columns = bind.name(*split_name(first.table.name)), map(bind.name, (*first.columns, *first.times))
+        source = self.selecting(rows, bind, lambda _column, value: bind.value(value))
+        sql = f"INSERT OR ABORT INTO {table} ({', '.join(columns)}) {source}"
+        return (await self.execute(connection, sql, bind.values)).rowcount
+
     async def insert(self, connection: sqlite3.Connection | ProxyCursor, row: ApplicationRow) -> Any:
         bind = Binding("named", quote)
-        opened = connection if isinstance(connection, ProxyCursor) else sqlite3.Cursor(connection)
-        with contextlib.closing(opened) as cursor:
-
-            def holds(name: str, condition: str) -> bool:
-                query = f"SELECT 1 WHERE {_column(row.table, name, bind, condition)}"
-                return bool(cursor.execute(query, bind.values).fetchall())
-
-            required = [name for name in row.omitted if holds(name, "`notnull` AND dflt_value IS NULL")]
-            unadapted = [kind for kind in (dict, list) if (kind, sqlite3.PrepareProtocol) not in sqlite3.adapters]
-            row = row.completed(required, unadapted)
-            if (payload := row.table.payload) and row.text is not None:
-                declared_json = "" if looks_numeric(row.columns[payload]) else " OR upper(type) IN ('JSON', 'JSONB')"
-                row = row.with_text() if holds(payload, _TEXTUAL + declared_json) else row
-            for name in row.times:
-                if not time_format(row.table, name) and not holds(name, f"upper(trim(type)) IN {tuple(TIMES)}"):
-                    raise PublishNotAccepted(
-                        f"table {row.table.name!r} cannot store a time: column {name!r} must exist and be declared "
-                        "REAL, INTEGER or TEXT, unless Table(…, times=…) states what it holds"
-                    )
+        with _cursor(connection) as cursor:
+            (row,) = _completed(cursor, [row])
             if cursor.execute(*self.statement(row, "named")).rowcount > 0:
                 return (_new_id(cursor, row),) if row.returning else True
             if row.keyed:

@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from actors import Subscription, open_runtime
 from links.errors import TransactionUsageError
-from links.sql import AdvisoryLock, Outbox, SqlBroker, Table, insert, transaction
+from links.sql import AdvisoryLock, Outbox, SqlBroker, Table, insert, insert_many, transaction
 from settlement import Ack, Policy, Retry
 from tests.support.outbox_fixtures import BOTH, RECORDS, FakePublisher, made
 from tests.support.programs import python
@@ -30,7 +30,7 @@ from urllib.parse import urlsplit
 from django.conf import settings
 from django.db import connection, transaction
 from links.memory import MemoryBroker
-from links.sql import Outbox, OutboxTable, SqlBroker, Table, insert
+from links.sql import Outbox, OutboxTable, SqlBroker, Table, insert, insert_many
 
 url = urlsplit(sys.argv[1])
 engine = dict(sqlite="sqlite3", mariadb="mysql").get(url.scheme, url.scheme)
@@ -47,6 +47,7 @@ for body in (b"undone", b"\\xff"):
         for expected in (True, False):
             assert insert(connection, mails, body, dict(x=b"1"), delay=5, id=7, once=True) is expected
         key = outbox.record(connection, "orders", body)
+        insert_many(connection, mails.renamed("dead_mails"), [body] * 2, dict(x=b"1"), delay=5)
         transaction.set_rollback(body == b"undone")
 print(key)
 """
@@ -55,7 +56,7 @@ print(key)
 @pytest.fixture(params=BOTH)
 def tables(request, tmp_path):
     tables = made(request.param, tmp_path, request).create()
-    tables.run(*JOBS.ddl_statements(request.param), MAILS.ddl_statements(request.param)[0])
+    tables.run(*JOBS.ddl_statements(request.param), *MAILS.ddl_statements(request.param))
     return tables
 
 
@@ -78,7 +79,12 @@ def insert_mail(connection, body):
     return insert(connection, MAILS, body, {"x": b"1"}, delay=5, id=7, once=True)
 
 
-def assert_committed(tables, key):
+def insert_two(connection, body):
+    return insert_many(connection, MAILS.renamed("dead_mails"), [body] * 2, {"x": b"1"}, delay=5)
+
+
+def assert_committed(tables, key, many=0):
+    assert tables.run("SELECT body FROM dead_mails") == [(b"\xff",)] * many
     assert tables.run("SELECT id, body FROM mails") == [(7, b"\xff")]
     assert tables.rows() == [(key, "orders", b"\xff", False)]
 
@@ -92,11 +98,12 @@ def test_sqlalchemy(tables, outbox, connect):
     with closing(connect(engine_for(tables))) as connection:
         for body, end in ((b"undone", connection.rollback), (b"\xff", connection.commit)):
             assert [insert_mail(connection, body) for _ in range(2)] == [True, False]
+            insert_two(connection, body)
             key = outbox.record(connection, "orders", body)
             end()
         with pytest.raises(sqlalchemy.exc.IntegrityError):
             insert(connection, MAILS, b"again", id=7)
-    assert_committed(tables, key)
+    assert_committed(tables, key, 2)
 
 
 @pytest.mark.parametrize("tables", BOTH[1:2], indirect=True)
@@ -105,9 +112,13 @@ def test_an_async_sqlalchemy_session(tables, outbox):
         engine = create_async_engine(engine_url(tables), poolclass=sqlalchemy.NullPool)
         async with AsyncSession(engine) as session, session.begin():
             assert [await insert_mail(session, b"\xff") for _ in range(2)] == [True, False]
+            await insert_two(session, b"\xff")
+            await insert_many(session, MAILS, [])
+            with pytest.warns(RuntimeWarning, match="'links.sql.insert' was never awaited"):
+                insert_mail(session, b"forgotten")
             return await outbox.record(session, "orders", b"\xff")
 
-    assert_committed(tables, asyncio.run(write()))
+    assert_committed(tables, asyncio.run(write()), 2)
 
 
 def models(*names):
@@ -197,7 +208,7 @@ def test_an_engine_or_a_connection_to_another_kind_of_database_is_refused():
 def test_django(tables, tmp_path):
     ran = python(tmp_path, "-c", DJANGO, tables.url)
     assert ran.returncode == 0, ran.stderr
-    assert_committed(tables, int(ran.stdout))
+    assert_committed(tables, int(ran.stdout), 2)
 
 
 async def consume_one(broker, handler, claim=None, on_error=None):
@@ -217,11 +228,12 @@ async def test_a_handlers_inserts_commit_only_with_its_ack(tables, outbox, claim
             with trio.move_on_after(0):
                 await insert_mail(connection, b"cancelled")
             assert [await insert_mail(connection, body) for _ in range(2)] == [True, False]
+            await insert_two(connection, body)
             keys.append(await outbox.record(connection, "orders", body))
         return outcome
 
     await consume_one(outbox.broker, handler, claim)
-    assert_committed(tables, keys[1])
+    assert_committed(tables, keys[1], 2)
 
 
 async def test_a_forgotten_await_fails_the_handler(tables, outbox, caplog):

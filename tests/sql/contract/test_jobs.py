@@ -1,11 +1,12 @@
-"""A `Job` on a queue table."""
+"""A `Job` on a queue table: where it is stored, and `insert`, `replace` and `cancel` with one."""
 
 import attrs
+import psycopg
 import pytest
 
-from actors import Subscription, open_runtime
-from links._job import Job
-from links.sql import Table
+from actors import Job, Subscription, open_runtime
+from links.memory import MemoryBroker
+from links.sql import SqlBroker, Table, cancel, insert, insert_many, replace
 from settlement import DeadLetter, Policy
 from tests.support.outbox_fixtures import BOTH, made
 
@@ -50,3 +51,80 @@ async def test_what_is_created_for_a_job_keeps_its_dead_letters(tables, options,
         await queue.publisher.publish(job.encode(Email("ada")))
         await runtime.wait_for("mail", dead_lettered=1, within=60)
     assert (queue.record_failure, tables.run(f"SELECT count(*) FROM {dead}")) == (recorded, [(1,)])  # noqa: S608
+
+
+@pytest.mark.parametrize("kind", ["standard", "shared", "source", "rows"])
+async def test_inserted_messages_reach_the_handler_of_the_job(tables, kind):
+    async def handle(delivery):
+        seen.append(delivery.message.to)
+
+    broker, seen = tables.broker(), []
+    table = own(unique_key="once", group="queue") if kind != "standard" else Table.standard("mail", unique_key=True)
+    await broker.create(table)
+    if kind == "rows":
+        tables.run(
+            "ALTER TABLE own DROP COLUMN body",
+            "ALTER TABLE own ADD `to` text".replace("`", "`" if tables.mysql else '"'),
+        )
+        table = attrs.evolve(table, payload=None)
+    options = {"unique_key": True} if kind == "standard" else {"table": table}
+    job = Job("mail", Email, **({"source": broker.queue(table, group="other")} if kind == "source" else options))
+    with tables.connection() as connection:
+        assert [insert(connection, job, Email(to), unique_key=to) for to in "aabc"] == [True, False, True, True]
+        replace(connection, job, "b", Email("B"))
+        assert [cancel(connection, job, "c") for _ in range(2)] == [True, False]
+        insert_many(connection, job, map(Email, "dé"))
+    source = broker.job_queue(job.name, job.source, **job.options).source
+    async with open_runtime(Subscription(source, handle, name="mail", decode=job.decode)) as runtime:
+        await runtime.wait_for("mail", acked=4, within=60)
+    assert (sorted(seen), tables.run(f"SELECT id FROM {table.name}")) == (["B", "a", "d", "é"], [])  # noqa: S608
+
+
+@pytest.mark.sqlite
+def test_the_dead_letter_table_is_in_the_schema_of_the_queue():
+    queue = SqlBroker("sqlite:///unused.db").job_queue("mail", None, table=Table.standard("app.mail"))
+    assert queue.dead_letter == "app.dead_mail"
+
+
+MAIL, KEYED = Job("mail", Email), Job("mail", Email, unique_key=True)
+ADA = Email("ada")
+
+
+@pytest.mark.parametrize("tables", BOTH[:1], indirect=True)
+async def test_a_mistake_is_refused_before_anything_is_written(tables):
+    await tables.broker().create(Table.standard("mail", unique_key=True, priority=True))
+    elsewhere = Job("mail", Email, broker=MemoryBroker())
+    with tables.connection() as connection:
+        for error, text, call in [
+            (TypeError, "Email", lambda: insert(connection, MAIL, MAIL.encode(ADA))),
+            (TypeError, "Email", lambda: replace(connection, KEYED, "a", "ada")),
+            (TypeError, "message 2001 ", lambda: insert_many(connection, MAIL, [ADA] * 2000 + ["ada"])),
+            (TypeError, "iterable", lambda: insert_many(connection, MAIL, ADA)),
+            (TypeError, "iterable", lambda: insert_many(connection, Job("mail", str), "ada")),
+            (TypeError, "app.publish", lambda: insert(connection, elsewhere, ADA)),
+            (ValueError, "group", lambda: insert(connection, MAIL, ADA, group="mail")),
+            (ValueError, "Job.…, unique_key=True", lambda: insert(connection, MAIL, ADA, unique_key="a")),
+            (ValueError, "Job.…, unique_key=True", lambda: replace(connection, MAIL, "a", ADA)),
+            (ValueError, "Job.…, unique_key=True", lambda: cancel(connection, MAIL, "a")),
+            (ValueError, "Job.…, priority=True", lambda: insert(connection, KEYED, ADA, priority=0)),
+            (ValueError, "Job.…, priority=True", lambda: insert_many(connection, MAIL, [ADA], priority=1)),
+        ]:
+            with pytest.raises(error, match=text):
+                call()
+    assert tables.run("SELECT id FROM mail") == []
+
+
+@pytest.mark.parametrize("tables", BOTH[1:2], indirect=True)
+def test_a_job_notifies_by_default_and_a_table_does_not(tables):
+    table, heard = Table.standard("mail", unique_key=True), []
+    tables.run(table.ddl("postgresql"))
+    with psycopg.connect(tables.url, autocommit=True) as connection:
+        connection.add_notify_handler(heard.append)
+        connection.execute("LISTEN mail")  # a session gets its own notifications before its statement ends
+        for to, body, default in ((KEYED, ADA, True), (table, b"", False)):
+            for options in ({}, {"notify": not default}):
+                heard.clear()
+                insert(connection, to, body, **options)
+                replace(connection, to, "a", body, **options)
+                insert_many(connection, to, [body, body], **options)
+                assert len(heard) == 3 * options.get("notify", default)
