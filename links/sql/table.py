@@ -12,6 +12,7 @@ from uuid import UUID
 import attrs
 
 from links.sql._connection_types import Awaited, Blocking, Fetching
+from links.sql._sqlalchemy import DIALECTS, declare
 from links.sql.ids import new_text_id
 from links.sql.times import NOW, TimeFormat, parse_format
 from settlement.aliases import AttributeAlias
@@ -418,6 +419,25 @@ class Table(Generic[R]):
         """
         return [*dialect_module(dialect, "ddl").DDL.queue(self)]
 
+    def to_sqlalchemy(self, metadata: Any) -> Any:
+        """Add the tables and indexes of `ddl` to a `sqlalchemy.MetaData`, so that Alembic creates and keeps them.
+
+        They take the form that `ddl` has for whichever database Alembic compares them with, or `create_all` creates
+        them in. A second call with the same definition changes nothing. This imports Alembic if it is installed.
+
+        Args:
+            metadata: The metadata that Alembic compares with the database. Its default schema does not apply.
+
+        Returns:
+            The queue table, as a `sqlalchemy.Table`.
+
+        Raises:
+            TypeError: `metadata` is not a `sqlalchemy.MetaData`.
+            ValueError: The metadata has another definition of one of the tables, or `dead_<name>` is longer than 63
+                bytes. Nothing was added.
+        """
+        return declare(metadata, {each: dialect_module(each, "ddl").DDL.queue_layouts(self) for each in DIALECTS})
+
     def renamed(self, name: str) -> Table[R]:
         """Define another table with the same columns, such as a dead-letter table.
 
@@ -615,6 +635,21 @@ class InboxTable:
             ValueError: The dialect is unknown.
         """
         return [*dialect_module(dialect, "ddl").DDL.inbox(self)]
+
+    def to_sqlalchemy(self, metadata: Any) -> Any:
+        """Add the table and index of `ddl` to a `sqlalchemy.MetaData`, as `Table.to_sqlalchemy` does.
+
+        Args:
+            metadata: The metadata that Alembic compares with the database.
+
+        Returns:
+            The table, as a `sqlalchemy.Table`.
+
+        Raises:
+            TypeError: `metadata` is not a `sqlalchemy.MetaData`.
+            ValueError: The metadata has another definition of the table.
+        """
+        return declare(metadata, {each: [dialect_module(each, "ddl").DDL.inbox_layout(self)] for each in DIALECTS})
 
     @overload
     def record(

@@ -7,6 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
+from links.sql._layout import ColumnLayout, IndexLayout, Layout
 from links.sql.engine.schema import Column, TableSchema
 from links.sql.table import InboxTable, Table, split_name
 
@@ -115,6 +116,8 @@ class Ddl(ABC):
     """What follows the column list of a queue table."""
     table_options = ""
     """What follows the column list of every table."""
+    inline_indexes = False
+    """Whether indexes are declared within the table."""
 
     @staticmethod
     @abstractmethod
@@ -126,27 +129,30 @@ class Ddl(ABC):
         return ".".join(map(self.quote, name))
 
     def queue(self, table: Table[Any], *, unique: bool = True) -> list[str]:
-        """Return the statements for a queue table, its indexes and any `dead_letter_name`, which comes last."""
-        name, roles = split_name(table.name), table.roles
+        """Return the statements for `queue_layouts`. Without `unique`, unique keys may repeat."""
+        queue, *dead = self.queue_layouts(table)
+        return self._statements(queue if unique else queue._replace(unique=()), *dead)
+
+    def queue_layouts(self, table: Table[Any]) -> list[Layout]:
+        """Describe a queue table, and then any `dead_letter_name`."""
+        roles = table.roles
         index = claim_index(roles, [roles[role] for role in ("priority", "retry_after", "id") if role in roles])
         indexes = [index] if index.equal or index.tested or len(index.order) > 1 else []
         indexes += order_indexes(table, index.order)
         comment = "queue table"
         if "payload" not in roles:
             comment += " (the whole row is the message: add your columns here and to any dead-letter table)"
-        key = ", ".join(self.quote(roles[role]) for role in ("group", "unique_key") if role in roles)
-        constraints = [f"UNIQUE ({key})"] if table.unique_key and unique else []
-        statements = self._table(
-            comment, name, [*self._queue_columns(table), *constraints], indexes, self.queue_options
-        )
-        dead = self.dead_letter_name(table)
-        return statements + (self.dead_letters(table, dead) if dead else [])
+        columns, dead = self._queue_columns(table), self.dead_letter_name(table)
+        queue = self._layout(comment, split_name(table.name), columns, indexes, self.queue_options)
+        if table.unique_key:
+            queue = queue._replace(unique=[roles[role] for role in ("group", "unique_key") if role in roles])
+        return [queue, self._layout(_DEAD_LETTERS, dead, columns)] if dead else [queue]
 
     def dead_letters(self, table: Table[Any], name: Name) -> list[str]:
         """Return the statement for a dead-letter table of a queue that `queue` has created."""
-        return self._table(_DEAD_LETTERS, name, self._queue_columns(table), ())
+        return self._statements(self._layout(_DEAD_LETTERS, name, self._queue_columns(table)))
 
-    def _queue_columns(self, table: Table[Any]) -> list[str]:
+    def _queue_columns(self, table: Table[Any]) -> list[ColumnLayout]:
         types = {**self.types, **(self.fifo_types if table.fifo else {})}
         if table.id_type != "integer":
             types["id"] = self.id_types[table.id_type]
@@ -161,10 +167,10 @@ class Ddl(ABC):
         """Return the statement for a dead-letter table with the types of an existing queue, and no other constraint."""
         key = queue.get(table.id) if table.id in queue else None
         columns = [
-            f"{self.quote(column.name)} {self._key(column) if column is key else f'{column.declared} NULL'}"
+            ColumnLayout(column.name, self._key(column) if column is key else f"{column.declared} NULL")
             for column in queue.writable
         ]
-        return self._table(_DEAD_LETTERS, name, columns, ())
+        return self._statements(self._layout(_DEAD_LETTERS, name, columns))
 
     def _key(self, column: Column) -> str:
         return f"{column.declared} NOT NULL{self.counter if column.integer and column.filled else ''} PRIMARY KEY"
@@ -177,52 +183,83 @@ class Ddl(ABC):
         """Return the statements for an outbox table and its index."""
         comment = "index for finding the records to republish"
         index = IndexSpec("waiting", comment, (), _end_marks(roles), [roles["id"]])
-        return self._table("outbox table", name, self._columns(roles, self.types), [index] if index.tested else [])
+        columns = self._columns(roles, self.types)
+        return self._statements(self._layout("outbox table", name, columns, [index] if index.tested else []))
 
     def inbox(self, table: InboxTable) -> list[str]:
-        """Return the statements for an inbox table and its index."""
+        """Return the statements for `inbox_layout`."""
+        return self._statements(self.inbox_layout(table))
+
+    def inbox_layout(self, table: InboxTable) -> Layout:
+        """Describe an inbox table."""
         columns = [
-            f"-- the name passed to Inbox.tracked\n    {self.quote(table.consumer)} {self.exact_text}",
-            f"-- the id that all copies of a message share\n    {self.quote(table.message_id)} {self.exact_text}",
+            ColumnLayout(table.consumer, self.exact_text, "the name passed to Inbox.tracked"),
+            ColumnLayout(table.message_id, self.exact_text, "the id that all copies of a message share"),
         ]
         indexes: list[IndexSpec] = []
         if table.processed_at:
-            declaration = f"{self.quote(table.processed_at)} {self.types['retry_after']}"
-            columns.append(f"-- when the message was handled{self.time_unit}\n    {declaration}")
+            comment = f"when the message was handled{self.time_unit}"
+            columns.append(ColumnLayout(table.processed_at, self.types["retry_after"], comment))
             indexes.append(IndexSpec("age", "index for purging old records", (), (), [table.processed_at]))
-        key = f"PRIMARY KEY ({', '.join(map(self.quote, table.key.values()))})"
-        return self._table("inbox table", split_name(table.name), [*columns, key], indexes, self.keyed_options)
+        layout = self._layout("inbox table", split_name(table.name), columns, indexes, self.keyed_options)
+        return layout._replace(primary_key=[*table.key.values()])
 
-    def _columns(self, roles: Mapping[str, str], types: Mapping[str, str], *, generated: bool = True) -> list[str]:
+    def _columns(
+        self, roles: Mapping[str, str], types: Mapping[str, str], *, generated: bool = True
+    ) -> list[ColumnLayout]:
         comments = _COMMENTS if generated else {**_COMMENTS, "id": "chosen by the publisher"}
         return [
-            f"-- {comment.format(unit=self.time_unit)}\n    "
-            f"{self.quote(roles[role])} {types.get(role) or types[_SAME_TYPE_AS[role]]}"
-            for role, comment in comments.items()
+            ColumnLayout(roles[role], types.get(role) or types[_SAME_TYPE_AS[role]], text.format(unit=self.time_unit))
+            for role, text in comments.items()
             if role in roles
         ]
 
-    def _table(
-        self, comment: str, name: Name, columns: Sequence[str], indexes: Sequence[IndexSpec], options: str = ""
-    ) -> list[str]:
-        body = ",\n    ".join(columns)
-        table = f"CREATE TABLE IF NOT EXISTS {self.qualified(name)} (\n    {body}\n){options}{self.table_options};"
-        return [f"-- {comment}\n{table}"] + [
-            f"-- {index.comment}\n{self.create_index(name, index, 'IF NOT EXISTS ')}" for index in indexes
-        ]
+    def _layout(
+        self,
+        comment: str,
+        name: Name,
+        columns: Sequence[ColumnLayout],
+        indexes: Sequence[IndexSpec] = (),
+        options: str = "",
+    ) -> Layout:
+        return Layout(
+            comment, name, columns, [self._index(name, each) for each in indexes], options + self.table_options
+        )
+
+    def _statements(self, *layouts: Layout) -> list[str]:
+        statements: list[str] = []
+        for table in layouts:
+            parts = [(each.comment, f"{self.quote(each.name)} {each.declaration}") for each in table.columns]
+            keys = {"PRIMARY KEY": table.primary_key, "UNIQUE": table.unique}
+            parts += [("", f"{kind} {self._listed(columns)}") for kind, columns in keys.items() if columns]
+            inline, separate = (table.indexes, ()) if self.inline_indexes else ((), table.indexes)
+            parts += [(each.comment, f"INDEX {self.quote(each.name)} {self._listed(each.columns)}") for each in inline]
+            body = ",\n    ".join(f"-- {text}\n".replace("\n", "\n    ") + sql if text else sql for text, sql in parts)
+            create = f"CREATE TABLE IF NOT EXISTS {self.qualified(table.name)} (\n    {body}\n){table.options};"
+            statements.append(f"-- {table.comment}\n{create}")
+            statements += [
+                f"-- {each.comment}\n{self._create(table.name, each, 'IF NOT EXISTS ')}" for each in separate
+            ]
+        return statements
+
+    def _listed(self, columns: Sequence[str]) -> str:
+        return f"({', '.join(map(self.quote, columns))})"
 
     def create_index(self, name: Name, index: IndexSpec, option: str = "") -> str:
         """Return a CREATE INDEX."""
-        return f"CREATE INDEX {option}{self._index_target(name, index)} {self._index_definition(index)};"
+        return self._create(name, self._index(name, index), option)
+
+    def _create(self, name: Name, index: IndexLayout, option: str) -> str:
+        where = f" WHERE {index.where}" if index.where else ""
+        return f"CREATE INDEX {option}{self._index_target(name, index.name)} {self._listed(index.columns)}{where};"
 
     def index_name(self, name: Name, index: IndexSpec) -> str:
         """Name an index after its table."""
         return f"{name[-1]}_{index.suffix}"
 
-    def _index_target(self, name: Name, index: IndexSpec) -> str:
-        return f"{self.quote(self.index_name(name, index))} ON {self.qualified(name)}"
+    def _index_target(self, name: Name, index: str) -> str:
+        return f"{self.quote(index)} ON {self.qualified(name)}"
 
-    def _index_definition(self, index: IndexSpec) -> str:
-        columns = ", ".join(map(self.quote, (*index.equal, *index.order)))
-        where = " AND ".join(f"{self.quote(name)} {index.test}" for name in index.tested)
-        return f"({columns}) WHERE {where}" if where else f"({columns})"
+    def _index(self, name: Name, index: IndexSpec) -> IndexLayout:
+        where = " AND ".join(f"{self.quote(column)} {index.test}" for column in index.tested)
+        return IndexLayout(self.index_name(name, index), [*index.equal, *index.order], where, index.comment)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import ClassVar, Final
 
+from links.sql._layout import IndexLayout
 from links.sql.engine.ddl import Ddl, IndexSpec, Name
 from links.sql.table import MAX_INBOX_ID
 from settlement.delivery import MAX_UNIQUE_KEY
@@ -40,20 +41,11 @@ class MysqlDdl(Ddl):
     counter = " AUTO_INCREMENT"
     time_unit = ", in UTC"
     table_options = " ENGINE=InnoDB"
+    inline_indexes = True
 
     @staticmethod
     def quote(name: str) -> str:
         return "`" + name.replace("`", "``") + "`"
-
-    def _table(
-        self, comment: str, name: Name, columns: Sequence[str], indexes: Sequence[IndexSpec], options: str = ""
-    ) -> list[str]:
-        inline = [
-            f"-- {index.comment}\n".replace("\n", "\n    ")
-            + f"INDEX {self.quote(self.index_name(name, index))} {self._index_definition(index)}"
-            for index in indexes
-        ]
-        return super()._table(comment, name, [*columns, *inline], (), options)
 
     def shortened(self, name: str) -> str:
         return name[:MAX_NAME]
@@ -61,9 +53,9 @@ class MysqlDdl(Ddl):
     def index_name(self, name: Name, index: IndexSpec) -> str:
         return f"{name[-1][: MAX_NAME - len(index.suffix) - 1]}_{index.suffix}"
 
-    def _index_definition(self, index: IndexSpec) -> str:
+    def _index(self, name: Name, index: IndexSpec) -> IndexLayout:
         """There are no partial indexes, so the tested column is part of the key."""
-        return f"({', '.join(map(self.quote, (*index.equal, *index.tested, *index.order)))})"
+        return super()._index(name, index._replace(equal=[*index.equal, *index.tested], tested=()))
 
 
 DDL: Final = MysqlDdl()

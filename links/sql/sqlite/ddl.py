@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import ClassVar, Final
 
+from links.sql._layout import IndexLayout
 from links.sql.engine.ddl import Ddl, IndexSpec, Name
 
 _PLAIN = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -54,14 +55,14 @@ class SqliteDdl(Ddl):
             return name
         return '"' + name.replace('"', '""') + '"'
 
-    def _index_definition(self, index: IndexSpec) -> str:
+    def _index(self, name: Name, index: IndexSpec) -> IndexLayout:
         """The planner prefers an index that has the key among its columns, even if it must then sort."""
         if index.suffix.startswith("no_key"):
             index = index._replace(equal=[*index.equal, index.tested[-1]])
-        return super()._index_definition(index)
+        return super()._index(name, index)
 
-    def _index_target(self, name: Name, index: IndexSpec) -> str:
-        return f"{self.qualified((*name[:-1], self.index_name(name, index)))} ON {self.quote(name[-1])}"
+    def _index_target(self, name: Name, index: str) -> str:
+        return f"{self.qualified((*name[:-1], index))} ON {self.quote(name[-1])}"
 
 
 DDL: Final = SqliteDdl()
