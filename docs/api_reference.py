@@ -5,6 +5,7 @@ import importlib
 import inspect
 import re
 from pathlib import Path
+from typing import ClassVar
 
 from docutils.nodes import Node
 from sphinx.application import Sphinx
@@ -68,9 +69,10 @@ def constant(module: str, name: str) -> list[str]:
 
 
 class PublicModule(SphinxDirective):
-    """Document the module that the argument names."""
+    """Document the module that the argument names, except for the names in the option `without`."""
 
     required_arguments = 1
+    option_spec: ClassVar = {"without": str.split}
 
     def run(self) -> list[Node]:
         """Expand to one autodoc directive per export."""
@@ -80,7 +82,7 @@ class PublicModule(SphinxDirective):
         elsewhere = {each for package in PACKAGES if package != module for each in exports(package).items()}
         lines = [f".. automodule:: {module}", ""]
         for name, origin in exports(module).items():
-            if (name, origin) in elsewhere:
+            if (name, origin) in elsewhere or name in self.options.get("without", ()):
                 continue
             if inspect.isclass(members[name]):
                 lines += [f".. autoclass:: {name}", "   :members:", f"   :inherited-members: {DOCUMENTED_BASES}"]

@@ -1,29 +1,28 @@
-"""Handle two messages from an in-memory queue. One is acknowledged; the other is retried, then dead-lettered."""
+"""Run two jobs on an in-memory queue. One succeeds; the other is retried, and then becomes a dead letter."""
 
 import trio
 
-from actors import Subscription, open_runtime
+from actors import App, Job
 from links.memory import MemoryBroker
-from settlement import Ack, Backoff, Delivery, Outcome, Policy, RetryAfter
+from settlement import Delivery, Outcome, RetryAfter
+
+GREETINGS = Job("greetings", str)
+app = App(MemoryBroker(), on_dead_letter=lambda delivery, _cause: print("Gave up on", delivery.message))
 
 
-async def greet(delivery: Delivery[str]) -> Outcome:
-    """Return an outcome, which the library uses to settle the message."""
+@app.handle(GREETINGS, max_attempts=3)
+async def greet(delivery: Delivery[str]) -> Outcome | None:
+    """Return None when the job is done. Godot never answers, so try him again in 0.2 seconds."""
     print(f"Hello, {delivery.message}! (attempt {delivery.attempt})")
-    if delivery.message == "Godot":  # he never answers
-        return RetryAfter(0.2)  # try again in 0.2 seconds, up to max_attempts
-    return Ack()
+    return RetryAfter(0.2) if delivery.message == "Godot" else None
 
 
 async def main() -> None:
-    """Publish the messages and consume them until the queue is empty."""
-    broker = MemoryBroker()
-    policy = Policy(max_attempts=3, dead_letter="names.dead", on_error=Backoff())
-    async with open_runtime(Subscription(broker.queue("names"), greet, decode=bytes.decode, policy=policy)):
-        for body in (b"Ada", b"Godot"):
-            await broker.publisher("names").publish(body)
-        await broker.until_empty("names")
-    print("Dead letters:", [message.body for message in broker.ready("names.dead")])
+    """Run the app in the background while this task publishes the jobs and waits for them."""
+    async with app.open() as runtime:
+        await app.publish(GREETINGS, "Ada")
+        await app.publish(GREETINGS, "Godot")
+        await runtime.wait_for("greetings", acked=1, dead_lettered=1)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The `trio-settlement` command, with the application from its manual page."""
+"""The `trio-settlement` command."""
 
 import io
 import json
@@ -20,6 +20,7 @@ from click.testing import CliRunner
 
 from actors.cli.commands import command
 from links.abc import Depth
+from links.sql import Table
 from links.sql.engine.admin import TableAdmin
 from settlement import Ledger
 from tests.support.manual_pages import Page
@@ -28,6 +29,16 @@ from tests.support.sqlite_fixtures import until
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 PAGE = Page("command-line")
+SHOP = """
+from actors import Subscription
+from links.sql import SqlBroker, Table
+from settlement import Backoff, Policy
+
+async def ship(delivery): ...
+
+policy = Policy(max_attempts=5, dead_letter="dead_orders", on_error=Backoff(), record_failure=True)
+app = Subscription(SqlBroker("sqlite:///shop.db").queue(Table.standard("orders")), ship, policy=policy)
+"""
 HOSTILE = b"\x1b[2J[bold]x[/nope]\r\xc2\x9b\xe2\x80\xae\xff"
 
 
@@ -41,9 +52,9 @@ def shop(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    (tmp_path / "shop.py").write_text(PAGE.blocks("python")[0])
+    (tmp_path / "shop.py").write_text(SHOP)
     with closing(sqlite3.connect("shop.db")) as connection:
-        connection.executescript(PAGE.load()["orders"].ddl("sqlite"))
+        connection.executescript(Table.standard("orders").ddl("sqlite"))
     sql("INSERT INTO dead_orders (body, headers) VALUES (?, NULL), (?, ?)", b"lamp", HOSTILE, '{"\\u001b": "\\u0007"}')
 
 
@@ -61,7 +72,8 @@ def objects(line, code=0):
     return [json.loads(each) for each in call(f"{line} --json", code).stdout.splitlines()]
 
 
-def test_the_commands_in_the_manual():
+def test_the_commands_in_the_manual(tmp_path):
+    (tmp_path / "shop.py").write_text(PAGE.blocks("python")[0])
     for line in PAGE.blocks("sh")[0].splitlines():
         if " run " not in line:
             call(line.removeprefix("trio-settlement"), 4 if "--since" in line else 0)  # these rows have no record
@@ -339,7 +351,7 @@ def test_the_other_commands_show_warnings_under_any_logging_configuration(setup,
         "async def read_warning(self): logging.getLogger('trio_settlement').warning('take care')\n"
         "TableAdmin.read_warning = read_warning\n"
     )
-    (tmp_path / "shop.py").write_text(f"import logging.config\n{LOGGING[setup]}\n{PAGE.blocks('python')[0]}\n{warn}")
+    (tmp_path / "shop.py").write_text(f"import logging.config\n{LOGGING[setup]}\n{SHOP}\n{warn}")
     result = python(tmp_path, "-m", "actors.cli", "dead", "list", "shop:app", "--json")
     assert {json.loads(line)["message"] for line in result.stderr.splitlines()} == {"take care"}
 

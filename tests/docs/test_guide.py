@@ -22,6 +22,7 @@ pytestmark = pytest.mark.servers
 GUIDE = ("index", "tutorial", "concepts", "retries", "shutdown", "monitoring", "testing", "writing-a-transport")
 PAGES = [
     "README.md",
+    "docs/app.md",
     "docs/applications.md",
     *(f"docs/{name}.md" for name in GUIDE),
     "docs/outages.md",
@@ -57,7 +58,10 @@ def runnable_blocks():
 def test_a_block_runs_as_printed(page, code, output, tmp_path, monkeypatch):
     if "amqp" in code:
         pytest.importorskip("proton", reason="python-qpid-proton is not installed")
+    if page == "docs/testing.md":  # it tests the tutorial's app
+        save_files("docs/tutorial.md", tmp_path)
     save_files(page, tmp_path)
+    monkeypatch.setenv("DATABASE_URL", "sqlite:///absent/shop.db")
     if "def test_" in code:
         monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # importing the other plugins takes most of the time
         monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
@@ -69,33 +73,29 @@ def test_a_block_runs_as_printed(page, code, output, tmp_path, monkeypatch):
 
 
 def follow_the_tutorial(folder, connection):
-    """Run the page's commands, from `create` to the replay, and stop the service."""
+    """Run the page's commands, from the program to the replay, and stop the service."""
     save_files("docs/tutorial.md", folder)
     programs = {"trio-settlement": ["-m", "actors.cli"], "python": []}
     lines = [shlex.split(line) for block, _ in blocks("docs/tutorial.md", "sh") for line in block.splitlines()]
-    create, check, run, publish, stats, show, replay = (
+    main, check, run, stats, show, replay = (
         [*programs[program], *arguments] for program, *arguments in lines if program in programs
     )
 
     def dead():
         return connection.execute("SELECT body FROM dead_orders").fetchall()
 
-    succeed(folder, *create)
+    assert [(succeed(folder, *main), "")] == blocks("docs/tutorial.md", "text")
     succeed(folder, *check)
     with running(folder, *run) as service:
-        succeed(folder, *publish)
-        assert service.stdout.readline() == "shipped lamp on attempt 1\n"
-        assert service.stdout.readline() == "shipped sofa on attempt 2\n"
-        wait_until(dead, service)
         assert "orders" in succeed(folder, *stats)
-        assert "UnknownItem" in succeed(folder, *show)
+        assert "LookupError" in succeed(folder, *show)
         succeed(folder, *replay)
         wait_until(dead, service)
         service.send_signal(signal.SIGTERM)
-        assert re.search(r" 2 acked, .* 2 dead-lettered\b", service.stdout.read())
+        assert re.search(r" 1 dead-lettered\b", service.stdout.read())
         assert service.wait() == 0
-    assert connection.execute("SELECT body FROM orders").fetchall() == [(b'{"item": "piano"}',)]
-    assert dead() == [(b'{"item": "unicorn"}',)]
+    assert connection.execute("SELECT body FROM orders").fetchall() == []
+    assert dead() == [(b'{"item":"unicorn"}',)]
 
 
 @pytest.mark.sqlite
@@ -116,7 +116,7 @@ def test_the_tutorial_and_a_replay_with_sql_on_postgresql(database, tmp_path, mo
         connection.execute(replay)
 
         newest = connection.execute("SELECT body, attempt, headers, partition_key FROM orders ORDER BY id DESC")
-        assert newest.fetchone() == (b'{"item": "unicorn"}', 1, {"h": "1"}, "k")
+        assert newest.fetchone() == (b'{"item":"unicorn"}', 1, {"h": "1"}, "k")
         assert connection.execute("SELECT * FROM dead_orders").fetchall() == []
 
 

@@ -9,7 +9,6 @@ from contextlib import closing
 import pytest
 import trio
 
-from links.sql import SqlBroker
 from tests.support.manual_pages import Page
 from tests.support.programs import ROOT, python
 
@@ -22,24 +21,14 @@ def test_the_first_program(tmp_path):
     assert PAGE.run(tmp_path) == PAGE.blocks("text")[0]
 
 
-def test_the_calls_in_a_transaction(tmp_path):
-    names, path = PAGE.load(), tmp_path / "jobs.db"
-    trio.run(SqlBroker(path).create, names["JOBS"])
-    with closing(sqlite3.connect(path)) as connection:
-        names["insert"](connection, names["JOBS"], b"remind", unique_key="reminder-7")
-        for _ in range(2):
-            names["change_address"](connection, 7)
-        assert connection.execute("SELECT unique_key FROM jobs ORDER BY 1").fetchall() == [("confirm-7",), ("index-7",)]
-
-
 def test_the_commands_host_the_schedules(tmp_path):
-    (tmp_path / "jobs.py").write_text("\n".join(PAGE.blocks("python")[:3]))
-    assert python(tmp_path, "-m", "actors.cli", "create", "jobs:schedules").returncode == 0
+    (tmp_path / "jobs.py").write_text("\n".join(PAGE.blocks("python")[:2]))
+    assert python(tmp_path, "-m", "actors.cli", "create", "jobs:app").returncode == 0
     checked = python(tmp_path, "-m", "actors.cli", "check", "jobs:app")
     assert checked.stdout == "4 checked: 0 error(s), 0 warning(s)\n"
     with closing(sqlite3.connect(tmp_path / "jobs.db")) as connection:
         assert connection.execute("SELECT * FROM jobs").fetchall() == []
-        command = [sys.executable, "-m", "actors.cli", "run", "jobs:schedules", "--port", "0"]
+        command = [sys.executable, "-m", "actors.cli", "run", "jobs:app", "--port", "0"]
         with subprocess.Popen(command, cwd=tmp_path, env={"PYTHONPATH": str(ROOT)}, stderr=subprocess.PIPE) as process:
             query = "SELECT DISTINCT substr(unique_key, 1, instr(unique_key, '@') - 1) FROM jobs ORDER BY 1"
             try:

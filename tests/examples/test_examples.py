@@ -136,7 +136,7 @@ def test_hello_acks_retries_and_dead_letters_in_30_lines() -> None:
     assert output.splitlines() == [
         "Hello, Ada! (attempt 1)",
         *(f"Hello, Godot! (attempt {attempt})" for attempt in (1, 2, 3)),
-        "Dead letters: [b'Godot']",
+        "Gave up on Godot",
     ]
     assert len(hello.read_text().splitlines()) <= 30
 
