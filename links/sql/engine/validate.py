@@ -217,8 +217,8 @@ class Validator:
         for role, name in roles.items():
             if name not in schema:
                 problems.append(
-                    f"there is no column {name!r} for the role {role}; {schema.listing}; add the column, or remove "
-                    f"the role from {definition}(…)"
+                    f"there is no column {name!r} for the role {role}; {schema.listing}; add the column in a "
+                    f"migration, or remove the role from {definition}(…){' or Job(…)' * (definition == 'Table')}"
                 )
                 continue
             if role == "id":
