@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, cast
@@ -25,23 +26,36 @@ def with_middleware(subscription: AnySubscription) -> AnyHandler:
 
 
 async def _call_for_batch(middleware: Middleware, handler: AnyHandler, batch: Any) -> object:
-    """Keep `UNDONE` as the outcome of a delivery, unless the middleware has had it handled again."""
-    given, undone = _ids(batch), set[str | None]()
+    """Keep `UNDONE` as the outcome of a delivery, unless the middleware has certainly had it handled again.
+
+    Ids need not be unique. If the middleware passes on a copy, that may stand for any of the deliveries with its id.
+    """
+    given, undone, positions = _items(batch), set[int](), defaultdict[object, list[int]](list)
+    for n, each in enumerate(given):
+        positions[id(each)].append(n)
+        positions[_delivery_id(each)].append(n)
 
     async def call_next(argument: Any) -> object:
-        ids, result = _ids(argument), await handler(argument)
-        for each, outcome in zip(ids, per_delivery(result, len(ids)), strict=False):
-            (undone.add if outcome is UNDONE else undone.discard)(each)
+        found = [positions.get(id(each)) or positions[_delivery_id(each)] for each in _items(argument)]
+        result = await handler(argument)
+        for candidates, outcome in zip(found, per_delivery(result, len(found)), strict=False):
+            if outcome is UNDONE:
+                undone.update(candidates)
+            elif len(candidates) == 1:
+                undone.difference_update(candidates)
         return result
 
     result = await middleware(call_next, batch)
     if not undone:
         return result
     outcomes = [*per_delivery(result, len(given)), *[Retry()] * len(given)]
-    return [UNDONE if each in undone else outcome for each, outcome in zip(given, outcomes, strict=False)]
+    return [UNDONE if n in undone else outcomes[n] for n in range(len(given))]
 
 
-def _ids(batch: Any) -> list[str | None]:
-    """Middleware may pass on something other than a list of deliveries."""
-    items = cast("Sequence[object]", batch) if isinstance(batch, list | tuple) else ()
-    return [each.id if isinstance(each, Delivery) else None for each in items]
+def _items(batch: Any) -> Sequence[object]:
+    """Middleware may pass on something other than a list of deliveries, and may change a list that it was given."""
+    return [*cast("Sequence[object]", batch)] if isinstance(batch, list | tuple) else ()
+
+
+def _delivery_id(item: object) -> str | None:
+    return item.id if isinstance(item, Delivery) else None

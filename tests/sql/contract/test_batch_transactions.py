@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from urllib.parse import urlsplit
 
+import attrs
 import pytest
 import trio
 
 from actors import BatchSubscription, open_runtime
 from links.errors import TransactionUsageError
 from links.sql import Lease, SqlBroker, transaction
+from settlement import Ack, Drop
 from tests.support.inbox_fixtures import ONE_ATTEMPT, Shop
 from tests.support.sql_variants import backends
 
@@ -120,6 +122,27 @@ async def test_a_bad_id_fails_only_its_own_message(shop: Shop, source: str) -> N
     async with open_runtime(subscription) as runtime:
         await runtime.wait_for("jobs", acked=2, dead_lettered=1, within=30)
     assert (calls, shop.notes(), shop.records()) == ([[b"a"], [b"c"]], ["a", "c"], ["a", "c"])
+
+
+@backends("sqlite lease", long=())
+@pytest.mark.parametrize("passes", ["originals", "copies"])
+async def test_middleware_cannot_acknowledge_an_undone_delivery_that_shares_its_id(shop: Shop, passes: str) -> None:
+    async def same_ids(call_next, batch):
+        return await call_next([attrs.evolve(each, id="same") for each in batch])
+
+    async def acknowledge_all(call_next, batch):
+        await call_next(batch if passes == "originals" else [*map(attrs.evolve, batch)])
+        return Ack()
+
+    async def handler(batch):
+        await writer(shop, [])(batch)
+        return [Drop() if each.body == b"bad" else Ack() for each in batch]
+
+    shop.memory.fill("jobs", [b"good", b"bad"])
+    options = {"size": 2, "wait": 5.0, "middleware": [same_ids, acknowledge_all], "policy": ONE_ATTEMPT}
+    async with open_runtime(BatchSubscription(shop.memory.queue("jobs"), shop.tracked(handler), **options)) as runtime:
+        await runtime.wait_for("jobs", acked=2, within=30)
+    assert shop.notes() == shop.records() == ["good"]
 
 
 @backends("postgres lease")
