@@ -67,21 +67,18 @@ class LeaseLink(Link[R]):
     spreads = True
 
     def __init__(self, context: LinkContext, store: LeaseStore[Any, Any], losses: Losses) -> None:
-        def degraded(what: str, why: str | None) -> None:
-            self.degraded(what, why)  # which is assigned after construction
-
         self._context, self._store = context, store
         self._executor, self._schedule = context.connections.queues, context.schedule
         self._name, self._close_timeout = context.spec.subscription, max(context.close_timeout, _MIN_CLOSE_TIMEOUT)
-        self._rows = LeasedRows(store.duration, degraded)
-        self._refusals = Refusals(degraded)
+        self._rows = LeasedRows(store.duration, self)
+        self._refusals = Refusals(self)
         self._transactions = LeaseTransactions(context, store, self._rows, losses, self._refusals)
         self.settle_alone = self._transactions.deliveries
         self._renewals = LeaseRenewals(
             self._executor, store, self._rows, self._transactions, new_job=self._job, release=self._release
         )
         self._trigger_waited = store.queue.trigger_may_have_waited
-        self._skipped = SkippedRows(context.spec, context.schedule, context.waits, degraded)
+        self._skipped = SkippedRows(context.spec, context.schedule, context.waits, self)
         self._turns = KeyTurns() if context.spec.table.ordered else None
         self._ahead: deque[Received[R]] = deque()
         self._jobs: set[Job[Any]] = set()

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 import trio
 
-from links.abc import Received
+from links.abc import Link, Received
 
 
 class LeasedRows:
-    """The rows that a link has leased. `degraded` learns of those that cannot be renewed or released."""
+    """The rows that a link has leased. It is degraded while some cannot be renewed or released."""
 
-    def __init__(self, duration: float, degraded: Callable[[str, str | None], None]) -> None:
-        self._duration, self._degraded = duration, degraded
+    def __init__(self, duration: float, link: Link[Any]) -> None:
+        self._duration, self._link = duration, link
         self.held: dict[Any, Received[Any]] = {}
         """By id, the rows that are in flight or claimed ahead. This link never claims them again, by any clock."""
         self.abandoned: dict[Received[Any], None] = {}
@@ -83,7 +83,7 @@ class LeasedRows:
             f"failed for {len(failures)} row(s), which {consequence}; first was row {received.delivery.id}: {error}"
             for received, error in failures.items()
         )
-        self._degraded(operation, next(problems, None))
+        self._link.degraded(operation, next(problems, None))
 
     async def until_extended(self, deliveries: Collection[Received[Any]]) -> None:
         """Wait until none of these has a token that is about to change. Cancellation: no effect."""

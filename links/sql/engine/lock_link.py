@@ -515,12 +515,8 @@ class LockLink(Link[R]):
         """By id, the operation and error of those that could not be dead-lettered, or have failed repeatedly."""
         self._reported_refusals = True
         """True at first, because the previous link may have reported some."""
-
-        def degraded(what: str, why: str | None) -> None:
-            self.degraded(what, why)  # which is assigned after construction
-
-        self._skipped = SkippedRows(context.spec, context.schedule, context.waits, degraded)
-        self.refusals = Refusals(degraded)
+        self._skipped = SkippedRows(context.spec, context.schedule, context.waits, self)
+        self.refusals = Refusals(self)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the slots, and finally close their connections.

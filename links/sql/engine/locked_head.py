@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 import trio
 
+from links.abc import Link
 from links.sql.engine.codec import name_of
 from links.sql.engine.session import Session, StatementFailed
 from links.sql.engine.statements import QueueSpec
@@ -30,8 +31,8 @@ async def find_missed_head(session: Session, queue: PreparedQueue[Any], skip: Cl
 class LockedHead:
     """Reports a head that claims keep missing. One miss proves nothing: the row may have arrived after the claim."""
 
-    def __init__(self, spec: QueueSpec, degraded: Callable[[str, str | None], None]) -> None:
-        self._spec, self._degraded = spec, degraded
+    def __init__(self, spec: QueueSpec, link: Link[Any]) -> None:
+        self._spec, self._link = spec, link
         self._head: Sequence[Any] | None = None
         self._first_missed = self._last_missed = -math.inf
         self._reported = False
@@ -46,11 +47,11 @@ class LockedHead:
         self._last_missed = -math.inf if head is None else now
         if head is not None and now >= self._first_missed + TIMING.stall_report:
             self._reported = True
-            self._degraded(
+            self._link.degraded(
                 _CLAIMING,
                 f"row {name_of(head[0])} of table {self._spec.table.name!r} is due, but another transaction's lock "
                 f"keeps it from being claimed, so FIFO group {self._spec.group!r} waits; end that transaction",
             )
         elif self._reported:
             self._reported = False
-            self._degraded(_CLAIMING, None)
+            self._link.degraded(_CLAIMING, None)

@@ -6,11 +6,12 @@ message is forgiven a few lost connections, and the next one counts as its failu
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
-from typing import Final
+from collections.abc import Hashable
+from typing import Any, Final
 
 import attrs
 
+from links.abc import Link
 from links.sql.engine.session import Failure, SessionError, StatementFailed
 from links.sql.engine.timing import TIMING, backoff
 from settlement.outcomes import Retry, RetryAfter
@@ -86,8 +87,8 @@ class Losses:
 class Refusals:
     """The rows of a link whose acks could not commit with their handlers' writes. Those that repeat are reported."""
 
-    def __init__(self, degraded: Callable[[str, str | None], None]) -> None:
-        self._degraded = degraded
+    def __init__(self, link: Link[Any]) -> None:
+        self._link = link
         self._pauses: dict[Hashable, tuple[float, float]] = {}
         """The latest pause of each row, and when to assume that another process has finished the row."""
         self._repeated: dict[Hashable, str] = {}
@@ -115,4 +116,4 @@ class Refusals:
 
     def _report(self) -> None:
         others = f" (and {len(self._repeated) - 1} more)" if len(self._repeated) > 1 else ""
-        self._degraded("acknowledging", next((each + others for each in self._repeated.values()), None))
+        self._link.degraded("acknowledging", next((each + others for each in self._repeated.values()), None))

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
-from links.abc import Received, log, log_fields
+from links.abc import Link, Received, log, log_fields
 from links.errors import SettlementUnknown
 from links.sql.engine.claim_waits import ClaimWaits
 from links.sql.engine.codec import UnreadableHeaders, name_of
@@ -223,12 +223,10 @@ class SkippedRows:
     Each is tried again with exponential backoff. While there are any, the link is reported as degraded.
     """
 
-    def __init__(
-        self, spec: QueueSpec, schedule: PollSchedule, waits: ClaimWaits, degraded: Callable[[str, str | None], None]
-    ) -> None:
-        self._spec, self._schedule, self.waits, self._degraded = spec, schedule, waits, degraded
+    def __init__(self, spec: QueueSpec, schedule: PollSchedule, waits: ClaimWaits, link: Link[Any]) -> None:
+        self._spec, self._schedule, self.waits, self._link = spec, schedule, waits, link
         self._rows: dict[Any, _Skipped] = {}
-        self._locked_head = LockedHead(spec, degraded) if spec.table.fifo else None
+        self._locked_head = LockedHead(spec, link) if spec.table.fifo else None
         self._logged, self._next_due = 0, math.inf
         self._reported_healthy = False
         """False at first, because the previous link may have reported a problem."""
@@ -327,7 +325,7 @@ class SkippedRows:
             row_id, skipped = next(iter(self._rows.items()))
             others = f" and {len(self._rows) - 1} more" if len(self._rows) > 1 else ""
             problem = f"table {self._spec.table.name!r}: row {name_of(row_id)}{others} skipped: {skipped.reason}"
-        self._degraded("claiming rows", problem)
+        self._link.degraded("claiming rows", problem)
 
 
 class SettleDeadline:

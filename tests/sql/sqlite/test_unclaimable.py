@@ -3,6 +3,7 @@
 import sqlite3
 from collections.abc import Iterable
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -120,7 +121,7 @@ class Retries(PollSchedule):
     def __init__(self) -> None:
         super().__init__(3600.0)
         spec = QueueSpec(Table("jobs", id="id", locked_until="lease"), None, Lease(30.0), "test", None, {})
-        self.skipped = SkippedRows(spec, self, ClaimWaits(), DegradedReports())
+        self.skipped = SkippedRows(spec, self, ClaimWaits(), SimpleNamespace(degraded=DegradedReports()))
         self._polls: list[float] = []
 
     def wake_at(self, when: float) -> None:
