@@ -23,6 +23,7 @@ from tests.servers.packages import Unavailable
 MODULES = {
     "memory-dispatch": "memory.dispatch",
     "memory-serial": "memory.dispatch",
+    "memory-app": "memory.app",
     "sqlite-lease": "sqlite.lease",
     "sqlite-ordered": "sqlite.ordered",
     "sqlite-growth": "sqlite.growth",

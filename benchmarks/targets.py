@@ -10,6 +10,7 @@ from benchmarks.result import Result
 
 RATIOS: Final = {
     "memory-serial": 0.6,
+    "memory-app": 0.9,
     "amqp-consume-(200|1000)": 5,
     "amqp-consume-.*-bare": 0.8,
     "amqp-consume-1000-rhea": 1.1,
