@@ -1,7 +1,7 @@
 """Run `webhook_service/service.py` through an outage of its receiver, then replay a dead letter.
 
 This script plays the parts around the service: the client that sends events, the receiver, and the operator. The
-service itself runs in another process, under Hypercorn's trio worker.
+service itself runs in another process, under `trio-settlement run`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import argparse
 import math
 import os
 import socket
-import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -68,19 +67,19 @@ class Receiver:
 
 
 async def start_service(nursery: trio.Nursery, env: dict[str, str], log: Path) -> tuple[trio.Process, str]:
-    """Start Hypercorn on a free port, and return its process and URL. Cancelling the nursery terminates it."""
+    """Start the service on a free port, and return its process and URL. Cancelling the nursery terminates it."""
     with socket.create_server(("127.0.0.1", 0)) as listener, log.open("wb") as output:
         fd = listener.fileno()
-        command = [sys.executable, "-m", "hypercorn", "--worker-class", "trio", "--bind", f"fd://{fd}", "service:app"]
-        options: dict[str, Any] = {"cwd": SERVICE, "env": env, "pass_fds": [fd], "stdout": output}
-        process: Any = await nursery.start(partial(trio.run_process, command, stderr=subprocess.STDOUT, **options))
+        command = [sys.executable, "-m", "actors.cli", "run", "service:app"]
+        options: dict[str, Any] = {"cwd": SERVICE, "env": env | {"BIND": f"fd://{fd}"}, "pass_fds": [fd]}
+        process: Any = await nursery.start(partial(trio.run_process, command, stdout=output, stderr=output, **options))
         return process, f"http://127.0.0.1:{listener.getsockname()[1]}"
 
 
 async def operate(env: dict[str, str], *command: str) -> None:
     """Print and run a `trio-settlement` command."""
-    print("\n$ trio-settlement", *command, "service:webhooks", flush=True)
-    await trio.run_process([sys.executable, "-m", "actors.cli", *command, "service:webhooks"], cwd=SERVICE, env=env)
+    print("\n$ trio-settlement", *command, "service:app", flush=True)
+    await trio.run_process([sys.executable, "-m", "actors.cli", *command, "service:app"], cwd=SERVICE, env=env)
 
 
 async def wait_for_metric(client: httpx.AsyncClient, status: str, count: int) -> None:
@@ -98,6 +97,7 @@ async def run(outage: float, folder: str, log: Path) -> None:
         async with trio.open_nursery() as nursery:
             env = {**os.environ, "DATABASE_URL": f"sqlite:///{folder}/webhooks.db"}
             env["WEBHOOK_URL"] = await receiver.start(nursery)
+            await operate(env, "create")
             process, url = await start_service(nursery, env, log)
             print(f"status page: {url}/consumer/\nservice log: {log}")
             limits = httpx.Limits(max_keepalive_connections=0)  # Hypercorn may close an idle one just as it is reused

@@ -1,8 +1,7 @@
 """A FastAPI service that accepts events, queues them in a table, and delivers each one to a webhook.
 
-    export DATABASE_URL=sqlite:///webhooks.db WEBHOOK_URL=http://127.0.0.1:9000/hook
-    hypercorn --worker-class trio service:app
-    trio-settlement dead list service:webhooks
+    export DATABASE_URL=sqlite:///webhooks.db WEBHOOK_URL=http://127.0.0.1:9000/hook BIND=127.0.0.1:8000
+    trio-settlement create service:app && trio-settlement run service:app
 
 The status page, probes and metrics are under /consumer/. Add authentication before you expose the service.
 """
@@ -10,20 +9,20 @@ The status page, probes and metrics are under /consumer/. Add authentication bef
 import os
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
+from functools import partial
 
 import httpx  # noqa: ASYNC127 -- the client that the tests lock
+import hypercorn.trio
+import trio
 from fastapi import FastAPI
 from pydantic import BaseModel
 
-from actors import Subscription, from_json, open_runtime, to_json
+from actors import App, Job
 from actors.monitoring.metrics import Metrics
 from actors.monitoring.status import StatusApp
 from actors.monitoring.tracing import Tracing
-from links.sql import SqlBroker, Table
-from settlement import Ack, Backoff, DeadLetter, Delivery, Outcome, Policy
-
-WEBHOOK_URL = os.environ["WEBHOOK_URL"]
-client = httpx.AsyncClient(timeout=10, trust_env=False)
+from links.sql import SqlBroker
+from settlement import Ack, DeadLetter, Delivery, Outcome
 
 
 class Event(BaseModel):
@@ -33,7 +32,25 @@ class Event(BaseModel):
     kind: str
 
 
-async def deliver(delivery: Delivery[Event]) -> Outcome:
+@asynccontextmanager
+async def lifespan() -> AsyncGenerator[httpx.AsyncClient, None]:
+    """Serve the API in a background task until the app has drained, and give the handler an HTTP client."""
+    config, drained = hypercorn.Config.from_mapping(bind=os.environ["BIND"]), trio.Event()
+    async with httpx.AsyncClient(timeout=10, trust_env=False) as client, trio.open_nursery() as nursery:
+        await nursery.start(partial(hypercorn.trio.serve, api, config, shutdown_trigger=drained.wait))
+        yield client
+        drained.set()
+
+
+WEBHOOKS, WEBHOOK_URL = Job("webhooks", Event), os.environ["WEBHOOK_URL"]
+api, metrics, tracing = FastAPI(), Metrics(), Tracing()
+status = StatusApp(metrics=metrics)
+api.mount("/consumer", status)
+app = App(SqlBroker(os.environ["DATABASE_URL"]), lifespan=lifespan, instruments=[metrics, tracing, status])
+
+
+@app.handle(WEBHOOKS, concurrency=8, rate=50)
+async def deliver(delivery: Delivery[Event], client: httpx.AsyncClient) -> Outcome:
     """Call the webhook. If this is cancelled, the event stays in the queue."""
     response = await client.post(WEBHOOK_URL, json=delivery.message.model_dump())
     if response.is_success:
@@ -44,27 +61,8 @@ async def deliver(delivery: Delivery[Event]) -> Outcome:
     raise ConnectionError(f"the receiver answered with status {response.status_code}")
 
 
-broker, table = SqlBroker(os.environ["DATABASE_URL"]), Table.standard("webhooks")
-policy = Policy(max_attempts=5, dead_letter="dead_webhooks", on_error=Backoff(), record_failure=True)
-webhooks = Subscription(broker.queue(table), deliver, decode=from_json(Event), policy=policy, concurrency=8, rate=50)
-metrics, tracing = Metrics(), Tracing()
-status = StatusApp(metrics=metrics)
-publisher = tracing.publisher(broker.publisher(table))
-
-
-@asynccontextmanager
-async def lifespan(_app: FastAPI) -> AsyncGenerator[None, None]:
-    """Consume while the server runs, and drain when it stops."""
-    await broker.create(table)
-    async with client, open_runtime(webhooks, instruments=[metrics, tracing, status]):
-        yield
-
-
-app = FastAPI(lifespan=lifespan)
-app.mount("/consumer", status)
-
-
-@app.post("/events", status_code=202)
+@api.post("/events", status_code=202)
 async def accept(event: Event) -> None:
     """Answer once the event is committed. If the request is cancelled, the event may still be queued."""
-    await publisher.publish(to_json(event))
+    with tracing.sending(app.broker.publisher("webhooks")) as headers:
+        await app.publish(WEBHOOKS, event, headers=headers)

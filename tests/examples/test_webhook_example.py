@@ -1,4 +1,4 @@
-"""The FastAPI service under Hypercorn's trio worker, with a failing receiver and the command line."""
+"""The FastAPI service, whose server is a task of its lifespan, with a failing receiver and the command line."""
 
 import re
 import subprocess
