@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, nullcontext
-from functools import partial
 
 import attrs
 import trio
@@ -31,7 +30,7 @@ SHARED = object()
 
 def with_app(broker: MemoryBroker) -> AbstractAsyncContextManager[Runtime]:
     """The handler takes the value of the lifespan, because a handler without it is called directly."""
-    app = App(broker, lifespan=partial(nullcontext, SHARED))
+    app = App(broker, lifespan=lambda: nullcontext(SHARED))
 
     @app.handle(ORDERS, concurrency=CONCURRENCY)
     async def handle(_delivery: Delivery[Order], shared: object) -> None:
@@ -67,5 +66,5 @@ async def measure(side: Callable[[MemoryBroker], AbstractAsyncContextManager[Run
 
 def comparisons(*, quick: bool) -> Iterator[Comparison]:
     count, rounds = (20_000, 5) if quick else (50_000, 9)
-    peer = Peer("memory-app", "ours without App", partial(trio.run, measure, by_hand, count))
-    yield Comparison(partial(trio.run, measure, with_app, count), [peer], rounds, CPU, UNLIMITED)
+    peer = Peer("memory-app", "ours without App", lambda: trio.run(measure, by_hand, count))
+    yield Comparison(lambda: trio.run(measure, with_app, count), [peer], rounds, CPU, UNLIMITED)

@@ -37,7 +37,7 @@ async def lifespan() -> AsyncGenerator[httpx.AsyncClient, None]:
     """Serve the API in a background task until the app has drained, and give the handler an HTTP client."""
     config, drained = hypercorn.Config.from_mapping(bind=os.environ["BIND"]), trio.Event()
     async with httpx.AsyncClient(timeout=10, trust_env=False) as client, trio.open_nursery() as nursery:
-        await nursery.start(partial(hypercorn.trio.serve, api, config, shutdown_trigger=drained.wait))
+        await nursery.start(partial(hypercorn.trio.serve, api, config, shutdown_trigger=drained.wait))  # pyright: ignore[reportUnknownMemberType, reportArgumentType]
         yield client
         drained.set()
 
