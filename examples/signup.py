@@ -10,7 +10,6 @@ The demonstration shortens the delays, and uses a temporary SQLite file.
 from __future__ import annotations
 
 import argparse
-import json
 import sqlite3
 import sys
 import tempfile
@@ -18,22 +17,18 @@ import time
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import attrs
 import trio
 
-from actors import Runtime, Schedule, Subscription
-from links.sql import SqlBroker, Table, cancel, insert, transaction
-from settlement import Backoff, Delivery, Policy
+from actors import App, Job
+from links.sql import SqlBroker, cancel, insert, transaction
+from settlement import Delivery
 
-JOBS = Table.standard("jobs", unique_key=True, ordered=True)
+WELCOME = Job("welcome", str, unique_key=True, ordered=True)
+REMIND = Job("remind", str, unique_key=True)
+CLEAN_UP = Job("clean_up", float, unique_key=True)
 USERS = "CREATE TABLE IF NOT EXISTS users (email TEXT PRIMARY KEY, created REAL, confirmed INTEGER DEFAULT 0)"
-
-
-def job(kind: str, email: str = "") -> bytes:
-    """Encode a job."""
-    return json.dumps({"kind": kind, "email": email}).encode()
 
 
 @attrs.define
@@ -50,53 +45,53 @@ class Service:
         """Add a user, or let one who has not confirmed ask for the mail again."""
         with closing(sqlite3.connect(self.path)) as connection, connection:
             connection.execute("INSERT OR IGNORE INTO users (email, created) VALUES (?, ?)", [email, time.time()])
-            insert(connection, JOBS, job("welcome", email), key=tenant, unique_key=f"welcome {email}")
-            # The reminder has no key, because the tenant's later jobs would wait until it is due.
-            insert(connection, JOBS, job("remind", email), delay=self.remind_after, unique_key=f"remind {email}")
+            insert(connection, WELCOME, email, key=tenant, unique_key=email)
+            insert(connection, REMIND, email, delay=self.remind_after, unique_key=email)
 
     def confirm(self, email: str) -> None:
         """Note that a user has followed the link in their mail."""
         with closing(sqlite3.connect(self.path)) as connection, connection:
             connection.execute("UPDATE users SET confirmed = 1 WHERE email = ?", [email])
-            cancel(connection, JOBS, f"remind {email}")
+            cancel(connection, REMIND, email)
 
-    async def handle(self, delivery: Delivery[dict[str, Any]]) -> None:
-        """Run a job."""
-        if delivery.message["kind"] != "clean up":
-            self.done.append(f"{delivery.message['kind']} {delivery.message['email']}")
-            return
-        async with transaction(delivery) as connection:
-            expired = "DELETE FROM users WHERE NOT confirmed AND created < ? RETURNING email"
-            deleted = await connection.fetch(expired, [time.time() - self.delete_after])
-        self.done += sorted(f"delete {email}" for (email,) in deleted)
-
-    async def worker(self) -> Runtime:
-        """Create the tables, and return the runtime that every worker process runs."""
-        broker = SqlBroker(self.path)
-        await broker.create(JOBS)
+    def worker(self) -> App[None]:
+        """Create the table of users, and return the app that every worker process runs."""
         with closing(sqlite3.connect(self.path)) as connection:
             connection.execute(USERS)
-        policy = Policy(max_attempts=5, dead_letter="dead_jobs", on_error=Backoff())
-        nightly = Schedule("cleanup", self.cleanup, broker.publisher(JOBS), job("clean up"), zone="Europe/Berlin")
-        return Runtime(
-            Subscription(broker.queue(JOBS), self.handle, decode=json.loads, policy=policy), schedules=[nightly]
-        )
+        app = App(SqlBroker(self.path))
+        app.schedule(CLEAN_UP, self.cleanup, lambda tick: tick.timestamp() - self.delete_after, zone="Europe/Berlin")
+
+        @app.handle(WELCOME)
+        async def welcome(delivery: Delivery[str]) -> None:
+            self.done.append(f"welcome {delivery.message}")
+
+        @app.handle(REMIND)
+        async def remind(delivery: Delivery[str]) -> None:
+            self.done.append(f"remind {delivery.message}")
+
+        @app.handle(CLEAN_UP)
+        async def clean_up(delivery: Delivery[float]) -> None:
+            async with transaction(delivery) as connection:
+                expired = "DELETE FROM users WHERE NOT confirmed AND created < ? RETURNING email"
+                deleted = await connection.fetch(expired, [delivery.message])
+            self.done += sorted(f"delete {email}" for (email,) in deleted)
+
+        return app
 
 
 async def demonstrate(path: Path) -> list[str]:
     """Play a few requests, and return what the worker did."""
     service = Service(path, remind_after=1, delete_after=1.5, cleanup="* * * * * *")
-    runtime = await service.worker()
-    for number in (1, 2, 3):
-        service.sign_up("large", f"user{number}@large.example")
-        service.confirm(f"user{number}@large.example")
-    for _ in range(2):  # a double click
-        service.sign_up("small", "user@small.example")
-    async with trio.open_nursery() as nursery:
-        await nursery.start(runtime.run)
+    app = service.worker()
+    async with app.open(create=True, consume=False):  # the jobs wait, as they would behind a large import
+        for number in (1, 2, 3):
+            service.sign_up("large", f"user{number}@large.example")
+            service.confirm(f"user{number}@large.example")
+        for _ in range(2):  # a double click
+            service.sign_up("small", "user@small.example")
+    async with app.open() as runtime:
         with trio.fail_after(30):
             await runtime.wait_until(lambda: len(service.done) >= 6)  # noqa: PLR2004 -- mails, a reminder and a deletion
-        runtime.drain()
     return service.done
 
 

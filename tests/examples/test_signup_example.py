@@ -25,13 +25,14 @@ def test_the_demonstration(capsys):
 
 async def test_a_failed_request_leaves_neither_a_user_nor_a_job(tmp_path):
     service = signup.Service(tmp_path / "signup.db", remind_after=-1)
-    await service.worker()
-    with pytest.raises(ValueError, match="delay"):
-        service.sign_up("small", "user@small.example")
+    async with service.worker().open(create=True, consume=False):
+        with pytest.raises(ValueError, match="delay"):
+            service.sign_up("small", "user@small.example")
     with closing(sqlite3.connect(service.path)) as connection:
-        assert connection.execute("SELECT email FROM users UNION SELECT body FROM jobs").fetchall() == []
+        assert connection.execute("SELECT email FROM users UNION SELECT body FROM welcome").fetchall() == []
 
 
 async def test_the_cleanup_runs_at_night_by_default(tmp_path):
-    (schedule,) = (await signup.Service(tmp_path / "signup.db").worker()).schedules
+    async with signup.Service(tmp_path / "signup.db").worker().open(create=True) as runtime:
+        (schedule,) = runtime.schedules
     assert schedule.next_tick(datetime.now(UTC)).astimezone(ZoneInfo("Europe/Berlin")).hour == 3
