@@ -32,6 +32,65 @@ def test_the_plugin_needs_neither_pytest_trio_nor_an_extra(tmp_path, monkeypatch
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+USES_AN_APP = """
+from contextlib import asynccontextmanager
+
+import pytest
+
+from actors import App, Job
+from links.sql import SqlBroker
+from settlement import Backoff
+
+@asynccontextmanager
+async def lifespan():
+    await sleep(0)
+    yield "shared"
+    await sleep(0)
+
+app = App(SqlBroker("sqlite:///unused.db"), lifespan=lifespan, loop=LOOP)
+MAIL, REPORTS = Job("mail", int), Job("reports", int)
+
+@app.handle(MAIL, max_attempts=6)
+@app.handle(REPORTS, max_attempts=6, on_error=Backoff(3 * 3600, maximum=24 * 3600))
+async def succeed_on_an_attempt(delivery, shared):
+    await sleep(0)
+    assert (delivery.attempt, shared) == (delivery.message, "shared")
+
+async def retry_five_times(test, job):
+    for attempt in (6, 7):
+        await app.publish(job, attempt)
+    await test.finished()
+    assert (test.dead(job), test.runtime.ledger(job.name).received) == ([7], 12)
+
+async def test_the_default_backoff():
+    async with app.in_memory() as test:
+        await retry_five_times(test, MAIL)
+
+@pytest.fixture
+async def running():
+    async with app.in_memory() as test:
+        yield test
+
+async def test_a_backoff_of_hours_with_a_fixture(running):
+    await retry_five_times(running, REPORTS)
+"""
+SETTINGS = {
+    "trio": ["-otrio_mode=true"],
+    "asyncio": ["-oasyncio_mode=auto", "-oasyncio_default_fixture_loop_scope=function"],
+}
+
+
+@pytest.mark.servers
+@pytest.mark.parametrize("loop", SETTINGS)
+def test_the_retries_of_an_app_take_no_real_time(tmp_path, monkeypatch, loop):
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
+    (tmp_path / "test_it.py").write_text(f"from {loop} import sleep\nLOOP = {loop!r}\n{USES_AN_APP}")
+    result = python(tmp_path, "-m", "pytest", "-Werror", "-p", f"pytest_{loop}.plugin", *SETTINGS[loop])
+    assert " 2 passed " in result.stdout, result.stdout + result.stderr
+    assert not (tmp_path / "unused.db").exists()
+
+
 @pytest.mark.pubsub
 @pytest.mark.servers
 async def test_the_pubsub_fixtures_share_a_service(pubsub_broker, embedded_pubsub):
