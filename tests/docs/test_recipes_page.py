@@ -1,16 +1,14 @@
 """The Django and FastAPI programs of docs/recipes.md, as real processes on PostgreSQL."""
 
-import re
 import signal
-import socket
-from contextlib import contextmanager
+import sys
 
-import httpx  # noqa: ASYNC127 -- the client that the tests lock
 import psycopg
 import pytest
 
 from tests.docs.processes import running, succeed, wait_until
-from tests.support.manual_pages import Page
+from tests.support.programs import ROOT
+from tests.support.recipes import COMBINED, Store, carrier, count, save_files
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -48,59 +46,54 @@ for number in range(12):
     place_order(f"lamp {number}")
 """
 CLOSING_WORKER = """
-import os, psycopg, worker
-from settlement import DeadLetter
+import os, psycopg
+from django.db import connection
+from django.db.models import QuerySet
+from worker import app
 
-def app():
-    worker.django.setup()
-    from django.db import connection
-    from shop import jobs
+def update(self, original=QuerySet.update, **values):
+    original(self, **values)
+    with psycopg.connect(os.environ["DATABASE_URL"]) as other:
+        other.execute("SELECT pg_terminate_backend(%s, 30000)", [connection.connection.info.backend_pid])
 
-    def ship(delivery, original=jobs.ship):
-        original(delivery)
-        with psycopg.connect(os.environ["DATABASE_URL"]) as other:
-            other.execute("SELECT pg_terminate_backend(%s, 30000)", [connection.connection.info.backend_pid])
-
-    jobs.ship, worker.Backoff = ship, DeadLetter
-    return worker.app()
+QuerySet.update = update
 """
-"""The recipe, except that the server closes Django's connection after every job, and no failure is retried."""
+"""The recipe, except that the server closes Django's connection after every job."""
 
 
 @pytest.fixture
-def connection(database, tmp_path, monkeypatch):
-    """Save the page's files, and yield a connection to their database."""
+def connection(database, monkeypatch):
     monkeypatch.setenv("DATABASE_URL", database)
-    for block in Page("recipes").blocks("python"):
-        path = tmp_path / re.match(r"# (\S+)\n", block)[1]
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(block)
     with psycopg.connect(database, autocommit=True) as connection:
         yield connection
 
 
-def count(connection, rows):
-    return connection.execute(f"SELECT count(*) FROM {rows}").fetchone()[0]  # noqa: S608 -- constants
+def add_handler_option(path, option):
+    text = path.read_text()
+    assert text.count("handle(SHIP, ") == 1
+    path.write_text("import settlement\n" + text.replace("handle(SHIP, ", f"handle(SHIP, {option}, "))
 
 
-def work_off_twelve_orders(folder, connection, monkeypatch, options):
-    """Return how many orders were shipped and how many were dead-lettered, and the worker's log."""
+def work_off_twelve_orders(folder, connection, monkeypatch, options, worker=CLOSING_WORKER):
+    """Return how many orders were shipped and how many were dead-lettered, and the worker's log. Nothing is retried."""
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
+    save_files(folder)
+    add_handler_option(folder / "worker.py", "on_error=settlement.DeadLetter()")
     for name, text in {
         "settings.py": SETTINGS.format(options=options),
-        "closing.py": CLOSING_WORKER,
+        "closing.py": worker,
         "shop/__init__.py": "",
         "shop/migrations/__init__.py": "",
         "shop/models.py": MODELS,
     }.items():
         (folder / name).write_text(text)
     succeed(folder, "-c", SHOP)
-    assert count(connection, "jobs") == 12
-    with running(folder, "-m", "actors.cli", "run", "closing:app") as worker:
-        wait_until(lambda: count(connection, "jobs") == 0, worker)
-        worker.send_signal(signal.SIGTERM)
-        assert worker.wait(30) == 0
-    return count(connection, "shop_order WHERE shipped"), count(connection, "dead_jobs"), (folder / "log").read_text()
+    assert count(connection, "ship") == 12
+    with running(folder, "-m", "actors.cli", "run", "closing:app") as process:
+        wait_until(lambda: count(connection, "ship") == 0, process)
+        process.send_signal(signal.SIGTERM)
+        assert process.wait(30) == 0
+    return count(connection, "shop_order WHERE shipped"), count(connection, "dead_ship"), (folder / "log").read_text()
 
 
 @pytest.mark.parametrize("options", [{}, {"CONN_MAX_AGE": 600, "CONN_HEALTH_CHECKS": True}], ids=["default", "reused"])
@@ -110,42 +103,43 @@ def test_django_jobs_go_on_after_the_server_closes_a_connection(connection, opti
     assert (shipped, dead) == (12, 0), log
 
 
+@pytest.mark.long
 def test_django_jobs_are_dead_lettered_without_close_old_connections(connection, tmp_path, monkeypatch):
-    worker = tmp_path / "worker.py"
-    worker.write_text(worker.read_text().replace("close_old_connections()", "pass"))
-    shipped, dead, log = work_off_twelve_orders(tmp_path, connection, monkeypatch, {})
+    worker = CLOSING_WORKER + "import django.db\ndjango.db.close_old_connections = lambda: None\n"
+    shipped, dead, log = work_off_twelve_orders(tmp_path, connection, monkeypatch, {}, worker)
     assert dead == 12 - shipped > 0
     assert "the connection is closed" in log
 
 
-@contextmanager
-def fastapi_service(folder):
-    """Create the tables, and yield the service on Hypercorn's asyncio worker and a client for it."""
-    succeed(folder, "-m", "actors.cli", "create", "service:orders")
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        url, fd = f"http://127.0.0.1:{listener.getsockname()[1]}", listener.fileno()
-        command = "-m", "hypercorn", "--workers", "0", "--bind", f"fd://{fd}", "service:app"
-        with (
-            running(folder, *command, pass_fds=[fd]) as server,
-            httpx.Client(base_url=url, trust_env=False, timeout=30) as client,
-        ):
-            assert client.get("/live").status_code == 200
-            yield server, client
+@pytest.fixture
+def store(connection, tmp_path):
+    """The FastAPI recipe, migrated."""
+
+    def programs(name):
+        return [sys.executable, "-m", "actors.cli" if name == "trio-settlement" else name]
+
+    with carrier() as url:
+        store = Store(tmp_path, programs, PYTHONPATH=str(ROOT), CARRIER_URL=url)
+        store.migrate()
+        yield store
 
 
-def test_fastapi_ships_an_order_and_stops_on_sigterm(connection, tmp_path):
-    with fastapi_service(tmp_path) as (server, client):
-        assert client.post("/orders", json={"item": "lamp"}).status_code == 202
-        assert server.stdout.readline() == "shipping lamp\n"
+def test_fastapi_commits_a_job_with_its_order_and_either_process_ships_it(store, connection):
+    store.ship_an_order(connection)
+    with store.serving(*COMBINED) as (server, client):
+        assert client.post("/orders", json={"item": "sofa"}).status_code == 202
+        wait_until(lambda: count(connection, "parcels") == 2, server)
+        assert client.get("/live").status_code == 200
         server.send_signal(signal.SIGTERM)
         assert server.wait(30) == 0
-    assert (count(connection, "orders"), count(connection, "dead_orders")) == (0, 0)
+    assert (count(connection, "ship"), count(connection, "dead_ship")) == (0, 0)
 
 
-def test_the_liveness_probe_fails_once_the_runtime_has_failed(connection, tmp_path):
-    service = tmp_path / "service.py"
-    service.write_text(service.read_text().replace("Backoff", "FailFast").replace("message.item", "message.missing"))
-    with fastapi_service(tmp_path) as (server, client):
-        connection.execute("""INSERT INTO orders (body) VALUES ('{"item": "lamp"}')""")
+@pytest.mark.long
+def test_the_liveness_probe_fails_once_the_runtime_has_failed(store, connection):
+    add_handler_option(store.folder / "store" / "worker.py", "on_error=settlement.FailFast()")
+    with store.serving(*COMBINED) as (server, client):
+        assert client.get("/live").status_code == 200
+        connection.execute("""INSERT INTO ship (body) VALUES ('{"order_id": 1}')""")  # there is no such order
         wait_until(lambda: client.get("/live").status_code == 503, server)
-    assert count(connection, "orders") == 1
+    assert count(connection, "ship") == 1

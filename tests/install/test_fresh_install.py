@@ -1,6 +1,6 @@
 """Install the library as a user does, outside the checkout and without the locks, and use it on real servers.
 
-Each test installs one extra into a new environment, so that no other package hides a missing dependency.
+Each test installs only its own extras into a new environment, so that no other package hides a missing dependency.
 """
 
 import os
@@ -21,7 +21,7 @@ from uv import find_uv_bin
 from tests.install.job import table
 from tests.servers import packages
 from tests.servers.pubsub import running_emulator
-from tests.support import mysql_fixtures
+from tests.support import mysql_fixtures, recipes
 from tests.support.availability import skip_if_unavailable
 from tests.support.rabbitmq_fixtures import DEFAULT_VERSION, shapes
 
@@ -61,9 +61,8 @@ class Environment:
             self.run(self.python, "-m", "pip", "install", f"{name} @ git+{ROOT.as_uri()}")
             return
         if self.variant == "lowest":
-            self.add(
-                "--resolution=lowest-direct", "-r", ROOT / "pyproject.toml", *(["--extra", extra] if extra else [])
-            )
+            extras = [f"--extra={each}" for each in extra.split(",") if each]
+            self.add("--resolution=lowest-direct", "-r", ROOT / "pyproject.toml", *extras)
         with chdir(ROOT):
             wheel = self.folder / build_wheel(str(self.folder))
         self.add(f"{name} @ {wheel.as_uri()}")
@@ -113,6 +112,19 @@ def test_postgres(environment, database):
     environment.install("postgres")
     environment.check_job("sql", database)
     environment.check_example("own_table", "--url", database)
+
+
+@pytest.mark.postgres
+@pytest.mark.long
+def test_the_fastapi_recipe(environment, database, tmp_path):
+    environment.install("cli,postgres")
+    environment.add(*recipes.INSTALL[2:])
+    with recipes.carrier() as url, psycopg.connect(database, autocommit=True) as connection:
+        variables = {"DATABASE_URL": database, "CARRIER_URL": url}
+        store = recipes.Store(tmp_path, lambda name: [environment.python.with_name(name)], **variables)
+        store.migrate()
+        store.run("alembic", "check")
+        store.ship_an_order(connection)
 
 
 @pytest.mark.mysql
