@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextvars import copy_context
 from functools import partial
 from typing import Any, TypeVar, cast
@@ -35,6 +35,8 @@ from links.abc import (
     Broker,
     CleanupLimit,
     ConnectionState,
+    Publisher,
+    Role,
     connection_of,
     log,
     require_trio,
@@ -43,6 +45,7 @@ from links.abc import (
 )
 from links.errors import LinkError
 from settlement.aliases import keyword_aliases
+from settlement.delivery import NO_HEADERS
 from settlement.groups import alone, leaves, raise_bare
 from settlement.ledger import Ledger
 from settlement.outcomes import Duration
@@ -64,6 +67,14 @@ class Instrument:
 
     def bind(self, runtime: Runtime) -> None:
         """Receive the runtime, after `wrap` was called for each of its subscriptions."""
+
+    def sending(
+        self,
+        to: Publisher,  # noqa: ARG002 -- for overrides
+        headers: Mapping[str, bytes] = NO_HEADERS,
+    ) -> contextlib.AbstractContextManager[Mapping[str, bytes]]:
+        """Return a context manager that encloses a call of `App.publish`, and yields the headers to send."""
+        return contextlib.nullcontext(headers)
 
     async def run_alongside(self, runtime: Runtime) -> None:
         """Do background work, in a task that the runtime starts after start-up. An exception stops the runtime.
@@ -521,6 +532,7 @@ class Runtime:
             self._drain.step_timeout,
             self._drain,
             Supervisor(broker.name, self._dispatch, self._limits),
+            role=Role.SUPERVISES if self._limits.are_default else Role.DECIDES,
             dependents=tuple(dependents or ()),
             on_failure=on_failure,
             needed=needed,

@@ -52,11 +52,13 @@ class Role(Enum):
     """When a user stands by, which means that it leaves connecting and failures to others.
 
     Attributes:
-        SUPERVISES: Never. It has limits of its own, as a runtime does.
-        DEFERS: While another user supervises.
+        DECIDES: Never. The program has chosen its limits.
+        SUPERVISES: Never, but it does not give up while another user decides. A runtime with the default limits.
+        DEFERS: While another user decides or supervises.
         VISITS: While there is an earlier user. It never reconnects.
     """
 
+    DECIDES = "decides"
     SUPERVISES = "supervises"
     DEFERS = "defers"
     VISITS = "visits"
@@ -158,9 +160,14 @@ class SharedConnection:
         role = self._users.get(user)
         return (
             self._opened is None
-            or (role is Role.DEFERS and Role.SUPERVISES in self._users.values())
+            or (role is Role.DEFERS and not {Role.DECIDES, Role.SUPERVISES}.isdisjoint(self._users.values()))
             or (role is Role.VISITS and next(iter(self._users)) is not user)
         )
+
+    def may_give_up(self, user: object) -> bool:
+        """Return whether this user's limits apply. Default limits yield to chosen ones."""
+        yields = self._users.get(user) is Role.SUPERVISES and Role.DECIDES in self._users.values()
+        return not (yields or self.stands_by(user))
 
     async def until_usable(self, user: object) -> None:
         """Wait while this user stands by and the broker is not connected. Cancellation: no effect."""

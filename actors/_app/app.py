@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Hashable, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager, nullcontext
 from datetime import datetime, tzinfo
 from functools import partial
 from importlib import import_module
@@ -336,10 +336,14 @@ class App(Generic[S]):
             )
 
         async def send() -> bool:
-            if options.pop("unique_key", None) is not None:
-                return cast("bool", await publisher.publish_unique(unique_key, body, headers, key=key, **options))
-            await publisher.publish(body, headers, key=key, **options)
-            return True
+            with ExitStack() as stack:
+                sent = headers
+                for instrument in self.instruments:
+                    sent = stack.enter_context(instrument.sending(publisher, sent))
+                if options.pop("unique_key", None) is not None:
+                    return cast("bool", await publisher.publish_unique(unique_key, body, sent, key=key, **options))
+                await publisher.publish(body, sent, key=key, **options)
+                return True
 
         return service.call(send)
 

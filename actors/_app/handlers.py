@@ -6,7 +6,7 @@ import contextlib
 import sys
 import typing
 from collections.abc import Awaitable, Callable
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, TypeAlias, cast
 
 from actors.subscription import is_async
 from actors.threads import in_thread
@@ -37,7 +37,7 @@ def adapted(
     async def awaited(given: tuple[object, ...]) -> object:
         return await call(given)
 
-    run: Callable[[tuple[object, ...]], Awaitable[object]]
+    run: Callable[[tuple[object, ...]], Awaitable[object]] | None
     if not is_async(function):
         run = in_thread(_with_django_connections(call))
     elif loop == "asyncio":
@@ -47,10 +47,10 @@ def adapted(
     elif shared is None:
         return function
     else:
-        run = call
+        run = None
 
     async def adapter(*given: object) -> object:
-        return await run(given)
+        return await (function(*given, cast("Any", shared)()) if run is None else run(given))
 
     adapter.__qualname__ = getattr(function, "__qualname__", type(function).__qualname__)
     return with_resources(adapter, resources_of(function))

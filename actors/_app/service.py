@@ -18,7 +18,7 @@ from actors._app.handlers import Loop
 from actors._event_loops import current_loop, name_remedy
 from actors.runtime import Runtime, run_during_block
 from actors.supervision.connection import keep_connected
-from links.abc import Broker
+from links.abc import Broker, log
 
 R = TypeVar("R")
 
@@ -80,6 +80,8 @@ class Service:
                 except Exception as error:
                     name_remedy(error)
                     raise
+                if self._lifespan is not nullcontext:  # in case it hangs, on a nursery whose tasks go on
+                    stack.callback(log.info, "the handlers have ended; waiting for the lifespan to exit")
                 self.consuming = True
                 await stack.enter_async_context(run(self.runtime))
             yield

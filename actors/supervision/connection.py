@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
-from typing import Final, NoReturn
+from typing import NoReturn
 
 import trio
 
@@ -25,9 +25,6 @@ from settlement.groups import alone, raise_bare
 from settlement.outcomes import Duration
 
 __all__ = ["Connection", "connected", "keep_connected"]
-
-_MAX_RESTARTS: Final = 5
-_OUTAGE_TIMEOUT: Final = 600.0
 
 
 class Connection:
@@ -89,7 +86,7 @@ class Connection:
                     self._on_failure(error)
                 else:
                     await self._fail_start_up(startup, error)
-                excused = self._shared.stands_by(self) or (startup.gate.is_set() and self._paused())
+                excused = not self._shared.may_give_up(self) or (startup.gate.is_set() and self._paused())
                 await self._back_off(self._supervisor.failed(error, paused=excused))
 
     async def _hold(self, startup: StartUp) -> NoReturn:
@@ -148,8 +145,8 @@ async def connected(
     broker: Broker,
     *,
     close_timeout: Duration = 5.0,
-    max_restarts: int | None = _MAX_RESTARTS,
-    outage_timeout: Duration | None = _OUTAGE_TIMEOUT,
+    max_restarts: int | None = 5,
+    outage_timeout: Duration | None = 600.0,
 ) -> AsyncGenerator[None, None]:
     """Keep a broker connected during the block, reconnecting after transient failures.
 
@@ -173,7 +170,7 @@ async def connected(
         The connection stays open while the block cleans up, and is then closed within `close_timeout`.
     """
     require_trio("connected()")
-    role = Role.DEFERS if (max_restarts, outage_timeout) == (_MAX_RESTARTS, _OUTAGE_TIMEOUT) else Role.SUPERVISES
+    role = Role.DEFERS if RestartLimits.of(max_restarts, outage_timeout).are_default else Role.DECIDES
     async with keep_connected(broker, role, close_timeout, max_restarts, outage_timeout):
         yield
 
@@ -183,8 +180,8 @@ async def keep_connected(
     broker: Broker,
     role: Role = Role.DEFERS,
     close_timeout: Duration = 5.0,
-    max_restarts: int | None = _MAX_RESTARTS,
-    outage_timeout: Duration | None = _OUTAGE_TIMEOUT,
+    max_restarts: int | None = 5,
+    outage_timeout: Duration | None = 600.0,
 ) -> AsyncGenerator[None, None]:
     """Internal. Implement `connected`. By default it defers to a runtime, with any limits. Cancellation: the same."""
     drain = Drain(0.0, close_timeout)

@@ -68,6 +68,11 @@ class RestartLimits:
     max_restarts: float
     outage_timeout: float
 
+    @property
+    def are_default(self) -> bool:
+        """Whether these are the limits of a program that has chosen none."""
+        return (self.max_restarts, self.outage_timeout) == (5, 600)
+
     @classmethod
     def of(cls, max_restarts: int | None, outage_timeout: Duration | None) -> RestartLimits:
         """Check the options of a runtime. Raises `ValueError`."""

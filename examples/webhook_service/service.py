@@ -43,10 +43,10 @@ async def lifespan() -> AsyncGenerator[httpx.AsyncClient, None]:
 
 
 WEBHOOKS, WEBHOOK_URL = Job("webhooks", Event), os.environ["WEBHOOK_URL"]
-api, metrics, tracing = FastAPI(), Metrics(), Tracing()
+api, metrics = FastAPI(), Metrics()
 status = StatusApp(metrics=metrics)
 api.mount("/consumer", status)
-app = App(SqlBroker(os.environ["DATABASE_URL"]), lifespan=lifespan, instruments=[metrics, tracing, status])
+app = App(SqlBroker(os.environ["DATABASE_URL"]), lifespan=lifespan, instruments=[metrics, Tracing(), status])
 
 
 @app.handle(WEBHOOKS, concurrency=8, rate=50)
@@ -64,5 +64,4 @@ async def deliver(delivery: Delivery[Event], client: httpx.AsyncClient) -> Outco
 @api.post("/events", status_code=202)
 async def accept(event: Event) -> None:
     """Answer once the event is committed. If the request is cancelled, the event may still be queued."""
-    with tracing.sending(app.broker.publisher("webhooks")) as headers:
-        await app.publish(WEBHOOKS, event, headers=headers)
+    await app.publish(WEBHOOKS, event)

@@ -8,7 +8,7 @@ import trio
 import trio.testing
 from opentelemetry import baggage, context
 
-from actors import BatchSubscription, Runtime, Subscription, connected, open_runtime
+from actors import App, BatchSubscription, Job, Runtime, Subscription, connected, open_runtime
 from links.abc import Publisher
 from links.errors import NotConnected, PublishNotAccepted
 from links.memory import MemoryBroker
@@ -44,6 +44,16 @@ async def test_the_trace_and_baggage_survive_retries_and_dead_lettering(tracing,
         "trio_settlement.outcome": "RetryAfter",
     }
     assert (second.attributes["error.type"], second.status.is_ok, first.status.is_ok) == ("KeyError", False, True)
+
+
+async def test_an_app_traces_a_job_from_its_publish_to_its_handler(tracing, spans):
+    app, job = App(MemoryBroker(), instruments=[tracing]), Job("q", int)
+    app.handle(job)(lambda _: None)
+    async with app.in_memory() as test:
+        await app.publish(job, 1)
+        await test.finished()
+    (send,), (process,) = spans.of("PRODUCER"), spans.of("CONSUMER")
+    assert (send.name, process.parent.span_id) == ("send q", send.context.span_id)
 
 
 async def test_a_batch_links_to_each_valid_context(tracing, spans, autojump_clock):
