@@ -6,6 +6,7 @@ Message                     From                                To
 SettlementBatch             workers, pre-settlement             link actor (settler)
 AwaitingConfirmation        settler                             confirmer
 Leased                      link actor                          lease keeper
+LeasesLost                  lease keeper                        link actor
 PendingSettlement[Wait]     pre-settlement                      delay timer
 PendingSettlement[Publish]  pre-settlement                      dead-letter publisher
 StepFinished                delay timer, dead-letter publisher  pre-settlement
@@ -18,6 +19,7 @@ by the link's in-flight limit and, for `Republish`, by `Source.copies`.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Generic, TypeAlias, TypeVar
 
@@ -32,6 +34,7 @@ from settlement.plans import Step
 __all__ = [
     "AwaitingConfirmation",
     "Leased",
+    "LeasesLost",
     "PendingSettlement",
     "Republish",
     "SettlementBatch",
@@ -68,6 +71,21 @@ class Leased:
 
     received_at: float
     expires: float
+
+
+@attrs.frozen(eq=False)
+class LeasesLost:
+    """Another consumer may receive these deliveries, so the work on them must stop.
+
+    Attributes:
+        deliveries: The deliveries.
+        confirmed: Whether the broker has said so. Otherwise their leases are about to end by the local clock.
+        done: Set when the link actor has acted.
+    """
+
+    deliveries: Sequence[Received[Any]]
+    confirmed: bool
+    done: trio.Event
 
 
 @attrs.frozen(eq=False)

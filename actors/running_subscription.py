@@ -16,8 +16,20 @@ from actors.reporting.blocking import BlockingWatch
 from actors.reporting.handler_problems import HandlerProblems
 from actors.reporting.health import Statistics
 from actors.reporting.recorder import LedgerRecorder
-from actors.session.link_actor import Ending, LinkActor, Services
-from actors.state import Cause, StateMachine, is_attached, is_ready, state_after
+from actors.session.link_actor import LinkActor
+from actors.session.services import Services
+from actors.state import (
+    TRANSITIONS,
+    Cause,
+    Facts,
+    LinkState,
+    SessionEnd,
+    decide,
+    is_attached,
+    is_ready,
+    is_suspended,
+    state_after,
+)
 from actors.subscription import AnySubscription, BatchSubscription
 from actors.supervision.breaker import BreakerMember
 from actors.supervision.delay_timer import DelayTimer
@@ -49,7 +61,6 @@ RECONNECT_WAIT: Final = 60.0
 """Seconds after which a link tries the same connection again, if only the link found it broken."""
 SLOW_ATTACH: Final = 5.0
 """Seconds after which a subscription that is changing links, or has been resumed, is degraded."""
-_SUSPENDED: Final = (Cause.PAUSED, Cause.TRIPPED)
 
 
 def warn_of_default_drop(subscription: AnySubscription) -> None:
@@ -83,7 +94,10 @@ class RunningSubscription:
         self.recorder = LedgerRecorder(name, dispatch)
         self._drain, self._dispatch = drain, dispatch
         self._throttle = Throttle(subscription.rate)
-        self._state = StateMachine(lambda state, reason: dispatch(StateChanged(name, state, reason)))
+        self._cause = Cause.STARTING
+        """Other threads may read it. It determines the state."""
+        self._link: LinkActor | LinkState = LinkState.NONE
+        """The session while it is attached and has not failed, or else why there is no link."""
         publishers = Publishers(self.source.broker)
         self._timer = DelayTimer(self.source.copies, publishers, self.recorder, drain)
         isolation = Isolation(self.recorder, subscription.policy)
@@ -98,7 +112,6 @@ class RunningSubscription:
             drain,
             self._throttle,
             isolation,
-            self._state,
             blocking,
             self._breaker,
         )
@@ -107,7 +120,7 @@ class RunningSubscription:
         self._session: LinkActor | None = None
         self._gate: trio.Event | None = None
         self._loop_scope = trio.CancelScope()
-        self._detached_scope = trio.CancelScope()
+        self._pass_scope = trio.CancelScope()
         """The scope of the current pass through the loop. It is cancelled only while there is no link."""
         self._connection_in_use = 0
         """The `connection_count` with which the latest session began."""
@@ -120,12 +133,12 @@ class RunningSubscription:
             async with trio.open_nursery() as nursery:
                 problems = HandlerProblems(self.recorder, nursery, self._outage_timeout, lambda: self.paused)
                 PROBLEMS.set(problems)  # for this task and its handlers
-                nursery.start_soon(self._timer.run)
+                nursery.start_soon(self._timer.run, name=f"{self.subscription.name}: delay timer")
                 try:
                     with self._loop_scope:
                         async with in_background(self._breaker.run) if self._breaker else nullcontext():
                             await self._loop(startup)
-                    self._state.enter(Cause.STOPPED)
+                    self._set_link(LinkState.STOPPED)
                     self._timer.close()
                     await self._timer.finished()
                 finally:
@@ -133,35 +146,31 @@ class RunningSubscription:
                     self._timer.close()
                     self._timer.finish(trio.current_time() + self._drain.close_timeout)
         finally:
-            self._state.enter(Cause.STOPPED)
+            self._set_link(LinkState.STOPPED)
 
     async def _loop(self, startup: StartUp) -> None:
         """Each pass waits out a pause or an open breaker, or runs one link session."""
         self._supervisor.reset()
-        previous: Ending | LinkError | None = None
+        previous: SessionEnd | LinkError | None = None
         delay = 0.0
         while not self._drain.requested.is_set():
-            self._detached_scope = trio.CancelScope()
+            self._pass_scope = trio.CancelScope()
             self.update_state()
-            ended: Ending | LinkError | None = None
-            with self._detached_scope:
-                if self._state.cause in _SUSPENDED:
+            ended: SessionEnd | LinkError | None = None
+            with self._pass_scope:
+                if is_suspended(self._cause):
                     await trio.sleep_forever()
                 await self._wait_to_attach(previous, delay)
-                ended = await unless_broken(self._run_session(startup, isolated=previous is Ending.SUSPECT))
+                ended = await unless_broken(self._run_session(startup, isolated=previous is SessionEnd.SUSPECT))
             if isinstance(ended, LinkError):
                 delay = await self._failed(ended, startup)
             elif ended is None:  # a pause or a breaker's wait began or ended
                 self._supervisor.reset()
-            elif self._drain.requested.is_set():
-                return
-            elif suspension := self._suspension:
-                self._suspend(suspension)
             else:
-                self._state.enter(Cause.DETACHED)
+                self._set_link(LinkState.NONE)
             previous = ended
 
-    async def _wait_to_attach(self, previous: Ending | LinkError | None, delay: float) -> None:
+    async def _wait_to_attach(self, previous: SessionEnd | LinkError | None, delay: float) -> None:
         """Wait out the backoff after a failure, and then for a connection."""
         broker = self.source.broker
         if isinstance(previous, LinkError):
@@ -175,26 +184,27 @@ class RunningSubscription:
         self._connection_in_use = connection_of(broker).count
         self._supervisor.history.exclude_time(trio.current_time() - began)
 
-    async def _run_session(self, startup: StartUp, *, isolated: bool) -> Ending:
+    async def _run_session(self, startup: StartUp, *, isolated: bool) -> SessionEnd:
         async with self._services.isolation.turn() if isolated else nullcontext():
-            self._session = LinkActor(self._services, self._failing, isolated=isolated)
+            self._session = session = LinkActor(self._services, self.update_state, self._failing, isolated=isolated)
             try:
                 async with in_background(self._report_slow_attach) if startup.gate.is_set() else nullcontext():
-                    return await self._session.run(partial(self._attached, startup), self._progressed, startup.gate)
+                    return await session.run(partial(self._attached, session, startup), self._progressed, startup.gate)
             finally:
                 self._session = None
 
     async def _report_slow_attach(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
         await trio.sleep(SLOW_ATTACH)
-        if self._state.cause in (Cause.RESUMED, Cause.DETACHED) and LINK not in self.recorder.degraded:
+        if self._cause in (Cause.RESUMED, Cause.DETACHED) and LINK not in self.recorder.degraded:
             problem = (
                 f"attaching has taken more than {SLOW_ATTACH:g} s, so no message is received; check that the server "
                 "responds, and that no transaction has locked a queue's table"
             )
             self.recorder.degrade(LINK, problem, self, retrying=False)
 
-    def _attached(self, startup: StartUp) -> None:
+    def _attached(self, session: LinkActor, startup: StartUp) -> None:
+        self._set_link(session)
         if not self._supervisor.history.stalled:
             self.recorder.recover(LINK)
         self._supervisor.attached()
@@ -206,12 +216,12 @@ class RunningSubscription:
         self._supervisor.history.progressed()
 
     def _failing(self, error: LinkError) -> None:
-        self._state.enter(Cause.FAILED)
+        self._set_link(LinkState.FAILED)
         self.recorder.degrade(LINK, error, self)
 
     async def _failed(self, error: LinkError, startup: StartUp) -> float:
         """Report a session's failure, and return the seconds until the next. Raises `LinkGaveUp`."""
-        self._state.enter(Cause.FAILED)
+        self._set_link(LinkState.FAILED)
         if not startup.gate.is_set():
             if isinstance(error, LinkRefused):
                 startup.refused(self.subscription.name, error)
@@ -222,9 +232,9 @@ class RunningSubscription:
 
     def connection_failed(self, error: LinkError) -> None:
         """Show the connection's latest error as the link's, unless the subscription needs no link."""
-        if self._state.cause not in (*_SUSPENDED, Cause.STOPPED):
-            if self._state.cause in (Cause.RESUMED, Cause.DETACHED):
-                self._state.enter(Cause.FAILED)
+        if not is_suspended(self._cause) and self._cause is not Cause.STOPPED:
+            if self._link is LinkState.NONE:
+                self._set_link(LinkState.FAILED)
             self.recorder.degrade(LINK, error, self)
 
     def set_paused(self, paused: bool) -> None:
@@ -240,32 +250,40 @@ class RunningSubscription:
         self.update_state()
         self._dispatch.wake_waiters()  # `Statistics.breaker` has changed, even if the state has not
 
-    @property
-    def _suspension(self) -> Cause | None:
-        """The reason to wait without a link, if any."""
-        return Cause.PAUSED if self._throttle.paused else Cause.TRIPPED if self._throttle.tripped else None
-
     def update_state(self) -> None:
-        """Act on a pause, the breaker or a drain. A pause waits for start-up, which must attach every link once."""
-        cause = self._state.cause
-        if cause is Cause.STOPPED or self._gate is None:
+        """Decide the state from the facts, and act on it. Call this whenever one of them has changed."""
+        if self._gate is None:
             return
-        if is_attached(cause):
-            if self._session is not None:  # otherwise the loop is about to look
-                self._session.update_state()
-        elif self._drain.requested.is_set():
-            self._detached_scope.cancel()
-        elif (suspension := self._suspension) is None:
-            if cause in _SUSPENDED:
-                self._detached_scope.cancel()
-                self._state.enter(Cause.RESUMED if cause is Cause.PAUSED else Cause.DETACHED)
-        elif self._gate.is_set() and cause is not suspension:
-            self._detached_scope.cancel()
-            self._suspend(suspension)
+        link, throttle = self._link, self._throttle
+        facts = Facts(
+            link=link if isinstance(link, LinkState) else link.facts,
+            started=self._gate.is_set(),
+            draining=self._drain.requested.is_set(),
+            paused=throttle.paused,
+            phase=throttle.phase,
+            postpones=throttle.postpones,
+        )
+        decision = decide(self._cause, facts)
+        if not isinstance(link, LinkState):
+            link.carry_out(decision)
+        elif decision.interrupt:
+            self._pass_scope.cancel()
+        if is_suspended(decision.cause):  # it needs no link, so none has failed
+            self._link = LinkState.NONE
+            self.recorder.withdraw(LINK, self)
+        self._enter(decision.cause)
 
-    def _suspend(self, cause: Cause) -> None:
-        self.recorder.withdraw(LINK, self)
-        self._state.enter(cause)
+    def _set_link(self, link: LinkActor | LinkState) -> None:
+        self._link = link
+        self.update_state()
+
+    def _enter(self, cause: Cause) -> None:
+        if cause is not self._cause:
+            sources, state = TRANSITIONS[cause]
+            if state_after(self._cause) not in sources:
+                raise AssertionError(f"a subscription cannot change from {self._cause} to {cause}; this is a bug")
+            self._cause = cause
+            self._dispatch(StateChanged(self.subscription.name, state, cause.value))
 
     def stop(self) -> None:
         """Cancel the link session after the grace period and close timeout. Its retry copies get one closing step."""
@@ -276,7 +294,7 @@ class RunningSubscription:
     def was_busy_since(self, time: float) -> bool:
         """Return whether a delivery has been in flight since then."""
         session = self._session
-        return session is not None and (session.in_flight.taken > 0 or session.in_flight.last_freed >= time)
+        return session is not None and session.was_busy_since(time)
 
     @property
     def paused(self) -> bool:
@@ -286,7 +304,7 @@ class RunningSubscription:
     @property
     def ready(self) -> bool:
         """Whether the link is attached, paused, or detached although nothing has failed."""
-        return is_ready(self._state.cause, connected=connection_of(self.source.broker).state is ConnectionState.UP)
+        return is_ready(self._cause, connected=connection_of(self.source.broker).state is ConnectionState.UP)
 
     @property
     def brokers(self) -> list[Broker]:
@@ -308,17 +326,17 @@ class RunningSubscription:
     def ledger(self) -> Ledger:
         """A snapshot of the ledger."""
         session = self._session  # read once, because other threads take snapshots too
-        in_flight = 0 if session is None else session.in_flight.count()
+        in_flight = 0 if session is None else session.count()
         return self.recorder.ledger.snapshot(in_flight=in_flight, waiting=self._timer.waiting)
 
     @property
     def statistics(self) -> Statistics:
         """A snapshot of the subscription's state."""
-        cause, session = self._state.cause, self._session
+        cause, session = self._cause, self._session
         return Statistics(
             attached=is_attached(cause),
             degraded=tuple(f"{what}: {why}" for what, why in self.recorder.degraded.copy().items()),
-            in_flight=0 if session is None else session.in_flight.count(),
+            in_flight=0 if session is None else session.count(),
             waiting=self._timer.waiting,
             restarts=self._restarts,
             paused=self._throttle.paused,

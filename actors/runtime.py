@@ -457,7 +457,7 @@ class Runtime:
                 starting = trio.CancelScope()
                 watchers.start_soon(self._watch_drain, startup, starting)
                 for running in self._subscriptions.values():
-                    nursery.start_soon(run, running)
+                    nursery.start_soon(run, running, name=f"{running.subscription.name}: link actor")
                     for resource in resources_of(running.subscription.handler):
                         startup.check(resource, watchers)
                 for scheduler in self._schedulers.values():

@@ -1,16 +1,36 @@
-"""The state of a subscription. Every state, and every change between two of them, is defined in this file.
+"""The state of a subscription, and the one function that decides it.
 
 A subscription has a state and the cause that led to it. Whether it is attached, and whether it is ready, follow from
-those two. docs/architecture.md draws `TRANSITIONS`.
+those two. `RunningSubscription.update_state` collects the `Facts` whenever one changes, calls `decide`, and carries out
+the result. docs/architecture.md draws `TRANSITIONS`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from enum import Enum, StrEnum
+from collections.abc import Mapping
+from enum import Enum, StrEnum, auto
 from typing import Final
 
-__all__ = ["TRANSITIONS", "Cause", "StateMachine", "SubscriptionState", "is_attached", "is_ready", "state_after"]
+import attrs
+
+from settlement.circuit import Phase
+
+__all__ = [
+    "TRANSITIONS",
+    "Activity",
+    "Cause",
+    "Decision",
+    "Facts",
+    "LinkState",
+    "SessionEnd",
+    "SessionFacts",
+    "SubscriptionState",
+    "decide",
+    "is_attached",
+    "is_ready",
+    "is_suspended",
+    "state_after",
+]
 
 
 class SubscriptionState(StrEnum):
@@ -89,7 +109,7 @@ def state_after(cause: Cause) -> SubscriptionState:
 
 def is_attached(cause: Cause) -> bool:
     """Return whether the subscription has a link."""
-    return state_after(cause) not in (_ATTACHING, _STOPPED) and cause not in (Cause.PAUSED, Cause.TRIPPED)
+    return state_after(cause) not in (_ATTACHING, _STOPPED) and not is_suspended(cause)
 
 
 def is_ready(cause: Cause, *, connected: bool) -> bool:
@@ -98,19 +118,159 @@ def is_ready(cause: Cause, *, connected: bool) -> bool:
     return is_attached(cause) or cause is Cause.PAUSED or (by_choice and connected)
 
 
-class StateMachine:
-    """The only writer of one subscription's state. Other threads may read `cause`, which determines the rest."""
+def is_suspended(cause: Cause) -> bool:
+    """Return whether the subscription waits without a link, for a resume or for its breaker."""
+    return cause in (Cause.PAUSED, Cause.TRIPPED)
 
-    def __init__(self, changed: Callable[[SubscriptionState, str], None]) -> None:
-        self.cause = Cause.STARTING
-        self._changed = changed
 
-    def enter(self, cause: Cause) -> None:
-        """Make a transition and report it, unless `cause` is the current one."""
-        if cause is self.cause:
-            return
-        sources, target = TRANSITIONS[cause]
-        if state_after(self.cause) not in sources:
-            raise AssertionError(f"a subscription cannot change from {self.cause} to {cause}; this is a bug")
-        self.cause = cause
-        self._changed(target, cause.value)
+class LinkState(Enum):
+    """Why a subscription has no usable link.
+
+    Attributes:
+        NONE: It has had none yet, or has closed the last one on purpose.
+        FAILED: The last one, or its connection, has failed.
+        STOPPED: It will attach no more.
+    """
+
+    NONE = auto()
+    FAILED = auto()
+    STOPPED = auto()
+
+
+class Activity(Enum):
+    """What a link session does, unless a pause, the breaker or a drain overrides it.
+
+    Attributes:
+        RECEIVING: It handles messages as usual.
+        SUSPECT: It has met a message that must be handled alone, and lets the running handlers finish.
+        ALONE: It handles such a message.
+    """
+
+    RECEIVING = auto()
+    SUSPECT = auto()
+    ALONE = auto()
+
+
+class SessionEnd(Enum):
+    """Why a link session stops receiving, if it does not fail.
+
+    Attributes:
+        DRAINED: The runtime is draining.
+        PAUSED: The subscription was paused.
+        TRIPPED: The breaker opened.
+        PROBED: It had room for one delivery, for a probe, and the breaker needs no more probes.
+        SUSPECT: It released a suspect, so the next session must have room for only one delivery.
+        ISOLATED: It has no more suspects to handle.
+    """
+
+    DRAINED = auto()
+    PAUSED = auto()
+    TRIPPED = auto()
+    PROBED = auto()
+    SUSPECT = auto()
+    ISOLATED = auto()
+
+
+@attrs.frozen
+class SessionFacts:
+    """What an attached link session reports.
+
+    Attributes:
+        activity: What it does.
+        for_probe: Whether it has room for one delivery, because it was attached for a probe.
+        can_detach: Whether its link can give back its prefetched deliveries without harm.
+        end: Why it has stopped receiving, if it has.
+    """
+
+    activity: Activity
+    for_probe: bool
+    can_detach: bool
+    end: SessionEnd | None
+
+
+@attrs.frozen
+class Facts:
+    """Everything that a subscription's state depends on.
+
+    Attributes:
+        link: The attached session, or why there is none.
+        started: Whether the runtime's start-up is complete.
+        draining: Whether a drain has begun.
+        paused: Whether a pause has been requested.
+        phase: The breaker's phase.
+        postpones: Whether the latest link could return messages uncounted, so that an open breaker needs no link.
+    """
+
+    link: SessionFacts | LinkState
+    started: bool
+    draining: bool
+    paused: bool
+    phase: Phase
+    postpones: bool
+
+
+@attrs.frozen
+class Decision:
+    """A subscription's next state, and what it must do about it.
+
+    Attributes:
+        cause: The cause, which determines the state.
+        interrupt: Without a link: whether to abandon the wait or the attach that is under way.
+        end_now: With a link: why to stop receiving at once, if at all.
+        end_when_finished: With a link: why to stop once the started deliveries are settled, if at all. A stopped link
+            cannot receive again, so stopping earlier would make a resume wait for the slowest handler.
+    """
+
+    cause: Cause
+    interrupt: bool = False
+    end_now: SessionEnd | None = None
+    end_when_finished: SessionEnd | None = None
+
+
+def decide(previous: Cause, facts: Facts) -> Decision:
+    """Decide a subscription's next state."""
+    if previous is Cause.STOPPED or facts.link is LinkState.STOPPED:
+        return Decision(Cause.STOPPED)
+    if isinstance(facts.link, SessionFacts):
+        return _with_link(facts, facts.link)
+    if facts.link is LinkState.FAILED and previous is not Cause.FAILED and not is_suspended(previous):
+        return Decision(Cause.FAILED)
+    if facts.draining:
+        return Decision(previous, interrupt=True)
+    suspension = Cause.PAUSED if facts.paused else Cause.TRIPPED if _is_tripped(facts) else None
+    if suspension is not None and facts.started:  # start-up must attach every link once
+        return Decision(suspension, interrupt=suspension is not previous)
+    if is_suspended(previous):
+        return Decision(Cause.RESUMED if previous is Cause.PAUSED else Cause.DETACHED, interrupt=True)
+    return Decision(Cause.DETACHED if is_attached(previous) else previous)
+
+
+def _is_tripped(facts: Facts) -> bool:
+    return facts.phase is Phase.OPEN and facts.postpones
+
+
+def _with_link(facts: Facts, session: SessionFacts) -> Decision:
+    if facts.draining:
+        return Decision(Cause.DRAINING, end_now=None if session.end is SessionEnd.DRAINED else SessionEnd.DRAINED)
+    now = None
+    if session.for_probe and session.end is None and facts.phase is not Phase.PROBING:
+        now = SessionEnd.TRIPPED if facts.phase is Phase.OPEN else SessionEnd.PROBED
+    detaches = facts.paused and session.can_detach
+    later = SessionEnd.PAUSED if detaches else SessionEnd.TRIPPED if _is_tripped(facts) else None
+    return Decision(_cause(facts, session.activity, later or now or session.end), False, now, later)
+
+
+def _cause(facts: Facts, activity: Activity, end: SessionEnd | None) -> Cause:
+    if end is SessionEnd.PAUSED:
+        return Cause.PAUSING
+    if end is SessionEnd.TRIPPED:
+        return Cause.TRIPPING
+    if facts.paused:
+        return Cause.PAUSED_ATTACHED
+    if facts.phase is Phase.OPEN:
+        return Cause.TRIPPED_ATTACHED
+    if facts.phase is Phase.PROBING or end is SessionEnd.PROBED:
+        return Cause.PROBING
+    if activity is not Activity.RECEIVING:
+        return Cause.SUSPECT if activity is Activity.SUSPECT else Cause.ALONE
+    return Cause.RECOVERING if facts.phase is Phase.RECOVERING else Cause.RECEIVING

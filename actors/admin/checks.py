@@ -13,7 +13,7 @@ from actors.admin.diverted_log import diverted_warnings
 from actors.admin.queues import CLOSE_TIMEOUT, reaching, responding
 from actors.running_subscription import warn_of_default_drop
 from actors.schedule import Schedule
-from actors.session.attach import attach
+from actors.session.traits import attach
 from actors.subscription import AnySubscription, BatchSubscription, in_flight_limit
 from actors.supervision.scheduler import Scheduler
 from actors.supervision.stored_delay_relay import relay_subscriptions

@@ -9,7 +9,7 @@ from typing import Any, Final
 import trio
 
 from actors.admin.queues import CLOSE_TIMEOUT, responding
-from actors.session.attach import attach
+from actors.session.traits import attach
 from links.abc import (
     READING_POLICY,
     Browser,

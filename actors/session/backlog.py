@@ -84,7 +84,7 @@ class Backlog:
         self.wake()
 
     def free_keys(self, batch: Sequence[Received[Any]]) -> None:
-        """See `InFlight.free_keys`."""
+        """See `Capacity.free_keys`."""
         if self._keys is not None and (ready := self._keys.free(batch)):
             self._ready.extend(ready)
             self.wake()
@@ -137,6 +137,13 @@ class Backlog:
         self.closed = True
         self._woken += len(self._lot.unpark_all())
         self.wake()
+
+    async def run(self) -> None:
+        """Wake the workers whenever a pause or the breaker changes. Cancellation: no effect."""
+        while True:
+            changed = self._throttle.changed
+            self.wake()
+            await changed.wait()
 
     def wake(self) -> None:
         """Wake workers for the waiting deliveries."""
@@ -191,7 +198,12 @@ class RateLimitedBacklog(Backlog):
         self._taken.set()
 
     async def run(self) -> None:
-        """Wake a worker whenever the rate allows another delivery. Cancellation: no effect."""
+        """Also wake a worker whenever the rate allows another delivery. Cancellation: no effect."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(super().run)
+            await self._follow_rate()
+
+    async def _follow_rate(self) -> None:
         while True:
             self._taken = trio.Event()
             await trio.sleep_until(self._throttle.next_start)

@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from typing import Any, cast
 
 from actors.session.collector import BatchCollector
+from actors.session.outcomes import COMMITTING, Handled, describe, missing_connections
 from actors.session.task_context import TaskContext
-from actors.session.worker import ACK, COMMITTING, Handled, Worker, WorkerContext, describe, missing_connections
+from actors.session.worker import ACK, Worker, WorkerContext
 from actors.subscription import BatchSubscription
 from links.abc import Received, Settlement, log, log_fields
 from links.errors import RolledBack
@@ -40,7 +41,7 @@ class BatchWorker(Worker):
         readable: dict[Received[Any], Delivery[Any]] = {}
         undecodable: list[Handled] = []
         for received in batch:
-            delivery = self._decode(received)
+            delivery = self._outcomes.decode(received)
             if isinstance(delivery, Handled):
                 undecodable.append(delivery)
             else:
@@ -66,7 +67,11 @@ class BatchWorker(Worker):
             self._split(held, "the handler failed", failure)
             await self._apply_outcomes(undecodable)
         elif undecodable or failure is not None or not (result is None or type(result) is Ack):
-            outcomes = self._outcomes(held, result) if failure is None else self._failed(held, failure)
+            outcomes = (
+                self._of_result(held, result)
+                if failure is None
+                else self._outcomes.failed(held, failure, self._charges)
+            )
             if undone := [each.received for each in outcomes if each.ending is UNDONE]:
                 self._split(undone, "another delivery of the batch was not acknowledged, so nothing was committed")
             await self._apply_outcomes([*undecodable, *(each for each in outcomes if each.ending is not UNDONE)])
@@ -87,14 +92,14 @@ class BatchWorker(Worker):
         outcomes: list[Handled] = []
         for verdict, members in shared.items():
             if len(members) == 1:
-                outcomes += self._after_rollback(members[0])
+                outcomes += self._outcomes.after_rollback(members[0])
                 continue
             for received in members:
                 received.rolled_back = None
             if verdict.failure is None or self._isolates(members):  # one row may be what refuses the ack
                 self._split(members, f"{COMMITTING} failed", verdict.failure or verdict)
             else:
-                outcomes += self._apply_policy(self._policy.failed, members, verdict.failure, COMMITTING)
+                outcomes += self._outcomes.apply_policy(self._policy.failed, members, verdict.failure, COMMITTING)
         return outcomes
 
     async def _acknowledge(self, held: list[Received[Any]], ack: Ack) -> None:
@@ -132,7 +137,7 @@ class BatchWorker(Worker):
         results = cast("Sequence[object]", result)
         return [each for each, one in zip(batch, results, strict=False) if is_ack(one) and one is not SKIPPED]
 
-    def _outcomes(self, held: list[Received[Any]], result: object) -> list[Handled]:
+    def _of_result(self, held: list[Received[Any]], result: object) -> list[Handled]:
         """Return an outcome per delivery, asking the policy about invalid results. Raises `HandlerFailed`."""
         results = self._per_delivery(result, len(held))
         outcomes = [
@@ -141,7 +146,7 @@ class BatchWorker(Worker):
         ]
         if invalid := [n for n, each in enumerate(results) if not (each is None or is_outcome(each))]:
             error = no_outcome(results[invalid[0]], self._subscription.name)
-            for n, handled in zip(invalid, self._failed([held[n] for n in invalid], error), strict=True):
+            for n, handled in zip(invalid, self._outcomes.failed([held[n] for n in invalid], error, {}), strict=True):
                 outcomes[n] = handled
         return outcomes
 

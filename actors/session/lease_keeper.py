@@ -1,7 +1,9 @@
-"""The lease keeper: renews the leases of a link session, and cancels work on deliveries whose lease is lost.
+"""The lease keeper: renews the leases of a link session, and sends `LeasesLost` to the link actor, which
+cancels the work on those deliveries.
 
 Mailbox: `Leased`, which starts the renewals or brings the next one forward. Each renewal covers every delivery in the
-shared `InFlight` table, so a busy link sends no message per delivery. Workers call `expired` synchronously.
+shared `InFlight` table, which the keeper only reads, so a busy link sends no message per delivery. Workers call
+`expired` synchronously.
 
 Restart rule: after `OperationFailed` the old expiry stays valid, and the next renewal tries again. Any other link error
 ends the session, and the keeper restarts with the link: leases do not carry over to another session.
@@ -22,13 +24,11 @@ from typing import Any
 
 import trio
 
-from actors.messages import Leased
+from actors.messages import Leased, LeasesLost
 from actors.reporting.blocking import BlockingWatch
-from actors.reporting.recorder import LOGGED_AT_ONCE
 from actors.session.in_flight import InFlight
 from links.abc import Link, Received, log, log_fields
 from links.errors import OperationFailed
-from settlement.ledger import FinalStatus
 
 __all__ = ["LeaseKeeper", "margin"]
 
@@ -48,13 +48,15 @@ class LeaseKeeper:
         renewal: Callable[[], float],
         in_flight: InFlight,
         blocking: BlockingWatch,
+        *,
+        link_actor: trio.MemorySendChannel[LeasesLost],
     ) -> None:
-        self._blocking = blocking
+        self._blocking, self._link_actor = blocking, link_actor
         self._subscription = subscription
         self._margin = margin(lease)
         self._renewal = renewal
         self._in_flight = in_flight
-        self._now = in_flight.now
+        self._now = in_flight.capacity.now
         self._mailbox, self._incoming = trio.open_memory_channel[Leased](math.inf)
         self._covered_from = math.inf
         """Leases that expire at this time or later need no message. Infinite while the keeper is idle."""
@@ -80,7 +82,7 @@ class LeaseKeeper:
             late = await self._wait(due)
             started = self._now()
             await self._renew(link, late=late)
-            self._sweep()
+            await self._sweep()
             # Count from the start of the renewal, which a single locked row may have delayed.
             due = started + self._renewal() if self._in_flight.open else math.inf
 
@@ -101,7 +103,7 @@ class LeaseKeeper:
                 if (late := self._now() - max(wake, known_since)) > self._margin / 2:
                     self._blocking.renewal_is_late(self._subscription, late)
                 return True
-            self._sweep()
+            await self._sweep()
             if self._now() >= due:
                 return False
 
@@ -118,6 +120,7 @@ class LeaseKeeper:
         deadline = self._earliest() - self._margin
         if late or deadline == math.inf:  # infinite if only expired leases await their settlement
             deadline = trio.current_time() + self._margin
+        lost: Sequence[Received[Any]] = ()
         with trio.move_on_at(deadline):
             try:
                 lost = await link.extend(held)
@@ -127,8 +130,7 @@ class LeaseKeeper:
                     *(self._subscription, len(held), error),
                     extra=log_fields(self._subscription),
                 )
-            else:
-                self._log([received for received in lost if self._in_flight.lose(FinalStatus.SUPERSEDED, received)])
+        await self._report(lost, confirmed=True)
 
     def _held(self) -> list[Received[Any]]:
         """Return the deliveries to renew: those with a lease whose settlement has not been sent."""
@@ -138,22 +140,14 @@ class LeaseKeeper:
         """Return the next expiry of a lease that is still valid."""
         return min((_expiry(received) for received in self._held() if not self.expired(received)), default=math.inf)
 
-    def _sweep(self) -> None:
-        """Supersede the deliveries whose lease has expired."""
-        self._log([received for received in filter(self.expired, self._held()) if self._in_flight.expire(received)])
+    async def _sweep(self) -> None:
+        await self._report([*filter(self.expired, self._held())], confirmed=False)
 
-    def _log(self, lost: Sequence[Received[Any]]) -> None:
-        name = self._subscription
-        for received in lost[:LOGGED_AT_ONCE]:
-            log.warning(
-                "%s: the lease of delivery %s was lost, so its processing is cancelled and the message may be handled "
-                "again. If this recurs while the broker is reachable, use a longer lease and check that no handler "
-                "blocks the event loop",
-                *(name, received.delivery.id),
-                extra=log_fields(name, received.delivery),
-            )
-        if more := len(lost[LOGGED_AT_ONCE:]):
-            log.warning("%s: %d more lease(s) were lost at the same time", name, more, extra=log_fields(name))
+    async def _report(self, lost: Sequence[Received[Any]], *, confirmed: bool) -> None:
+        """Wait for the link actor to end these deliveries, so that the next renewal leaves them out."""
+        if lost:
+            self._link_actor.send_nowait(message := LeasesLost(lost, confirmed, trio.Event()))
+            await message.done.wait()
 
 
 def _expiry(received: Received[Any]) -> float:

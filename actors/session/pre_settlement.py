@@ -33,7 +33,7 @@ class PreSettlement:
         self, link: Link[Any], in_flight: InFlight, settler: Settler, timer: DelayTimer, publisher: DeadLetterPublisher
     ) -> None:
         self._link = link
-        self._in_flight = in_flight
+        self._in_flight, self._capacity = in_flight, in_flight.capacity
         self._settler = settler
         self._timer = timer
         self._publisher = publisher
@@ -99,7 +99,7 @@ class PreSettlement:
     def _advance(self, reply: StepFinished, nursery: trio.Nursery) -> None:
         pending = reply.pending
         settlement, received = pending.settlement, pending.settlement.received
-        self._in_flight.end_hold(received)
+        self._capacity.end_hold(received)
         if pending.scope.cancel_called:
             self._abandon(received)
         elif reply.succeeded and pending.remaining:
@@ -124,7 +124,7 @@ class PreSettlement:
         received = settlement.received
         with self._scopes[received] as scope:
             if settlement.plan.after:
-                await self._in_flight.reserve(received)
+                await self._capacity.reserve_copy(received)
         if scope.cancel_called:
             self._abandon(received)
             return

@@ -6,14 +6,13 @@ It also reports one whose workers have long been idle because a few `serial_by` 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from typing import Final
 
 import attrs
 import trio
 
-from actors.reporting.recorder import LedgerRecorder
-from actors.session.in_flight import InFlight
+from actors.session.intake import Intake, Session
+from actors.session.services import Services
 
 __all__ = ["Load", "obstacle", "watch_progress"]
 
@@ -65,28 +64,43 @@ def obstacle(load: Load, stuck_after: float, crowded_for: float) -> str | None:
     return f"{stopped}, because those in flight are waiting for a delay, a publish or their settlement"
 
 
-async def watch_progress(
-    stuck_after: float, load: Callable[[], Load | None], in_flight: InFlight, recorder: LedgerRecorder
-) -> None:
-    """Keep the subscription degraded while it is stuck. `load` returns None if it is stopped on purpose.
+def _load(services: Services, session: Session, intake: Intake) -> Load | None:
+    """Return None if the session is stopped on purpose."""
+    backlog, capacity, pool = session.backlog, session.in_flight.capacity, session.pool
+    idle_workers = 0 if pool.is_probing else backlog.idle_workers
+    if services.drain.requested.is_set() or (backlog.stopped and idle_workers):
+        return None
+    now, room = capacity.now(), min(capacity.limit, session.traits.prefetch or math.inf)
+    return Load(
+        idle_workers=idle_workers,
+        running=pool.running,
+        waiting=len(backlog) - backlog.waiting_for_keys,
+        may_receive=intake.end is None and capacity.free_slots > 0,
+        since_work=now - max([capacity.last_freed, *(worker.since for worker in pool.workers)]),
+        since_arrival=now - capacity.last_arrival,
+        crowded=idle_workers > 0 and backlog.waiting_for_keys >= room / 2,
+    )
 
-    Cancellation: the report is withdrawn.
-    """
+
+async def watch_progress(services: Services, session: Session, intake: Intake) -> None:
+    """Keep the subscription degraded while it is stuck. Cancellation: the report is withdrawn."""
+    recorder, capacity = services.recorder, session.in_flight.capacity
+    stuck_after = services.subscription.stuck_after or math.inf
     crowded_since = math.inf
     try:
         while True:
-            now, time = load(), trio.current_time()
+            now, time = _load(services, session, intake), trio.current_time()
             crowded_since = min(crowded_since, time) if now is not None and now.crowded else math.inf
-            problem = None if now is None or not in_flight.taken else obstacle(now, stuck_after, time - crowded_since)
+            problem = None if now is None or not capacity.taken else obstacle(now, stuck_after, time - crowded_since)
             if problem is not None:
-                recorder.degrade(OPERATION, recorder.degraded.get(OPERATION, problem), in_flight, retrying=False)
+                recorder.degrade(OPERATION, recorder.degraded.get(OPERATION, problem), capacity, retrying=False)
             elif now is None:
-                recorder.withdraw(OPERATION, in_flight)
+                recorder.withdraw(OPERATION, capacity)
             else:
                 recorder.recover(OPERATION)
-            with trio.move_on_after(stuck_after / CHECKS if in_flight.taken else math.inf):
-                if in_flight.taken and (problem is None or (now is not None and now.since_work < stuck_after)):
+            with trio.move_on_after(stuck_after / CHECKS if capacity.taken else math.inf):
+                if capacity.taken and (problem is None or (now is not None and now.since_work < stuck_after)):
                     await trio.sleep_forever()
-                await in_flight.changed()
+                await capacity.changed()
     finally:
-        recorder.withdraw(OPERATION, in_flight)
+        recorder.withdraw(OPERATION, capacity)

@@ -47,7 +47,7 @@ class SettlementRetrier:
         drain: Drain,
     ) -> None:
         self._settle = settle
-        self._in_flight = in_flight
+        self._in_flight, self._capacity = in_flight, in_flight.capacity
         self._recorder = recorder
         self._drain = drain
         self._retries: dict[Received[Any], _Retry] = {}
@@ -63,7 +63,7 @@ class SettlementRetrier:
         self._retries[received] = _Retry(settlement, trio.current_time() + wait, wait)
         self._in_flight.hand_over(received, self)
         if not received.commits:  # otherwise the worker is needed if the commit fails
-            self._in_flight.unblock_worker(received)
+            self._capacity.unblock_worker(received)
         self._recorder.degrade(OPERATION, error, self)
         self._wake()
         return wait
@@ -112,7 +112,7 @@ class SettlementRetrier:
         over, in_flight = self._drain.grace_over.is_set(), self._in_flight
         if over and self._retries:
             in_flight.interrupt()  # the link actor may not have woken yet
-        unwanted = in_flight.aside if self._closed else ()
+        unwanted = self._capacity.aside if self._closed else ()
         for received in [each for each in self._retries if over or each not in in_flight.open or each in unwanted]:
             del self._retries[received]
             self._in_flight.abandon(received)

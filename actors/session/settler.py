@@ -12,7 +12,6 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Sequence
-from collections.abc import Set as AbstractSet
 from typing import Any
 
 import trio
@@ -21,6 +20,7 @@ from actors.messages import AwaitingConfirmation, SettlementBatch
 from actors.reporting.recorder import CONSEQUENCES, LOGGED_AT_ONCE, LedgerRecorder, without_numbers
 from actors.session.in_flight import InFlight
 from actors.session.settlement_retrier import SettlementRetrier
+from actors.session.traits import Traits
 from actors.supervision.drain import Drain
 from links.abc import Link, Received, Settlement, SettlementMode, log, log_fields
 from links.errors import AlreadySettled, LeaseLost, NotApplied, RolledBack, SettlementError, SettlementUnknown
@@ -54,14 +54,14 @@ class Settler:
         drain: Drain,
         confirmer: trio.MemorySendChannel[AwaitingConfirmation],
         *,
+        traits: Traits,
         mode: SettlementMode,
         serial: bool,
     ) -> None:
         self._alone = mode is SettlementMode.ALONE
         self._link = link
-        slow: object = link.settle_alone  # an older link may use the name for something else
-        self._slow = link.settle_alone if isinstance(slow, AbstractSet) else frozenset[Any]()
-        self._in_flight = in_flight
+        self._traits, self._slow = traits, traits.settle_alone
+        self._in_flight, self._capacity = in_flight, in_flight.capacity
         self._recorder = recorder
         self._confirmer = confirmer
         self._serial = serial
@@ -86,8 +86,8 @@ class Settler:
             self._batch += settlements
 
     def _may_overlap(self, count: int) -> bool:
-        smallest: object = self._link.overlap_from  # an older link may use the name for something else
-        return type(smallest) is int and count >= smallest and len(self._overlapping) < _MAX_OVERLAPPING
+        smallest = self._traits.overlap_from
+        return smallest is not None and count >= smallest and len(self._overlapping) < _MAX_OVERLAPPING
 
     def close(self) -> None:
         """Close the mailbox."""
@@ -162,11 +162,11 @@ class Settler:
                 self._all_done(outgoing, sent)
         for status, batch in ended.items():
             in_flight.ended(status, batch)
-            in_flight.free(batch)
+            self._capacity.free(batch)
         if sent and sent is not ended:
             for status, batch in sent.items():
                 self._confirmer.send_nowait(in_flight.sent(status, batch))
-                in_flight.free(batch)
+                self._capacity.free(batch)
 
     def _all_done(self, settlements: Sequence[Settlement], by_status: _ByStatus) -> None:
         """Call `_done` for each settlement, with a fast path for a batch that shares one plan."""
@@ -180,7 +180,7 @@ class Settler:
     def _done(self, settlement: Settlement, by_status: _ByStatus) -> None:
         by_status.setdefault(settlement.plan.line, []).append(settlement.received)
         if settlement.plan.after:
-            self._in_flight.republish(settlement)
+            self._capacity.republish(settlement)
 
     def _failed(self, settlement: Settlement, verdict: SettlementError, by_status: _ByStatus) -> str:
         """Act on a verdict, and return what happens to the message, for the log."""
@@ -193,15 +193,15 @@ class Settler:
         elif isinstance(verdict, NotApplied):
             wait = self._retrier.add(settlement, verdict)
             if verdict.frees_slot:
-                self._in_flight.set_aside(settlement.received)
+                self._capacity.set_aside(settlement.received)
             return f"it was not {'confirmed' if uncertain else 'applied'} and will be sent again in {wait:g} s"
         if uncertain or isinstance(verdict, SettlementUnknown):
             status = FinalStatus.UNKNOWN
             if settlement.plan.after:
-                self._in_flight.republish(settlement)
+                self._capacity.republish(settlement)
         else:
             status = _STATUS_OF_VERDICT.get(type(verdict), self._in_flight.default_status)
-            self._in_flight.release(settlement.received)
+            self._capacity.cancel_copy(settlement.received)
         by_status.setdefault(status, []).append(settlement.received)
         return CONSEQUENCES[status]
 

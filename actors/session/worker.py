@@ -11,8 +11,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextvars import copy_context
-from datetime import UTC, datetime
 from functools import partial
 from typing import Any, NoReturn, cast
 
@@ -20,11 +18,11 @@ import attrs
 import trio
 
 from actors._event_loops import NeverBegan, name_remedy
-from actors.errors import HandlerCrashed, HandlerFailed
 from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder
 from actors.session.backlog import Backlog
 from actors.session.in_flight import InFlight
 from actors.session.lease_keeper import LeaseKeeper
+from actors.session.outcomes import Handled, Outcomes, describe, fields_of
 from actors.session.postponer import Postponer
 from actors.session.pre_settlement import PreSettlement
 from actors.session.settler import Settler
@@ -32,30 +30,22 @@ from actors.session.task_context import TaskContext
 from actors.subscription import AnySubscription, Subscription
 from actors.supervision.breaker import BreakerMember
 from actors.supervision.drain import Drain
-from links.abc import Received, Settlement, log, log_fields
-from links.errors import Unavailable
+from links.abc import Received, Settlement, log
 from settlement.circuit import Charge
 from settlement.delivery import Delivery
-from settlement.failures import failure_of
-from settlement.groups import leaves, raise_bare
+from settlement.groups import raise_bare
 from settlement.ledger import FinalStatus
-from settlement.outcomes import SKIPPED, WAITED, Ack, DeadLetter, Drop, Retry, RetryAfter, is_outcome, no_outcome
-from settlement.plans import DelayIgnored, Plan, Wait, counted_anyway
-from settlement.policy import DEFAULT_FAIL_FAST, DEFAULT_RETRY, Answer, Ending, FailFast
+from settlement.outcomes import SKIPPED, WAITED, Ack, Drop, Retry, RetryAfter, is_outcome, no_outcome
+from settlement.plans import Plan, Wait
+from settlement.policy import Ending
 
-__all__ = ["Handled", "SingleWorker", "Worker", "WorkerContext"]
+__all__ = ["SingleWorker", "Worker", "WorkerContext"]
 
 ACK = Ack()
 _IDLE: Any = None
-_LOGGED_IDS = 5
 _ON_DEAD_LETTER_LIMIT = 30.0
 _ALWAYS_VALID = frozenset({Ack, Retry, Drop})
 """The outcomes that need nothing from the policy or the source. So does a `RetryAfter` that is counted."""
-
-_UNDECODABLE = "it cannot be decoded: fix the decoder or the message, or change on_undecodable in the Policy"
-_SPARED = "the service may be down, so the message will be tried again without using an attempt"
-COMMITTING = "committing the handler's writes"
-_BROKEN_POLICY = "fix the Policy function (on_error, on_undecodable or failures) that raised or returned a wrong value"
 
 
 @attrs.frozen
@@ -73,7 +63,7 @@ class WorkerContext:
         pre_settlement: Runs the steps that precede a settlement.
         release: Returns deliveries to the broker unsettled.
         awaits_settlement: Whether the next handler call waits for the previous settlement.
-        read: Works as `Decoder.read`.
+        outcomes: Applies the policy, and makes plans.
         breaker: The subscription's part in its breaker, if it has one.
         postponer: Deals with the deliveries whose failures the breaker does not count.
     """
@@ -88,28 +78,9 @@ class WorkerContext:
     pre_settlement: PreSettlement
     release: Callable[[Sequence[Received[Any]]], Awaitable[None]]
     awaits_settlement: bool
-    read: Callable[[Received[Any]], Delivery[Any] | Exception]
+    outcomes: Outcomes
     breaker: BreakerMember | None
     postponer: Postponer
-
-
-@attrs.define(eq=False)
-class Handled:
-    """A delivery with the outcome that its handler or the policy chose.
-
-    Attributes:
-        received: The delivery.
-        ending: The outcome.
-        cause: The exception, if the policy chose the outcome.
-        plan: The plan for the outcome, if already computed.
-        spared: Whether the message is to be postponed for the outcome's delay, which needs no plan.
-    """
-
-    received: Received[Any]
-    ending: Ending
-    cause: Exception | None = None
-    plan: Plan[Any] | None = None
-    spared: bool = False
 
 
 class Worker:
@@ -123,7 +94,7 @@ class Worker:
         self._source = context.subscription.source
         self._policy = context.subscription.policy
         self._recorder = context.recorder
-        self._in_flight = context.in_flight
+        self._in_flight, self._capacity = context.in_flight, context.in_flight.capacity
         self._keeper = context.keeper
         self._settler = context.settler
         self._drain = context.drain
@@ -133,8 +104,7 @@ class Worker:
         self._serial = context.subscription.concurrency == 1
         self._awaits_settlement = context.awaits_settlement
         self._last_attempt = self._policy.max_attempts or math.inf
-        self._refunds = self._source.refunds is True  # an older transport may use this name itself
-        self._read = context.read
+        self._outcomes = context.outcomes
         self._breaker, self._postponer = context.breaker, context.postponer
         self._charges: dict[Received[Any], Charge] = {}
         """The breaker's decisions about the latest call, if that raised a matching exception."""
@@ -170,7 +140,7 @@ class Worker:
                 "Increase grace to let such handlers finish",
                 *(self._subscription.name, self._drain.grace, describe(self._current)),
                 CONSEQUENCES[self._in_flight.default_status],
-                extra=self._log_fields(self._current),
+                extra=fields_of(self._subscription.name, self._current),
             )
         self._cancel_scope()
 
@@ -193,101 +163,13 @@ class Worker:
         self._in_flight.abandon(received, FinalStatus.SUPERSEDED)
         return False
 
-    def _decode(self, received: Received[Any]) -> Delivery[Any] | Handled:
-        """Return the decoded delivery, or the policy's outcome if decoding fails. Raises `HandlerFailed`."""
-        result = self._read(received)
-        if not isinstance(result, Exception):
-            return result
-        if type(result) is HandlerCrashed:
-            return Handled(received, DeadLetter(), result)
-        stage = "decoding or serial_by" if getattr(self._subscription, "serial_by", None) else "decoding"
-        return self._apply_policy(self._policy.undecodable, [received], result, stage, _UNDECODABLE)[0]
-
-    def _apply_policy(
-        self,
-        policy: Callable[[Delivery[Any], Exception], Answer],
-        batch: Sequence[Received[Any]],
-        error: Exception,
-        stage: str = "the handler",
-        advice: str | None = None,
-    ) -> list[Handled]:
-        """Return the policy's outcome for each delivery, and log the error once. Raises `HandlerFailed` on
-        `FailFast`.
-        """
-        name = self._subscription.name
-        name_remedy(error)
-        outcomes: list[Handled] = []
-        for received in batch:
-            delivery = received.delivery
-            try:
-                answer = copy_context().run(policy, delivery, error)
-            except Exception as failure:
-                raise HandlerFailed(name, delivery, advice=_BROKEN_POLICY) from failure
-            answer, spared = self._after_breaker(received, answer)
-            self._recorder.handler_raised(delivery, error, answer)
-            if isinstance(answer, FailFast):
-                raise HandlerFailed(name, delivery, advice=advice) from error
-            if spared:
-                outcomes.append(Handled(received, answer, error, spared=True))
-                continue
-            plan = self._source.decide(answer, delivery, self._policy)
-            outcomes.append(Handled(received, answer, error, plan))
-            if answer is DEFAULT_RETRY and self._policy.max_attempts is not None:
-                self._recorder.rapid_retries.failed(delivery, self._policy.max_attempts)
-        log.error(
-            "%s: %s failed for %s; %s",
-            *(name, stage, describe(batch), _consequences(outcomes)),
-            exc_info=error,
-            extra=self._log_fields(batch),
-        )
-        return outcomes
-
-    def _failed(self, batch: Sequence[Received[Any]], error: Exception) -> list[Handled]:
-        """Return the outcomes for a handler's exception. Raises `HandlerFailed`."""
-        if missing_connections(error):
-            return self._postponed(batch, WAITED.delay, leaves(error)[0])
-        return self._apply_policy(self._policy.failed, batch, error)
-
-    def _after_rollback(self, received: Received[Any]) -> list[Handled]:
-        """Return the outcome that replaces an `Ack` that the link has rolled back. Raises `HandlerFailed`."""
-        verdict, received.rolled_back = received.rolled_back, None
-        if verdict is None:
-            return []
-        if verdict.failure is None:
-            return self._postponed([received], verdict.delay, verdict)
-        return self._apply_policy(self._policy.failed, [received], verdict.failure, COMMITTING)
-
-    def _postponed(self, batch: Sequence[Received[Any]], delay: float, reason: object) -> list[Handled]:
-        log.warning(
-            "%s: %s will be tried again without using an attempt: %s",
-            *(self._subscription.name, describe(batch), reason),
-            extra=self._log_fields(batch),
-        )
-        return [Handled(received, RetryAfter(delay, counted=False), spared=True) for received in batch]
-
-    def _after_breaker(self, received: Received[Any], answer: Answer) -> tuple[Answer, bool]:
-        """Return the answer to an exception, and whether the breaker spares the delivery's attempt."""
-        if self._breaker is None or (charge := self._charges.pop(received, None)) is None:
-            return answer, False
-        wait = self._breaker.breaker.wait
-        if answer is DEFAULT_FAIL_FAST:  # the user has declared that this exception is no bug
-            answer = RetryAfter(wait)
-        if isinstance(answer, Retry | RetryAfter):
-            retry = self._source.decide(answer, received.delivery, self._policy)
-            if charge.spares(retry.line):
-                return RetryAfter(max(wait, answer.delay if isinstance(answer, RetryAfter) else 0), counted=False), True
-        return answer, False
-
-    def _log_fields(self, batch: Sequence[Received[Any]]) -> dict[str, object]:
-        return log_fields(self._subscription.name, batch[0].delivery if len(batch) == 1 else None)
-
     async def _apply_outcomes(self, batch: Sequence[Handled]) -> None:
         """Compute the plan for each outcome and pass it on.
 
         At concurrency 1, wait until each delivery is settled or held, to preserve order. Cancellation: deliveries whose
         settlement was not sent stay unsettled.
         """
-        batch = [*map(self._checked, batch)]
+        batch = [*map(self._outcomes.checked, batch)]
         if self._subscription.on_dead_letter is not None:
             batch = [handled for handled in batch if await self._announce(handled)]
         ready: list[Settlement] = []
@@ -297,23 +179,25 @@ class Worker:
             if handled.spared:
                 self._postponer.postpone(received, cast("RetryAfter", handled.ending).delay)
                 continue
-            plan = self._decide(handled)
+            plan = self._outcomes.decide(handled)
             if plan.before:
                 waits = isinstance(plan.before[0], Wait)
                 if waits:
                     unblocked += self._submit(ready)
-                    if not await self._reserve(received, self._in_flight.hold):
+                    if not await self._reserve(received, self._capacity.hold):
                         continue
-                conclude = partial(self._conclude, handled, plan) if self._pre_settlement.tentative(plan) else None
+                conclude = (
+                    partial(self._outcomes.conclude, handled, plan) if self._pre_settlement.tentative(plan) else None
+                )
                 self._pre_settlement.start(Settlement(received, plan), conclude)
                 if waits:
-                    self._in_flight.free_keys([received])
+                    self._capacity.free_keys([received])
                 elif self._serial:
-                    unblocked.append(self._in_flight.unblocked(received))
+                    unblocked.append(self._capacity.unblocked(received))
                 continue
             if plan.after:
                 unblocked += self._submit(ready)  # their reservations may use up the capacity that this one needs
-                if not await self._reserve(received, self._in_flight.reserve):
+                if not await self._reserve(received, self._capacity.reserve_copy):
                     continue
             ready.append(Settlement(received, plan))
         await self._until_unblocked(unblocked + self._submit(ready))
@@ -321,18 +205,13 @@ class Worker:
     async def _announce(self, handled: Handled) -> bool:
         """Call `on_dead_letter` if this is a dead letter. Return False if it is cancelled, ending the delivery."""
         received, function = handled.received, self._subscription.on_dead_letter
-        if function is None or handled.spared:
-            return True
-        handled.plan = handled.plan or self._source.decide(handled.ending, received.delivery, self._policy)
-        if handled.plan.line is not FinalStatus.DEAD_LETTERED or isinstance(
-            delivery := self._read(received), Exception
-        ):
+        if function is None or (arguments := self._outcomes.dead_letter(handled)) is None:
             return True
         self._pre_settlement.defer(received)
         self._current = (received,)
         try:
             with self._new_scope(), trio.move_on_after(_ON_DEAD_LETTER_LIMIT) as limit:
-                await function(delivery, failure_of(delivery, handled.ending, handled.cause, datetime.now(UTC)))
+                await function(*arguments)
             if limit.cancelled_caught:
                 raise trio.TooSlowError(f"it was cancelled after {_ON_DEAD_LETTER_LIMIT:g} s")
         except Exception as error:  # noqa: BLE001 -- its errors stop nothing
@@ -340,7 +219,7 @@ class Worker:
             log.exception(
                 "%s: on_dead_letter failed for %s, which does not keep it from being dead-lettered",
                 *(self._subscription.name, describe(self._current)),
-                extra=self._log_fields(self._current),
+                extra=fields_of(self._subscription.name, self._current),
             )
         self._current = ()
         if self._context.changed():
@@ -369,44 +248,9 @@ class Worker:
             return []
         self._settler.submit(*ready)
         awaited = ready if self._awaits_settlement else [each for each in ready if each.received.commits]
-        events = [self._in_flight.unblocked(each.received) for each in awaited]
+        events = [self._capacity.unblocked(each.received) for each in awaited]
         ready.clear()
         return events
-
-    def _checked(self, handled: Handled) -> Handled:
-        """Treat a dead letter without a destination as an exception from the handler. Raises `HandlerFailed`."""
-        if type(handled.ending) is not DeadLetter or self._policy.dead_letter is not None:
-            return handled
-        error = TypeError(
-            f"{self._subscription.name}: the handler returned {handled.ending}, which requires Policy(dead_letter=...)"
-        )
-        return self._apply_policy(self._policy.failed, [handled.received], error)[0]
-
-    def _decide(self, handled: Handled) -> Plan[Any]:
-        delivery = handled.received.delivery
-        plan = handled.plan or self._source.decide(handled.ending, delivery, self._policy)
-        if not self._refunds and isinstance(handled.ending, RetryAfter) and not handled.ending.counted:
-            plan = counted_anyway(plan, "this transport cannot give an attempt back")
-        if plan.plain:
-            return plan
-        if self._policy.record_failure and plan.line is FinalStatus.DEAD_LETTERED:
-            failure = failure_of(delivery, handled.ending, handled.cause, datetime.now(UTC))
-            plan = self._source.with_failure_record(plan, failure)
-        if not self._pre_settlement.tentative(plan):
-            self._recorder.decided(delivery, plan, handled.ending, handled.cause)
-        return plan
-
-    def _conclude(self, handled: Handled, plan: Plan[Any], published: bool) -> Plan[Any]:
-        """Report and return the final form of a tentative plan.
-
-        Without the publish it counts as a retry does, so as a dead letter only on the last attempt.
-        """
-        delivery = handled.received.delivery
-        if not published:
-            retry = self._source.decide(Retry(), delivery, self._policy)
-            plan = Plan(retry.line, plan.instead, notice=retry.notice)
-        self._recorder.decided(delivery, plan, handled.ending, handled.cause)
-        return plan
 
     async def _reserve(self, received: Received[Any], take: Callable[[Received[Any]], Awaitable[None]]) -> bool:
         """Wait for capacity. Abandon the delivery and return False if it is revoked or the grace period ends."""
@@ -436,7 +280,7 @@ class Worker:
         """Return the handler's result and exception. Cancellation: an exception raised along with it is logged."""
         for received in batch:
             self._in_flight.start(received, self)
-        self.since, self.in_handler = self._in_flight.now(), True
+        self.since, self.in_handler = self._capacity.now(), True
         try:
             try:
                 return await self._wrapped(handler)(argument), None
@@ -528,7 +372,7 @@ class Worker:
                 "%s: the handler for %s failed while it was being cancelled; no settlement is sent",
                 *(self._subscription.name, describe(batch)),
                 exc_info=error,
-                extra=self._log_fields(batch),
+                extra=fields_of(self._subscription.name, batch),
             )
 
 
@@ -562,9 +406,9 @@ class SingleWorker(Worker):
         Return the delivery, if any, that was taken from the backlog but not started.
         """
         handler, batched, drain = self._handler, not self._awaits_settlement, self._drain.requested
-        start, now, undecoded = self._in_flight.start, self._in_flight.now, self._undecoded
+        start, now, undecoded = self._in_flight.start, self._capacity.now, self._undecoded
         opened, decide, policy, keeper = self._in_flight.open, self._source.decide, self._policy, self._keeper
-        delivery = self._decode(received)
+        delivery = self._outcomes.decode(received)
         called: tuple[object, Exception | None] | None = None
         plan: Plan[Any] | None = None
         with self._new_scope():
@@ -605,7 +449,7 @@ class SingleWorker(Worker):
                 received = following
                 delivery = received.delivery
                 if not undecoded or received.unreadable is not None or delivery.attempt > self._last_attempt:
-                    delivery = self._decode(received)
+                    delivery = self._outcomes.decode(received)
         if isinstance(delivery, Handled):
             await self._apply_outcomes([delivery])
         elif self._current:  # otherwise the grace period ended while the worker was idle
@@ -625,40 +469,9 @@ class SingleWorker(Worker):
         if failure is None:
             handled = Handled(received, cast("Ending", result or ACK), None, plan, spared=result is WAITED)
         else:
-            (handled,) = self._failed([received], failure)
+            (handled,) = self._outcomes.failed([received], failure, self._charges)
         await self._apply_outcomes([handled])
         if received.rolled_back is not None:
-            await self._apply_outcomes(self._after_rollback(received))
+            await self._apply_outcomes(self._outcomes.after_rollback(received))
         elif result is SKIPPED:
             self._recorder.skipped(received.delivery)
-
-
-def missing_connections(error: Exception) -> list[Unavailable]:
-    """Return a handler's errors if it has failed only because the library could not give it connections."""
-    found = [each for each in leaves(error) if isinstance(each, Unavailable)]
-    return found if len(found) == len(leaves(error)) else []
-
-
-def _consequences(outcomes: Sequence[Handled]) -> str:
-    """Describe what happens to failed deliveries, with the delay that applies."""
-    texts: dict[FinalStatus | None, str] = {}
-    delays: list[float] = []
-    for handled in outcomes:
-        if (plan := handled.plan) is None:
-            texts[None] = _SPARED
-            continue
-        texts[plan.line] = CONSEQUENCES[plan.line]
-        if plan.line is FinalStatus.DELAYED and isinstance(handled.ending, RetryAfter):
-            delays.append(plan.notice.kept if isinstance(plan.notice, DelayIgnored) else handled.ending.delay)
-    if delays:
-        span = dict.fromkeys(f"{round(delay, 1 if delay >= 1 else 3):.12g}" for delay in (min(delays), max(delays)))
-        texts[FinalStatus.DELAYED] = f"the message will be retried in {' to '.join(span)} s"
-    return " or ".join(texts.values())
-
-
-def describe(batch: Sequence[Received[Any]]) -> str:
-    """Name one delivery, or the first few of a batch, for a log line."""
-    if len(batch) == 1:
-        return f"delivery {batch[0].delivery.id} (attempt {batch[0].delivery.attempt})"
-    more = f" and {len(batch) - _LOGGED_IDS} more" if len(batch) > _LOGGED_IDS else ""
-    return f"deliveries {', '.join(received.delivery.id for received in batch[:_LOGGED_IDS])}{more}"

@@ -62,7 +62,7 @@ class Connection:
     def start(self, nursery: trio.Nursery, startup: StartUp) -> None:
         """Open the broker now, and keep it connected until `finish`. The nursery receives any `LinkGaveUp`."""
         self._shared.join(self, self._role)
-        nursery.start_soon(self._supervise, startup)
+        nursery.start_soon(self._supervise, startup, name=f"{self._broker.name}: connection supervisor")
         nursery.start_soon(self._leave)
 
     def finish(self) -> None:

@@ -30,11 +30,6 @@ class Throttle:
         self._admits = True
         self._interval = 0.0 if rate is None else 1 / rate
 
-    @property
-    def tripped(self) -> bool:
-        """Whether the breaker is open, and the subscription is to wait without a link."""
-        return self.phase is Phase.OPEN and self.postpones
-
     def set_paused(self, paused: bool) -> None:
         """Pause or resume."""
         self.paused = paused

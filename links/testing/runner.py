@@ -19,7 +19,7 @@ import trio
 import trio.testing
 
 from actors import Subscription, open_runtime
-from actors.session.attach import attach
+from actors.session.traits import attach
 from links.abc import Broker, Link, Received, Settlement, Source
 from links.testing.harness import Capabilities, Harness
 from settlement import Ack, Delivery, Outcome, Policy

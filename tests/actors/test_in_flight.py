@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -10,6 +11,7 @@ import trio
 from actors import Subscription, open_runtime
 from actors.events import EventDispatcher
 from actors.reporting.recorder import LedgerRecorder
+from actors.session.capacity import Capacity
 from actors.session.in_flight import InFlight
 from actors.supervision.delay_timer import DelayTimer
 from actors.supervision.drain import Drain
@@ -50,10 +52,8 @@ async def test_a_delivery_being_settled_can_be_lost_only_if_the_link_needs_confi
 ) -> None:
     """On other links the result of the settlement decides, so a lost lease must not be reported before it."""
     recorder, drain = LedgerRecorder("q", EventDispatcher(())), Drain(0.0, 1.0)
-    in_flight = InFlight(
-        1, recorder, DelayTimer(0, Publishers(ScriptedBroker()), recorder, drain), FinalStatus.UNSETTLED
-    )
-    in_flight.needs_confirmation = proves
+    capacity = Capacity(1, DelayTimer(0, Publishers(ScriptedBroker()), recorder, drain))
+    in_flight = InFlight(SimpleNamespace(proves=proves), capacity, recorder, FinalStatus.UNSETTLED)
     received = Received(make_delivery(b""))
     in_flight.take([received])
     in_flight.sending(Settlement(received, Plan(FinalStatus.ACKED, "accept")))

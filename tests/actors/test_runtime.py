@@ -566,3 +566,14 @@ def test_drain_can_be_called_from_another_thread() -> None:
         thread = threading.Thread(target=runtime.drain)
         thread.start()
         thread.join()
+
+
+async def test_the_task_of_each_actor_is_named_after_its_subscription_and_role(autojump_clock):
+    def names(task):
+        children = (child for nursery in task.child_nurseries for child in nursery.child_tasks)
+        return {task.name}.union(*map(names, children))
+
+    async with open_runtime(Subscription(MemoryBroker().queue("orders", lease=30), answers())):
+        await trio.sleep(1)
+        roles = ("link actor", "settler", "lease keeper", "delay timer", "dead-letter publisher", "worker")
+        assert {f"orders: {role}" for role in roles} <= names(trio.lowlevel.current_task())

@@ -37,11 +37,10 @@ import attrs
 import pytest
 import trio
 
-import actors.session.link_actor
 from actors.events import Event, Recorded
-from actors.session.in_flight import InFlight
+from actors.session.capacity import Capacity
 from actors.session.link_actor import LinkActor
-from actors.state import Cause
+from actors.state import Activity
 from links.abc import Received
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import Ended, FinalStatus, Ledger, Took
@@ -348,36 +347,37 @@ class History(ABC):
                 self.check(now <= due + 1e-6, f"the handler ran {now - due:g} s past its deadline: {record}")
 
 
-class CheckedInFlight(InFlight):
-    """An `InFlight` that checks its slot count."""
+class CheckedCapacity(Capacity):
+    """A `Capacity` that checks its slot count."""
 
     isolates: Callable[[], bool]
     """Whether the session has met a suspect. It may then cut off its other deliveries, even revoked ones."""
 
-    def take(self, batch: Sequence[Received[Any]]) -> None:
-        super().take(batch)
+    def take(self, count: int) -> None:
+        super().take(count)
         assert self.taken <= self.limit, f"{self.taken} slots in use, the limit is {self.limit}"
 
     def free(self, batch: Sequence[Received[Any]], *, released: bool = False) -> None:
         super().free(batch, released=released)
         assert self.taken >= 0, "a slot was freed twice"
 
-    def close(self) -> None:
-        super().close()
+    def close(self, unanswered: Any) -> None:
+        super().close(unanswered)
         if sys.exc_info()[0] is None and not self.isolates():
             assert self.taken == 0, f"{self.taken} slots are still in use after the session has ended"
 
 
 class CheckedLinkActor(LinkActor):
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
-        self.in_flight.isolates = lambda: self._activity is not Cause.RECEIVING
+    def _prepare(self, link: Any) -> Any:
+        reader = super()._prepare(link)
+        self._in_flight.capacity.isolates = lambda: self.facts.activity is not Activity.RECEIVING
+        return reader
 
 
 @contextmanager
 def checked_in_flight() -> Generator[None, None, None]:
-    """Make every link session use `CheckedInFlight`."""
+    """Make every link session use `CheckedCapacity`."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(actors.session.link_actor, "InFlight", CheckedInFlight)
+        patch.setattr("actors.session.link_actor.Capacity", CheckedCapacity)
         patch.setattr("actors.running_subscription.LinkActor", CheckedLinkActor)
         yield

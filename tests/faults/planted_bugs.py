@@ -10,6 +10,7 @@ import pytest
 import trio
 
 import actors.session.in_flight
+from actors.session.capacity import Capacity
 from actors.session.dead_letter_publisher import DeadLetterPublisher
 from actors.session.in_flight import InFlight
 from actors.session.settlement_retrier import SettlementRetrier
@@ -41,20 +42,20 @@ def named(*bugs: Bug) -> dict[str, Bug]:
 
 def copy_omitted_when_unknown(patch: pytest.MonkeyPatch) -> None:
     """Omit the retry copy if the settlement of the original is unknown."""
-    republish, ended = InFlight.republish, InFlight.ended
+    republish, ended = Capacity.republish, InFlight.ended
     pending: dict[Any, Any] = {}
 
-    def defer_republish(in_flight: InFlight, settlement: Any) -> None:
+    def defer_republish(capacity: Capacity, settlement: Any) -> None:
         pending[settlement.received] = settlement
 
     def patched_ended(in_flight: InFlight, status: FinalStatus, batch: Any) -> None:
         for received in batch:
             settlement = pending.pop(received, None)
             if settlement is not None and status is not FinalStatus.UNKNOWN:
-                republish(in_flight, settlement)
+                republish(in_flight.capacity, settlement)
         ended(in_flight, status, batch)
 
-    patch.setattr(InFlight, "republish", defer_republish)
+    patch.setattr(Capacity, "republish", defer_republish)
     patch.setattr(InFlight, "ended", patched_ended)
 
 

@@ -1,0 +1,152 @@
+"""Fills a link session's backlog from its link, and releases what is left when the session ends."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import attrs
+import trio
+
+from actors.session.backlog import Backlog
+from actors.session.in_flight import InFlight
+from actors.session.lease_keeper import LeaseKeeper
+from actors.session.services import Services
+from actors.session.traits import Traits
+from actors.session.worker_pool import WorkerPool
+from actors.state import Activity, SessionEnd
+from actors.supervision.restart_policy import backoff
+from links.abc import Link, Received, log, log_fields
+from links.errors import LinkBroken, OperationFailed
+
+__all__ = ["Intake", "Session"]
+
+MAX_RECEIVE_FAILURES: Final = 5
+"""Consecutive `receive` failures after which the link closes and its restart policy applies."""
+
+
+@attrs.frozen
+class Session:
+    """The parts of an attached link session.
+
+    Attributes:
+        link: The link.
+        traits: Its optional attributes.
+        in_flight: Its deliveries.
+        backlog: Those that wait for a worker.
+        keeper: The lease keeper, if the source has leases.
+        pool: The workers.
+        size: The most deliveries per handler call.
+        for_probe: Whether it has room for one delivery, because it was attached for a probe.
+        isolated: Whether it has room for one delivery, because it was attached for a suspect.
+    """
+
+    link: Link[Any]
+    traits: Traits
+    in_flight: InFlight
+    backlog: Backlog
+    keeper: LeaseKeeper | None
+    pool: WorkerPool
+    size: int
+    for_probe: bool
+    isolated: bool
+
+
+class Intake:
+    """The receiving side of one link session. It calls `changed` when it changes `activity` or `end` by itself."""
+
+    def __init__(self, services: Services, session: Session, changed: Callable[[], None]) -> None:
+        self.activity = Activity.ALONE if session.isolated else Activity.RECEIVING
+        self.end: SessionEnd | None = None
+        """Set when the session stops receiving."""
+        self._services, self._subscription, self._session = services, services.subscription, session
+        self._link, self._backlog, self._capacity = session.link, session.backlog, session.in_flight.capacity
+        self._changed = changed
+        self._scope = trio.CancelScope()
+        """The scope of whatever fills the backlog."""
+        self._unstarted: Sequence[Received[Any]] = ()
+        """Deliveries that were taken out of the workers' reach, and are about to be released."""
+
+    @property
+    def unfinished(self) -> int:
+        """The number of deliveries that a worker has taken and that still have their slots."""
+        return self._capacity.taken - len(self._backlog) - len(self._capacity.aside)
+
+    def stop(self, end: SessionEnd) -> None:
+        """Stop filling the backlog."""
+        if self._session.for_probe and self.end is None and end in (SessionEnd.TRIPPED, SessionEnd.PROBED):
+            self._link.stop()  # now, or the probe's settlement would make room for another delivery
+            if end is SessionEnd.PROBED and self._subscription.concurrency > 1:
+                self._unstarted = self._backlog.take_all()  # a long job would keep the other workers idle
+        self.end = end
+        self._scope.cancel()
+
+    async def run(self, progressed: Callable[[], None], postpone: Callable[[Received[Any], float], None]) -> None:
+        """Fill the backlog until the session must end, then release what is not to be handled, and close it.
+
+        Cancellation: the link releases a partly received batch.
+        """
+        try:
+            with self._scope:
+                await self._receive(progressed)
+            self._link.stop()
+            breaker = self._services.breaker
+            if self._session.for_probe and self.end is SessionEnd.TRIPPED and breaker is not None:
+                for received in self._backlog.take_all():  # another subscription had the probe, and may have each one
+                    postpone(received, breaker.circuit.search)
+            await self._wind_down()
+        finally:
+            self._backlog.close()
+
+    async def _wind_down(self) -> None:
+        self.end = self.end or SessionEnd.ISOLATED  # no suspect arrived in time
+        await self.release([*self._unstarted, *self._backlog.take_all()])
+
+    async def _receive(self, progressed: Callable[[], None]) -> None:
+        session, capacity, failures = self._session, self._capacity, 0
+        while self.end is None:
+            free_slots = await capacity.wait_for_slots()
+            if self.end is not None:  # the drain itself freed this slot
+                return
+            if session.isolated:
+                self._scope.deadline = min(self._scope.deadline, capacity.now() + self._services.isolation.quiet)
+            try:
+                batch = await self._link.receive(free_slots)
+            except OperationFailed as error:
+                failures += 1
+                if failures >= MAX_RECEIVE_FAILURES:
+                    raise LinkBroken(f"receiving failed {failures} times in a row: {error}") from error
+                name = self._subscription.name
+                log.warning("%s: receiving failed and will be retried: %s", name, error, extra=log_fields(name))
+                await trio.sleep(backoff(failures, 0.5))
+                continue
+            failures = 0
+            session.in_flight.take(batch)  # no await between `receive` and here, or cancellation could lose the batch
+            if batch and batch[0].claim is not None:
+                capacity.claim_size = min(session.size, capacity.limit)
+            if session.keeper is not None:
+                session.keeper.watch(batch)
+            self._backlog.put(batch)
+            progressed()
+            self._screen(batch)
+            del batch  # or its bodies would stay in memory until the next one arrives
+
+    def _screen(self, batch: Sequence[Received[Any]]) -> None:
+        """Look at deliveries that have just joined the backlog."""
+
+    async def release(self, unsettled: Sequence[Received[Any]]) -> None:
+        """Return deliveries to the broker unsettled. Cancellation: they return when the link closes."""
+        try:
+            if still_open := self._session.in_flight.end_unsettled(unsettled):
+                with trio.move_on_after(self._services.drain.close_timeout):
+                    await self._link.give_back(still_open)
+        except OperationFailed as error:
+            name = self._subscription.name
+            log.warning(
+                "%s: could not release %d unsettled message(s); they will be redelivered when the link closes or "
+                "their lease ends: %s",
+                *(name, len(unsettled), error),
+                extra=log_fields(name),
+            )
+        finally:
+            self._capacity.free(unsettled, released=True)

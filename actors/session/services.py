@@ -1,0 +1,48 @@
+"""What the link sessions of a subscription share."""
+
+from __future__ import annotations
+
+import attrs
+
+from actors.reporting.blocking import BlockingWatch
+from actors.reporting.recorder import LedgerRecorder
+from actors.subscription import AnySubscription
+from actors.supervision.breaker import BreakerMember
+from actors.supervision.delay_timer import DelayTimer
+from actors.supervision.drain import Drain
+from actors.supervision.isolation import Isolation
+from actors.supervision.publishing import Publishers
+from actors.supervision.throttle import Throttle
+
+__all__ = ["Services"]
+
+
+@attrs.frozen
+class Services:
+    """The parts of a subscription that outlive its links.
+
+    Attributes:
+        subscription: The user's declaration.
+        recorder: The subscription's ledger.
+        publishers: The subscription's publishers.
+        timer: The subscription's delay timer.
+        drain: The shutdown state.
+        throttle: The pause switch and rate limit.
+        isolation: The turns that subscriptions take to handle a suspect.
+        blocking: Warns of a blocked event loop.
+        breaker: The subscription's part in its breaker, if it has one.
+    """
+
+    subscription: AnySubscription
+    recorder: LedgerRecorder
+    publishers: Publishers
+    timer: DelayTimer
+    drain: Drain
+    throttle: Throttle
+    isolation: Isolation
+    blocking: BlockingWatch
+    breaker: BreakerMember | None = None
+
+    def task_name(self, role: str) -> str:
+        """Return the name of one of the subscription's tasks."""
+        return f"{self.subscription.name}: {role}"

@@ -1,0 +1,94 @@
+"""The intake of a subscription with a retry limit. `actors.supervision.isolation` explains how it treats crashes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import trio
+
+from actors.session.intake import Intake
+from actors.state import Activity, SessionEnd
+from actors.supervision.isolation import QUIET, WIND_DOWN, split
+from links.abc import Received
+
+__all__ = ["SuspectIntake"]
+
+
+class SuspectIntake(Intake):
+    """An intake that has a message handled alone if it may have crashed a process."""
+
+    _suspects: Sequence[Received[Any]] = ()
+
+    @property
+    def unfinished(self) -> int:
+        """See `Intake.unfinished`."""
+        return super().unfinished - len(self._suspects)
+
+    def _screen(self, batch: Sequence[Received[Any]]) -> None:
+        """End a normal session at a suspect, and an isolated one at a message that need not wait its turn."""
+        policy, isolation = self._subscription.policy, self._services.isolation
+        if self.end is not None or not self._session.traits.counts_crashes:
+            return
+        if not self._session.isolated:
+            limit = policy.max_attempts or math.inf
+            if any(each.delivery.attempt > limit and policy.overrun(each.delivery) == 1 for each in batch):
+                self.activity = Activity.SUSPECT
+                self.stop(SessionEnd.SUSPECT)
+                self._changed()
+        elif overrun := policy.overrun(batch[0].delivery):
+            isolation.found(batch[0])
+            self._scope.deadline = math.inf if overrun == 1 else self._capacity.now() + isolation.quiet
+        elif self._subscription.concurrency > 1:  # a long job would keep the other workers idle
+            self.stop(SessionEnd.ISOLATED)
+            self._changed()
+
+    async def _wind_down(self) -> None:
+        if self.end is not SessionEnd.SUSPECT:
+            await super()._wind_down()
+            return
+        subscription, backlog, busy = self._subscription, self._backlog, self._session.pool.running > 0
+        parts = split(backlog.take_all(), subscription.policy, concurrency=subscription.concurrency, busy=busy)
+        self._suspects, self._scope = parts.keep, trio.CancelScope()
+        await self.release(parts.release)
+        backlog.put(parts.handle)
+        if self._suspects:
+            with self._scope:
+                await self._isolate_here()
+            unstarted, self._suspects = [*backlog.take_all(), *self._suspects], ()
+            await self.release(unstarted)
+
+    async def _isolate_here(self) -> None:
+        """Handle the first suspect once nothing else is in flight. Cancellation: the caller releases what is left."""
+        backlog, isolation = self._backlog, self._services.isolation
+        await trio.sleep(QUIET)  # the stopped link releases the messages that were on their way
+        await isolation.wait_for(self._until_handlers_have_ended, "the running handlers have finished")
+        with trio.move_on_after(WIND_DOWN):
+            while self.unfinished:
+                await self._capacity.changed()
+        if self._capacity.taken > len(self._suspects):
+            return  # only detaching returns the others, so the next session handles the suspect
+        await trio.sleep_until(self._services.throttle.next_start)
+        async with isolation.turn():
+            await trio.lowlevel.checkpoint_if_cancelled()
+            suspect, *others = self._suspects
+            self._suspects, self.activity = [suspect], Activity.ALONE
+            self.end = SessionEnd.SUSPECT if others else SessionEnd.ISOLATED
+            self._changed()
+            await self.release(others)
+            await self._link.flush()
+            isolation.found(suspect)
+            self._suspects = ()
+            backlog.put([suspect])
+            backlog.close()  # so that a batch does not wait for more
+            while backlog or self._session.pool.running:
+                await self._until_a_handler_may_have_ended()
+
+    async def _until_handlers_have_ended(self) -> None:
+        while self._session.pool.running:
+            await self._until_a_handler_may_have_ended()
+
+    async def _until_a_handler_may_have_ended(self) -> None:
+        with trio.move_on_after(QUIET):  # a handler whose delivery is then held frees no slot
+            await self._capacity.changed()

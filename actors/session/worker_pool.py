@@ -1,0 +1,76 @@
+"""The workers of one link session, and the one that a breaker's probe adds."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import attrs
+import trio
+
+from actors.session.backlog import Backlog
+from actors.session.batch_worker import BatchWorker
+from actors.session.collector import BatchCollector
+from actors.session.prober import probe
+from actors.session.services import Services
+from actors.session.worker import SingleWorker, Worker, WorkerContext
+from actors.subscription import BatchSubscription
+from links.abc import Received
+
+__all__ = ["WorkerPool"]
+
+
+class WorkerPool:
+    """Runs as many workers as the subscription's concurrency. Any thread may read the properties."""
+
+    def __init__(self, services: Services) -> None:
+        self._services, self._subscription = services, services.subscription
+        self.workers: list[Worker] = []
+
+    @property
+    def running(self) -> int:
+        """The number of handler calls in progress."""
+        return sum(worker.in_handler for worker in self.workers)
+
+    @property
+    def oldest_start(self) -> float | None:
+        """When the longest-running handler call began, if there is one."""
+        return min((worker.since for worker in self.workers if worker.in_handler), default=None)
+
+    @property
+    def is_probing(self) -> bool:
+        """Whether a probe is running, for which the other workers wait."""
+        return len(self.workers) > self._subscription.concurrency
+
+    async def run(self, context: WorkerContext, batch_size: int) -> None:
+        """Run until the backlog is closed and empty. Cancellation: as for a worker."""
+        services, concurrency = self._services, self._subscription.concurrency
+        self.workers = self._new_workers(context, concurrency, batch_size)
+        async with trio.open_nursery() as nursery:
+            for worker in self.workers:
+                nursery.start_soon(worker.run, name=services.task_name("worker"))
+            if services.breaker is not None:
+                await probe(
+                    *(services.breaker, context.backlog, services.throttle, services.drain),
+                    is_full=lambda: self.running >= concurrency,
+                    handle=partial(self._handle_alone, context),
+                    postpone=context.postponer.postpone,
+                )
+
+    def _new_workers(self, context: WorkerContext, count: int, batch_size: int) -> list[Worker]:
+        if not isinstance(self._subscription, BatchSubscription):
+            return [SingleWorker(context) for _ in range(count)]
+        collector = BatchCollector(context.backlog, batch_size, self._subscription.wait)
+        return [BatchWorker(context, collector) for _ in range(count)]
+
+    async def _handle_alone(self, context: WorkerContext, received: Received[Any]) -> None:
+        """Handle one delivery in a worker of its own, which the throttle does not stop."""
+        backlog = Backlog(spreads=False)
+        backlog.put([received])
+        backlog.close()
+        (worker,) = self._new_workers(attrs.evolve(context, backlog=backlog), 1, 1)
+        self.workers = [*self.workers, worker]
+        try:
+            await worker.run()
+        finally:
+            self.workers = self.workers[:-1]
