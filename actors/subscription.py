@@ -68,7 +68,7 @@ class Subscription(Generic[T]):
         policy: The retry limit, the dead-letter destination and the response to exceptions.
         concurrency: The number of handlers that run at once. At 1, deliveries are handled and settled in arrival order.
         within: A time limit for each handler call, or None. A call that exceeds it is cancelled, and the policy handles
-            a `trio.TooSlowError`.
+            a `trio.TooSlowError`. If the call returns anyway, its outcome counts, so never swallow `trio.Cancelled`.
         rate: The most deliveries to start per second in this runtime, evenly spaced, or None for no limit.
         middleware: Async functions `(call_next, delivery)` that wrap the handler, outermost first. Each returns an
             outcome, usually that of `await call_next(delivery)`.

@@ -328,7 +328,7 @@ class App(Generic[S]):
         given = {"delay": delay, "due": due, "priority": priority, "unique_key": unique_key}
         options = {name: value for name, value in given.items() if value is not None}
         publisher: Any = placement.queue(job).publisher
-        check_message_options(job, publisher.broker, [*options])
+        check_message_options(job, (job.broker or self.broker) if placement.in_memory else publisher.broker, [*options])
         if not publisher.broker.is_open:
             raise NotConnected(
                 f"job {job.name!r} was not published, because {publisher.broker.name} is not open; if that is the "
@@ -402,9 +402,9 @@ class App(Generic[S]):
     async def in_memory(self, *, lifespan: Lifespan[S] | None = None) -> AsyncGenerator[AppTest, None]:
         """Run the app's lifespan and handlers on a new `MemoryBroker` during an `async with` block, for a test.
 
-        `publish` then reaches that broker. Schedules, added subscriptions, `rate` and `breaker` are left out, and
-        the order of a key is not kept across retries. To test code that uses `links.sql.insert` or `transaction`, pass
-        a SQL broker to `open` instead.
+        `publish` then reaches that broker, but still refuses what the app's own would. Schedules, added subscriptions,
+        `rate` and `breaker` are left out, and the order of a key is not kept across retries. To test code that uses
+        `links.sql.insert` or `transaction`, pass a SQL broker to `open` instead.
 
         Args:
             lifespan: A lifespan to use in place of the app's, such as one that yields a test's client.
@@ -425,6 +425,8 @@ class App(Generic[S]):
         self, placement: Placement, lifespan: Lifespan[S] | None, *, consume: bool, create: bool
     ) -> AsyncGenerator[Runtime | None]:
         service = self._service(placement, lifespan, consume=consume)
+        if create and not (self._jobs or self._added):
+            raise ValueError("the app knows no job, so it can create nothing; call app.add(job) for those it publishes")
         if create:
             from actors.admin._creating import create_all  # noqa: PLC0415 -- importing the tools takes time
 

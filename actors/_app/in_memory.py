@@ -49,7 +49,8 @@ class AppTest:
                     return
         raise TimeoutError(
             f"the jobs of {', '.join(store.name for store in stores if not store.is_empty)} had not finished after "
-            f"{within:g} s; look for a handler that waits or repeats forever, or pass a larger within="
+            f"{within:g} s; look for a handler that waits or repeats forever, or pass a larger within=. A mock clock "
+            "does not wait for handlers in threads, and is not needed here"
         )
 
     def dead(self, job: Job[T]) -> list[T]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
@@ -24,6 +25,11 @@ R = TypeVar("R")
 
 _CONNECTION_OPTIONS = ("close_timeout", "max_restarts", "outage_timeout")
 """The options of a runtime that also apply to a broker that is only connected."""
+_SLOW_EXIT = 5.0
+_STILL_EXITING = (
+    "the handlers have ended, but the lifespan has not exited after %g s; if it has background tasks, cancel them "
+    "after its `yield`, as with nursery.cancel_scope.cancel()"
+)
 
 
 class Service:
@@ -75,13 +81,15 @@ class Service:
                 run = self._portal.running_during_block
                 await stack.enter_async_context(self._portal)
             if self.runtime is not None:
+                slow = threading.Timer(_SLOW_EXIT, log.warning, [_STILL_EXITING, _SLOW_EXIT])  # it suits both loops
+                stack.callback(slow.cancel)
                 try:
                     self.value = await stack.enter_async_context(self._lifespan())
                 except Exception as error:
                     name_remedy(error)
                     raise
-                if self._lifespan is not nullcontext:  # in case it hangs, on a nursery whose tasks go on
-                    stack.callback(log.info, "the handlers have ended; waiting for the lifespan to exit")
+                if self._lifespan is not nullcontext:
+                    stack.callback(slow.start)
                 self.consuming = True
                 await stack.enter_async_context(run(self.runtime))
             yield

@@ -77,6 +77,35 @@ async def test_a_test_of_a_job_that_never_ends_names_it(autojump_clock):
             await test.finished()
 
 
+async def test_a_test_refuses_the_options_that_the_real_broker_lacks():
+    app = App(unreachable())
+    app.broker.job_options = frozenset()
+    app.handle(EMAILS)(forever)
+    async with app.in_memory():
+        with pytest.raises(ValueError, match="uses delay"):
+            await app.publish(EMAILS, ADA, delay=60)
+
+
+def test_a_lifespan_that_does_not_exit_is_reported(loop, caplog, monkeypatch):
+    monkeypatch.setattr("actors._app.service._SLOW_EXIT", 0)
+
+    @asynccontextmanager
+    async def lifespan():
+        yield
+        while "cancel them after its `yield`" not in caplog.text:
+            await loop.sleep(0.001)
+
+    app = App(MemoryBroker(), lifespan=lifespan, loop=loop.name)
+    app.handle(EMAILS)(forever)
+
+    @loop.run
+    async def _():
+        async with app.open():
+            assert not caplog.text
+
+    assert [each.levelno for each in caplog.records] == [logging.WARNING]
+
+
 async def test_a_test_can_replace_the_lifespan():
     app, sent = App(unreachable(), lifespan=lambda: pytest.fail("entered")), []
     app.handle(EMAILS)(lambda delivery, outbox: outbox.append(delivery.message))
@@ -359,6 +388,9 @@ def test_a_mistake_in_a_publish_is_refused_before_anything_is_written(loop):
             await app.publish(EMAILS, ADA)
         with pytest.raises(ValueError, match=r"no handler.*consume=False"):
             async with app.open():
+                pass
+        with pytest.raises(ValueError, match=r"create nothing; call app\.add"):
+            async with app.open(consume=False, create=True):
                 pass
         async with app.open(consume=False):
             for error, text, job, message, options in [
