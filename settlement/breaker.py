@@ -43,8 +43,9 @@ class Breaker:
     """Stop calling handlers while a service that they need is down, so that the outage uses up no attempts.
 
     After `after` matching exceptions with no `Ack` between them, the breaker *opens*, and no handler starts. After
-    `wait`, one delivery is tried. If it fails too, the wait doubles. If it is acknowledged, the number of concurrent
-    calls doubles with each `Ack` until it is back to normal. Other outcomes and exceptions change nothing.
+    `wait`, one delivery is tried. If it fails too, the wait doubles, and so does the number of new messages that are
+    then tried in turn, up to 16. Once one is acknowledged, the number of concurrent calls doubles with each `Ack`
+    until it is back to normal. Other outcomes and exceptions change nothing.
 
     Matching exceptions cost a message at most one attempt, and never its last, until another message has been
     acknowledged since. From then on they can count again, so a bad message still reaches its retry limit.
@@ -60,7 +61,7 @@ class Breaker:
             subscription's `within`. An exception group matches if all of its exceptions do.
         after: The number of consecutive failures that open the breaker; 5 by default. A batch counts once.
         wait: The time until the first probe; 5 seconds by default.
-        max_wait: The longest time between two probes; 5 minutes by default.
+        max_wait: The longest wait between two rounds of probes; 5 minutes by default.
         patience: How long a message may keep failing, with no other to try, before its failures count; 3 hours by
             default. A bad message in a quiet or ordered queue cannot be told from an outage in any other way.
     """

@@ -4,12 +4,15 @@ A failure alone does not show whether the service or the message is at fault. A 
 the message *known*:
 
 * If the breaker has not opened since the failure, the service was working. The message is *bad*, and its failures
-  count.
+  count. So it is if only known messages have failed, and the first new one then succeeds.
 * Otherwise it is *doubtful*: it may only have met an outage. Its next failure is free, and does not bring the breaker
   closer to opening, so that a new message gets its turn and decides. If none comes, a second is free too. Later ones
   count if it is the only doubtful message that fails. Several open the breaker instead, as a relapse should.
 
 No failure of a known message counts while an unknown one is failing too, which suggests a new outage.
+
+A run of bad messages looks like an outage until a probe gets past it. So each wait is followed by a *round* of probes,
+one at a time, which grows with the wait. It goes on only while the probes are messages that have not failed before.
 """
 
 from __future__ import annotations
@@ -28,6 +31,8 @@ __all__ = ["Charge", "Circuit", "Phase"]
 
 MAX_REMEMBERED: Final = 10_000
 """The number of failed messages that a breaker remembers. One that it has forgotten is treated as new."""
+MAX_ROUND: Final = 16
+"""The most probes that follow one wait."""
 MAX_SEARCH: Final = 1.0
 """The most seconds for which a probe waits for a message that has not failed yet."""
 _GIVEN_UP: Final = (FinalStatus.DEAD_LETTERED, FinalStatus.DROPPED, FinalStatus.REFUSED)
@@ -97,6 +102,8 @@ class Circuit:
         """Whether it has opened since the last success. One failure then opens it again."""
         self._tried = False
         self._wait = 0.0
+        self._round = 0
+        """How many more probes may fail before the next wait."""
         self._openings = 0
         self._running = 0
         """The calls that began since the breaker last opened, and have not ended."""
@@ -125,11 +132,13 @@ class Circuit:
         return self.phase is Phase.PROBING and not self._running
 
     def advance(self, now: float) -> None:
-        """End a wait, stop probing if there has been nothing to try, or take a step of a recovery that is slow."""
+        """End a wait, cut a slow round short, stop probing if there is nothing to try, or go on with a recovery."""
         if now < self.due:
             return
-        if self.phase is Phase.OPEN or (self.phase is Phase.PROBING and (self._tried or self._running)):
-            self.phase, self.due, self._tried = Phase.PROBING, now + self.breaker.max_wait, False
+        if self.phase is Phase.OPEN:  # on average, the service gets at most one call per `wait`
+            self._probe(min(int(self._wait / self.breaker.wait), MAX_ROUND), now)
+        elif self.phase is Phase.PROBING and (self._tried or self._running):
+            self._probe(1, now)
         else:
             self._recover(now)
 
@@ -150,7 +159,9 @@ class Circuit:
     def succeeded(self, ticket: int, acked: Iterable[Hashable], now: float) -> None:
         """End a call that acknowledged these messages. They are read only if any message has failed."""
         if self.end(ticket):
-            bad_during, self.has_opened = None if self.has_opened else self._openings, False
+            acked = [*acked] if self.has_opened else acked
+            outage = self.has_opened and (self._unknown_fail or not any(map(self._is_new, acked)))
+            bad_during, self.has_opened = None if outage else self._openings, False
             for key, failing in self._failing.items():
                 self._known.pop(key, None)
                 self._known[key] = _Known(failing.since, bad_during)
@@ -169,15 +180,23 @@ class Circuit:
         if keys != self._alone[0]:
             self._alone = keys, now
         self._unknown_fail |= any(key not in self._known for key in keys)
+        all_new = all(map(self._is_new, keys))
         judged = [self._judge(key, now) for key in keys]
         _trim(self._failing)
         self._streak += any(alarming for _, alarming in judged)
-        if opens := self._streak >= self.breaker.after or self.has_opened:
+        self._passed_over.clear()
+        down = self._streak >= self.breaker.after or self.has_opened
+        if self.phase is Phase.PROBING and all_new and self._round > 1:
+            self._round -= 1
+        elif down:
             self._open(now)
         return [
-            Charge.ALWAYS if self._is_overdue(key, now) else Charge.NEVER if opens else charge
+            Charge.ALWAYS if self._is_overdue(key, now) else Charge.NEVER if down else charge
             for key, (charge, _) in zip(keys, judged, strict=True)
         ]
+
+    def _is_new(self, key: Hashable) -> bool:
+        return key not in self._failing and key not in self._known
 
     def _judge(self, key: Hashable, now: float) -> tuple[Charge, bool]:
         """Note a failure. Return its charge, and whether it counts towards opening the breaker."""
@@ -208,7 +227,10 @@ class Circuit:
         self.phase, self.due, self.has_opened = Phase.OPEN, now + self._wait, True
         self._openings += 1
         self._running, self._allowed = 0, 1
-        self._passed_over.clear()
+
+    def _probe(self, calls: int, now: float) -> None:
+        self.phase, self.due = Phase.PROBING, now + self.breaker.max_wait
+        self._round, self._tried = calls, False
 
     def _recover(self, now: float) -> None:
         self._allowed *= 2
@@ -230,7 +252,7 @@ class Circuit:
         failed is taken at once. The others are passed over once, and then the one that failed longest ago is taken.
         If that one does not return, because another consumer has it, any is taken the third time.
         """
-        if key not in self._failing and key not in self._known:
+        if self._is_new(key):
             return True
         if not self._passed_over:
             self._search_ends = now + self.search

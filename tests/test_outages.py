@@ -89,6 +89,14 @@ async def test_probes_use_no_attempts_of_the_only_two_messages(transport):
     assert service.last_attempt(b"a", b"b") <= 3
 
 
+@pytest.mark.costly
+async def test_long_rounds_of_probes_use_no_attempts(transport):
+    healthy, service = [b"%d" % n for n in range(40)], Service(OUTAGE)
+    assert await consume(transport, healthy, service, breaker=Breaker(ConnectionError, wait=0.02, max_wait=1)) == []
+    assert sorted(service.done) == sorted(healthy)
+    assert service.last_attempt(*healthy) <= 3
+
+
 @pytest.mark.parametrize("outage", [0, 10])
 async def test_a_bad_message_does_not_fail_its_batch(transport, outage):
     healthy, service = [b"%d" % n for n in range(19)], Service(outage)

@@ -95,6 +95,7 @@ def link(request, monkeypatch):
 @pytest.mark.parametrize("shape", [(1, 1), (16, 1), (2, 10)], ids=["serial", "concurrent", "batches"])
 @pytest.mark.parametrize("order", [(0, 0), (1.05, 500)], ids=["from the start", "midway"])
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_two_hours_of_outage_dead_letter_only_the_bad_message(link, policy, shape, order, autojump_clock):
     (concurrency, size), (begins, bad_at) = shape, order
     healthy, service, ends = numbered(1000), Service([(begins, begins + 2 * HOUR)]), begins + 2 * HOUR
@@ -114,13 +115,13 @@ async def test_two_hours_of_outage_dead_letter_only_the_bad_message(link, policy
     after = [each for each in service.calls if each.time >= ends]
     assert after[0].time <= ends + 300 + 1
     assert after[0].succeeded or after[0].body == b"bad"
-    assert sum(begins + 10 < each.time < ends for each in service.calls) < 35
+    assert sum(begins + 10 < each.time < ends for each in service.calls) < 3.5 * 120, "a few calls a minute"
     assert runtime.ledger("q").balanced
     assert runtime.statistics()["q"].restarts == 0
 
 
 async def test_the_wait_doubles_and_then_the_concurrency_does(autojump_clock):
-    service, broker = Service([(0, 1000)], seconds=1), filled(*numbered(200))
+    service, broker = Service([(0, 1000)], seconds=1), filled(*numbered(300))
     breaker = Breaker(on=ConnectionError, after=3, wait=10, max_wait=200)
     async with open_runtime(
         Subscription(broker.queue("q"), service.handle, policy=POLICY, concurrency=16, breaker=breaker)
@@ -128,7 +129,7 @@ async def test_the_wait_doubles_and_then_the_concurrency_does(autojump_clock):
         await empty(broker)
     starts = sorted(Counter(round(each.time) for each in service.calls).items())
     probes = [time for time, _ in starts if 1 < time < 1200 and time <= min(t for t, _ in starts if t >= 999)]
-    waits = [later - earlier for earlier, later in pairwise(probes)]
+    waits = [later - earlier for earlier, later in pairwise(probes) if later - earlier > 5]
     assert waits == pytest.approx([21, 41, 81, 161, 201, 201, 201, 201], abs=1)
     assert [count for time, count in starts if time >= probes[0]][: len(probes) + 3] == [1] * len(probes) + [2, 8, 16]
 
@@ -149,6 +150,7 @@ async def test_probing_uses_no_attempt_of_a_few_unlucky_messages(link, count, ma
 
 @pytest.mark.parametrize("concurrency", [1, 4])
 @pytest.mark.slow
+@pytest.mark.costly
 async def test_a_service_that_keeps_relapsing_dead_letters_nothing(link, concurrency, autojump_clock):
     """The messages that met the last outage are the first to meet the next. The queue never runs out of others."""
     service = Service([(start + 10, start + 70) for start in range(0, 2 * HOUR, 70)], seconds=1)
@@ -195,6 +197,52 @@ async def test_a_run_of_bad_messages_opens_the_breaker_only_once(concurrency, au
         await empty(broker, within=500)
     assert dead(broker) == bad
     assert sum(isinstance(event, Degraded) for event in events) <= 1
+
+
+@pytest.mark.parametrize(
+    ("bad", "seconds", "minutes"), [(50, 0.1, 6), (50, 3, 12), pytest.param(200, 0.1, 60, marks=pytest.mark.long)]
+)
+@pytest.mark.slow
+async def test_probes_get_past_a_long_run_of_bad_messages(link, bad, seconds, minutes, autojump_clock):
+    """Slow ones are back at the head before the rest have failed, and must not open the breaker again and again."""
+    bodies, service = sorted(b"bad%d" % n for n in range(bad)), Service(seconds=seconds)
+    broker = filled(*bodies, *numbered(100))
+    queue = broker.queue("q", limit=None if link == "detaches" else 300)  # a link that keeps them needs the room
+    subscription = Subscription(queue, service.handle, policy=POLICY, concurrency=16, breaker=Breaker(OSError))
+    async with open_runtime(subscription) as runtime:
+        await runtime.wait_for("q", acked=100, within=60 * minutes)
+    assert {*dead(broker)} <= {*bodies}
+
+
+async def test_a_bad_message_of_another_subscription_does_not_end_the_rounds(link, autojump_clock):
+    service, breaker = Service(seconds=2), Breaker(on=ConnectionError)
+    broker = filled(*(b"bad%d" % n for n in range(30)), b"good")
+    broker.fill("r", [b"bad"])
+    q, r = (Subscription(broker.queue(name, limit=40), service.handle, policy=POLICY, breaker=breaker) for name in "qr")
+    async with open_runtime(q, r) as runtime:
+        await runtime.wait_for("q", acked=1, within=300)
+
+
+@pytest.mark.parametrize(
+    ("messages", "seconds", "max_wait", "rounds"),
+    [
+        pytest.param(200, 0.1, 300, [1, 2, 4, 8, 16, 16, 16], id="up to 16"),
+        pytest.param(200, 0.1, 35, [1, 2, 3, 3, 3], id="one for each wait"),
+        pytest.param(200, 45, 300, [1, 2, 4, 7, 7], id="for at most max_wait"),
+        pytest.param(6, 0.1, 300, [1, 2, 3, 1, 1], id="until no message is new"),
+    ],
+)
+async def test_a_round_of_probes_grows_with_the_wait(messages, seconds, max_wait, rounds, autojump_clock):
+    service, broker = Service([(0, HOUR)], seconds=seconds), filled(*numbered(messages))
+    breaker = Breaker(on=ConnectionError, after=1, wait=10, max_wait=max_wait)
+    async with open_runtime(Subscription(broker.queue("q"), service.handle, policy=POLICY, breaker=breaker)):
+        await trio.sleep(40 * 60)
+    seen = []
+    for earlier, later in pairwise(service.calls):
+        if later.time - earlier.time > seconds + 9:
+            seen.append(0)
+        seen[-1] += 1
+    assert seen[: len(rounds)] == rounds
 
 
 async def test_a_run_of_bad_messages_in_a_quiet_queue_delays_new_ones_little(autojump_clock):
@@ -320,7 +368,7 @@ async def test_subscriptions_share_a_breaker(link, autojump_clock):
         assert {each.breaker for each in (first.statistics() | second.statistics()).values()} == {"closed"}
     probes = [each for each in service.calls if 1 < each.time < HOUR]
     assert {each.running for each in probes} == {1}
-    assert all(later.time - earlier.time >= 10 for earlier, later in pairwise(probes))
+    assert all(each.time >= 5 * count for count, each in enumerate(probes, 1)), "together, one call for each wait"
     assert (len(service.done), dead(broker)) == (200, [])
 
 
@@ -377,7 +425,7 @@ async def test_a_breaker_starts_closed_in_a_later_runtime(autojump_clock):
 
 
 async def test_a_call_from_before_the_opening_neither_closes_the_breaker_nor_delays_the_probes(autojump_clock):
-    broker, starts = filled(b"slow", *numbered(20)), []
+    broker, starts = filled(b"slow", *numbered(30)), []
 
     async def handle(delivery):
         starts.append(now())
@@ -389,7 +437,7 @@ async def test_a_call_from_before_the_opening_neither_closes_the_breaker_nor_del
     async with open_runtime(subscription) as runtime:
         await trio.sleep(101)
         assert (runtime.ledger("q").acked, runtime.statistics()["q"].breaker) == (1, "open")
-    assert sum(1 < each < 100 for each in starts) == 4
+    assert sum(1 < each < 100 for each in starts) == 1 + 2 + 4 + 8
 
 
 @pytest.mark.parametrize("result", [ValueError(), Retry(), RetryAfter(1), Drop(), DeadLetter()])
