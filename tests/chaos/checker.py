@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter
-from itertools import pairwise
+from itertools import pairwise, zip_longest
 
 import attrs
 
@@ -311,12 +311,27 @@ def _surely_open(calls):
     return ends[BREAKER_AFTER - 1] if len(ends) >= BREAKER_AFTER else math.inf
 
 
+def _without_rounds(failed, opened):
+    """Yield the calls, except the probes that their round went on after: first failures, and only so many in a row."""
+    seen, in_a_row = set(), 0
+    for call, following in zip_longest(failed, failed[1:]):
+        new = call.start > opened and call.size == 1 and call.message not in seen
+        soon = following is not None and call.end - CLOCK_ERROR <= following.start < call.end + BREAKER_MAX_WAIT / 2
+        in_a_row = in_a_row + 1 if new and soon else 0
+        seen.add(call.message)
+        if not 0 < in_a_row < BREAKER_MAX_WAIT / BREAKER_WAIT:
+            yield call
+
+
 def _too_soon(failed, opened):
     """Yield the probes that came early. A breaker that has had nothing to try recovers until the next failure."""
+    ends_a_round = {id(call) for call in _without_rounds(failed, opened)}
     for earlier, later in pairwise(failed):
         if later.start > earlier.end + BREAKER_WAIT + BREAKER_MAX_WAIT:
             following = (call.end for call in failed if call.start >= later.start and call.size == 1)
             opened = max(opened, min(following, default=math.inf))
+        elif id(earlier) not in ends_a_round:
+            continue
         elif earlier.start > opened and later.start < earlier.end + BREAKER_WAIT - CLOCK_ERROR:
             yield later
 
@@ -335,7 +350,7 @@ def a_breaker_stops_the_calls(case):
     for process in sorted({call.process for call in calls}):
         own = sorted((call for call in calls if call.process == process), key=lambda call: call.start)
         failed, opened = list(filter(case.met_outage, own)), _surely_open(own)
-        if (count := sum(1 / call.size for call in failed)) > allowed:
+        if (count := sum(1 / call.size for call in _without_rounds(failed, opened))) > allowed:
             yield Miss("breaker", "A service that was down got too many calls.", f"{count:.0f} from {process}")
         for call in _too_soon(failed, opened):
             yield Miss("breaker", "An open breaker did not wait between two calls.", f"{call.message} in {process}")

@@ -463,10 +463,15 @@ def test_too_many_calls_in_an_outage_are_found():
     ("name", "process", "found"), [("inbox", "a-1", 1), ("inbox", "b-1", 0), ("inbox-pool", "a-1", 0)]
 )
 def test_a_call_that_ignores_a_shared_breaker_is_found(name, process, found):
+    """The fifth call of a round is one too many."""
     story = outage()
     story.history.configurations[name] = CONFIGURATIONS[name]
     story.history.publishes["other"] = Publish("other", name, "fault", PLAIN, INJECTED)
-    story.call("other", INJECTED + 5.2, FAILED, process=process)
+    for number in (1, 2, 3):
+        story.publish(f"new{number}", INJECTED)
+        story.call(f"new{number}", INJECTED + 5 + number / 5, FAILED)
+        story.call(f"new{number}", HEALED + 1)
+    story.call("other", INJECTED + 5.8, FAILED, process=process)
     story.handled("probe", HEALED)
     cell, _ = check(story.history)
     assert [miss.reason for miss in cell.misses] == ["An open breaker did not wait between two calls."] * found
