@@ -318,7 +318,8 @@ def _without_rounds(failed, opened):
         new = call.start > opened and call.size == 1 and call.message not in seen
         soon = following is not None and call.end - CLOCK_ERROR <= following.start < call.end + BREAKER_MAX_WAIT / 2
         in_a_row = in_a_row + 1 if new and soon else 0
-        seen.add(call.message)
+        if new:  # a breaker does not remember the failure of a call that was running when it opened
+            seen.add(call.message)
         if not 0 < in_a_row < BREAKER_MAX_WAIT / BREAKER_WAIT:
             yield call
 
