@@ -97,7 +97,7 @@ def describe_error(error: Exception) -> str:
 
 def _text(error: Exception) -> str:
     try:
-        return str(error)
+        return " ".join([str(error), *getattr(error, "__notes__", ())])
     except Exception:  # noqa: BLE001 -- a broken `__str__` must not prevent the dead letter
         return "<str() failed>"
 

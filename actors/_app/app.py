@@ -317,13 +317,13 @@ class App(Generic[S]):
             The message may or may not have been published.
         """
         _check_is_job(job)
+        if self._open is None:
+            raise NotConnected(f"job {job.name!r} was not published; publish inside `async with app.open():`")
         if current_loop() is None:
             raise RuntimeError(
                 f"app.publish() is async, so job {job.name!r} was not published. In a handler that is a plain def, "
                 "call trio.from_thread.run(app.publish, job, message); elsewhere, use links.sql.insert"
             )
-        if self._open is None:
-            raise NotConnected(f"job {job.name!r} was not published; publish inside `async with app.open():`")
         (service, placement), body = self._open, job.encode(message)
         given = {"delay": delay, "due": due, "priority": priority, "unique_key": unique_key}
         options = {name: value for name, value in given.items() if value is not None}
@@ -506,11 +506,18 @@ def _check_lifespan(lifespan: object) -> None:
         or isinstance(lifespan, AbstractAsyncContextManager)
         or inspect.isasyncgenfunction(lifespan)
         or sync_call_problem(lifespan)
+        or sync_call_problem(_undecorated(lifespan))
     ):
         raise TypeError(
             "lifespan must be a function without arguments that returns an async context manager, such as "
             "httpx.AsyncClient or one decorated with @contextlib.asynccontextmanager"
         )
+
+
+def _undecorated(lifespan: Any) -> Any:
+    """Look behind `asynccontextmanager`, whose wrapper takes any arguments."""
+    inner = getattr(lifespan, "__wrapped__", None)
+    return inner if inspect.isasyncgenfunction(inner) else lifespan
 
 
 def _check_is_job(job: object) -> None:

@@ -79,7 +79,10 @@ class DeclaredHandler:
         kind: Any = BatchSubscription if "size" in options else Subscription
         known = {*HandlerOptions.__annotations__, *(field.name for field in attrs.fields(kind))} - {"name", "decode"}
         if unknown := sorted(options.keys() - known):
-            raise TypeError(f"job {job.name!r}: a {kind.__name__} has no option {', '.join(unknown)} for handle()")
+            raise TypeError(
+                f"job {job.name!r}: a {kind.__name__} has no option {', '.join(unknown)}; the usual ones are "
+                "concurrency, within, max_attempts and on_error"
+            )
         options = {**_chosen(options.pop("policy", Policy())), **options}
         if placement.in_memory:
             options = {name: each for name, each in options.items() if name not in _REAL_WORLD}

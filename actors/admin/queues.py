@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import trio
 
-from links.abc import Broker, Depth, Publisher, Source, using
+from links.abc import Broker, Depth, Publisher, Source, require_trio, using
 from links.errors import LinkBroken
 
 CLOSE_TIMEOUT: Final = 30.0
@@ -22,6 +22,7 @@ async def reaching(*queues: object) -> AsyncGenerator[None, None]:
 
     Cancellation: closes those that have no other user.
     """
+    require_trio("actors.admin")
     await trio.lowlevel.checkpoint()
     async with AsyncExitStack() as stack:
         for broker in dict.fromkeys(queue.broker for queue in queues if isinstance(queue, Source | Publisher)):

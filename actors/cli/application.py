@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import sys
 import traceback
 from collections.abc import Callable, Sequence
@@ -21,6 +20,7 @@ from actors.runtime import Runtime
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription, BatchSubscription, Subscription
 from links.abc import log
+from settlement.callables import sync_call_problem
 
 Application: TypeAlias = App[Any] | Runtime | Sequence[AnySubscription | Schedule]
 _LIBRARIES: Final = {"actors", "links", "settlement", *sys.stdlib_module_names}
@@ -36,7 +36,7 @@ def load(reference: str) -> Any:
         sys.path.insert(0, here)
     try:
         found = attrgetter(name)(import_module(module))
-        return found() if callable(found) and not inspect.iscoroutinefunction(found) else found
+        return found() if callable(found) and not sync_call_problem(found) else found
     except Exception as error:
         raise click.UsageError(
             f"cannot load {reference}{_place(error)}: {type(error).__name__}: {error}; --debug shows the traceback"

@@ -67,6 +67,7 @@ def run(
     if port is not None:
         status = StatusApp(metrics=metrics, depth_interval=depth_interval or None)
         add_instrument(runtime, status)
+    terminal.serving = True
     code = trio.run(_serve, terminal, service, status, host, port or 0)
     _print_ledgers(terminal, runtime)
     return code

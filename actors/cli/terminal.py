@@ -39,6 +39,8 @@ class Terminal(logging.Handler):
     def __init__(self, *, as_json: bool, debug: bool, log_level: str) -> None:
         super().__init__()
         self.as_json, self.debug = as_json, debug
+        self.serving = False
+        """Whether the application has begun to run, so that a `ValueError` no longer means wrong usage."""
         self._threshold = logging.getLevelNamesMapping()[log_level.upper()]
         self._out = Console(file=sys.stdout, width=None if sys.stdout.isatty() else _UNLIMITED)
         self._err = Console(file=sys.stderr)
@@ -128,7 +130,7 @@ class Terminal(logging.Handler):
                 code, text = INTERRUPTED, "interrupted"
             case BrokenPipeError():
                 raise error  # click exits quietly
-            case click.UsageError() | ValueError():
+            case click.UsageError() | ValueError() if isinstance(error, click.UsageError) or not self.serving:
                 code = USAGE
             case LinkError() | LinkGaveUp():
                 code = BROKER

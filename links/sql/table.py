@@ -492,7 +492,8 @@ def check_table(table: object) -> None:
     if not isinstance(table, Table):
         raise TypeError(
             f"table must be a links.sql.Table, not {type(table).__name__}; describe the table and its columns, "
-            "for example Table('jobs', id='id', payload='body', locked_until='locked_until')"
+            "for example Table('jobs', id='id', payload='body', locked_until='locked_until'), or where that is "
+            "accepted, pass a Job"
         )
 
 

@@ -12,7 +12,14 @@ from links.abc import PROBLEMS, keep_open, log, log_fields
 from links.errors import LinkBroken, OperationFailed, TransactionUsageError, Unavailable
 from links.sql.engine.database import Database
 from links.sql.engine.dialect import Dialect
-from links.sql.engine.handler_tx import ClaimHandle, InboxTransaction, batch_of, handle_of, transaction_handle
+from links.sql.engine.handler_tx import (
+    ClaimHandle,
+    InboxTransaction,
+    batch_of,
+    handle_of,
+    not_in_flight,
+    transaction_handle,
+)
 from links.sql.engine.pool import PooledTransaction, held, let_go
 from links.sql.engine.runner import BlockScoped
 from links.sql.engine.session import LockDisconnected, SessionError, WritesFailed
@@ -170,6 +177,8 @@ def _claim_of(argument: object) -> tuple[Delivery[Any], ClaimHandle, Sequence[Cl
 async def enter_block(argument: object) -> tuple[Delivery[Any], ClaimHandle, Transaction]:
     """Open a block, and report whether a connection can be had. Raises as `transaction`. Cancellation: none is open."""
     delivery, handle, batch = _claim_of(argument)
+    if handle.handled:
+        raise not_in_flight(delivery)
     begins = handle.transaction is None or not (handle.transaction.is_open or handle.transaction.entered)
     problems = PROBLEMS.get() if begins else None
     try:

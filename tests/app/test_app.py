@@ -14,7 +14,7 @@ import trio
 
 from actors import App, Job, Subscription
 from actors.admin import DeadLetters
-from links.errors import LinkRefused, NotConnected
+from links.errors import LinkRefused, NotConnected, TransactionUsageError
 from links.memory import MemoryBroker
 from links.sql import SqlBroker, Table, transaction
 from settlement import Ack, Backoff, Breaker, DeadLetter, Delivery, Drop, Policy, RetryAfter
@@ -272,17 +272,22 @@ def test_an_app_creates_its_tables_and_can_publish_without_consuming_under_eithe
     assert handled == []
 
 
-async def test_on_dead_letter_can_write_to_the_database_that_the_failed_handler_had_locked(tmp_path):
+@pytest.mark.parametrize("writes", [True, False])
+async def test_on_dead_letter_writes_in_a_transaction_of_its_own(writes, tmp_path):
     app, broker = App(unreachable()), SqlBroker(tmp_path / "jobs.db")
 
     async def note(delivery, cause):
+        with pytest.raises(TransactionUsageError, match=r"use broker\.transaction"):
+            async with transaction(delivery):
+                pass
         async with broker.transaction() as connection:
             await connection.execute("CREATE TABLE failed AS SELECT ? AS why", [cause.error_type])
 
     @app.handle(EMAILS, max_attempts=1, on_dead_letter=note)
     async def send(delivery):
-        async with transaction(delivery) as connection:
-            await connection.execute("CREATE TABLE sent (id)")
+        if writes:  # which locks the database
+            async with transaction(delivery) as connection:
+                await connection.execute("CREATE TABLE sent (id)")
         raise KeyError
 
     async with app.open(broker=broker, create=True) as runtime:
@@ -344,6 +349,10 @@ async def generator():
     yield
 
 
+async def of_an_api(api):
+    yield
+
+
 MISTAKES = {
     "annotated for Digest": lambda app: app.handle(EMAILS)(for_digests),
     "delivery.message": lambda app: app.handle(EMAILS)(for_message),
@@ -368,6 +377,7 @@ MISTAKES = {
     "in its Table": lambda _: Job("a", Email, table=Table.standard("a"), priority=True),
     "not a str$": lambda _: App("postgresql://user:secret@localhost/shop"),
     "asynccontextmanager": lambda app: App(app.broker, lifespan=generator),
+    "without arguments": lambda app: App(app.broker, lifespan=asynccontextmanager(of_an_api)),
     "loop must be": lambda app: App(app.broker, loop="curio"),
     "pass those of a job": lambda app: App(app.broker, concurrency=3),
 }
@@ -421,7 +431,8 @@ def test_opening_an_app_under_the_other_loop_names_the_option(loop):
 
 
 def test_a_handler_that_uses_the_wrong_loop_is_told_the_remedy(loop, caplog):
-    app = App(unreachable(), loop=loop.name)
+    reasons = []
+    app = App(unreachable(), loop=loop.name, on_dead_letter=lambda _, cause: reasons.append(cause.reason))
 
     @app.handle(EMAILS, max_attempts=1)
     async def send(_delivery):
@@ -442,7 +453,9 @@ def test_a_handler_that_uses_the_wrong_loop_is_told_the_remedy(loop, caplog):
             assert test.dead(EMAILS) == [BOB]
 
     assert "call trio.from_thread.run(app.publish" in caplog.text
-    assert ("Use App(…, loop='asyncio')" if loop.name == "trio" else "This code needs trio") in caplog.text
+    remedy = "Use App(…, loop='asyncio')" if loop.name == "trio" else "This code needs trio"
+    assert remedy in caplog.text
+    assert remedy in reasons[0]
 
 
 @pytest.mark.parametrize("loop", ["asyncio"], indirect=True)

@@ -30,7 +30,7 @@ EMAILS, REPORTS = Job("emails", str), Job("reports", int, unique_key=True)
 async def lifespan():
     print("entering")
     if START == "fails":
-        raise KeyError("API_TOKEN")
+        raise ValueError("API_TOKEN")
     await library.sleep(3600 if START == "hangs" else 0)
     try:
         yield "client"

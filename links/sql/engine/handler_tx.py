@@ -38,7 +38,7 @@ _BATCH: Final = ContextVar[Sequence[Delivery[Any]]]("batch", default=())
 class ClaimHandle:
     """Connects a delivery to its claim. A later claim of the same row has another handle."""
 
-    __slots__ = ("callbacks", "forgiven", "owner", "row_id", "transaction")
+    __slots__ = ("callbacks", "forgiven", "handled", "owner", "row_id", "transaction")
 
     def __init__(self, owner: TransactionOwner, row_id: Any = None) -> None:
         self.owner, self.row_id = owner, row_id
@@ -48,6 +48,8 @@ class ClaimHandle:
         """See `after_transaction`. None until the handler begins a transaction."""
         self.forgiven = False
         """Whether the database has failed the handler's transaction, so that a retry uses no attempt."""
+        self.handled = False
+        """Whether the delivery has an outcome that waits for its settlement, so that later writes could not commit."""
 
 
 class TransactionOwner(Protocol):
@@ -99,7 +101,7 @@ def not_in_flight(delivery: Delivery[Any]) -> TransactionUsageError:
     """Return the error for a transaction that is requested too late."""
     return TransactionUsageError(
         f"{delivery.source!r}: delivery {delivery.id} is no longer in flight; use transaction(delivery) only while its "
-        "handler is running"
+        "handler is running. Elsewhere, as in on_dead_letter, use broker.transaction()"
     )
 
 

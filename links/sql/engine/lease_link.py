@@ -418,6 +418,7 @@ class LeaseLink(Link[R]):
 
     def settlement_deferred(self, received: Received[R]) -> None:
         self._transactions.undo(received)
+        handle_of(received.delivery).handled = True
 
     def will_handle_again(self, received: Received[R]) -> None:
         self._transactions.discard(received)

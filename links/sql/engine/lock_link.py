@@ -656,11 +656,15 @@ class LockLink(Link[R]):
         self._release([received])
 
     def settlement_deferred(self, received: Received[R]) -> None:
+        self._undo(received)
+        handle_of(received.delivery).handled = True
+
+    def _undo(self, received: Received[R]) -> None:
         if (slot := self._slot_of.get(received)) is not None:
             slot.undo([received])
 
     def will_handle_again(self, received: Received[R]) -> None:
-        self.settlement_deferred(received)
+        self._undo(received)
         attach([received], None)
         handle_of(received.delivery).callbacks = None
 
