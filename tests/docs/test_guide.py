@@ -67,7 +67,8 @@ def test_a_block_runs_as_printed(page, code, output, tmp_path, monkeypatch):
         monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
         (tmp_path / "test_block.py").write_text(code)
         report = succeed(tmp_path, "-m", "pytest", "-q", "--tb=short", "-ptrio", "-otrio_mode=true", "test_block.py")
-        assert re.search(r"^\d+ passed in", report, re.MULTILINE), report
+        skipped = r", \d+ skipped" if "pytest.skip" in code else ""
+        assert re.search(rf"^\d+ passed{skipped} in", report, re.MULTILINE), report
     else:
         assert succeed(tmp_path, "-c", code) == output
 
