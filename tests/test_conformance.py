@@ -18,6 +18,7 @@ import trio.testing
 from links.abc import Broker, ConnectionState, Link, Lost, Publisher, Received, Settlement, SettlementMode, Verdict
 from links.errors import LinkBroken, NotConnected, PublishNotAccepted
 from links.memory import MemoryBroker, MemoryLink, MemoryPublisher, MemoryQueue
+from links.memory.store import MemoryStore
 from links.sql import AdvisoryLock, Lease, SqlBroker, SqlQueue, Table
 from links.testing import (
     CHECKS,
@@ -31,9 +32,11 @@ from links.testing import (
     Routing,
     run_all,
 )
-from settlement import Copies, Native, OutgoingMessage, Plan, Policy
+from settlement import Copies, DeadLetter, Delivery, Drop, Native, OutgoingMessage, Plan, Policy
 from settlement.ledger import FinalStatus
 from settlement.memory import Accept, PutBack, Reject, SettlementAction
+from settlement.policy import Ending
+from tests.support.conformance import NETWORK_RULES, conforms
 
 
 @attrs.define
@@ -42,6 +45,24 @@ class MemoryHarness(Harness):
 
     capabilities: Capabilities
     memory: MemoryBroker = attrs.field(factory=MemoryBroker)
+    names: list[str] = attrs.field(factory=list)
+
+    async def prepare(self, name: str) -> None:
+        self.names.append(name)
+
+    async def cut(self) -> None:
+        self.memory.sever_connection()
+
+    async def freeze(self) -> None:
+        """No network can lose a reply here, so the transport has no deadlines, and the silence has to end."""
+        for slow in (self.memory.slow_publishes, self.memory.slow_settlements, self.memory.slow_extensions):
+            slow(self.names[-1], 2.0)
+
+    async def refuse(self, name: str) -> None:
+        self.memory.close(name)
+
+    async def put_malformed(self, name: str) -> None:
+        raise NotImplementedError(f"the messages of {name} are not encoded, so none can be malformed")
 
     def broker(self) -> Broker:
         return self.memory
@@ -74,7 +95,7 @@ SHAPES = {
     "shape", [pytest.param(name, marks=pytest.mark.slow if index else ()) for index, name in enumerate(SHAPES)]
 )
 async def test_memory_conforms(shape: str, check: Check, autojump_clock: trio.testing.MockClock) -> None:
-    await check(MemoryHarness(SHAPES[shape]))
+    await conforms(check, MemoryHarness(SHAPES[shape]), impossible=("F-4",))
 
 
 @attrs.define
@@ -128,6 +149,22 @@ class SqliteHarness(Harness):
                 f"headers TEXT, lane TEXT, lease {self.times}{'' if self.bare else counted})"
             )
 
+    async def refuse(self, name: str) -> None:
+        for event in ("INSERT", "UPDATE"):
+            await trio.to_thread.run_sync(
+                self.run,
+                f"CREATE TRIGGER {name}_{event} BEFORE {event} ON {self.table(name).name} "
+                f"WHEN NEW.name = '{name}' OR {not self.grouped} BEGIN SELECT RAISE(ABORT, 'refused'); END",
+            )
+
+    async def put_malformed(self, name: str) -> None:
+        insert = f"INSERT INTO {self.table(name).name} (name, body, headers) VALUES ('{name}', x'00', '[1]')"  # noqa: S608
+        await trio.to_thread.run_sync(self.run, insert)
+
+    def run(self, statement: str) -> None:
+        with closing(sqlite3.connect(self.file, isolation_level=None)) as database:
+            database.execute(statement)
+
     def broker(self) -> SqlBroker:
         return SqlBroker(f"sqlite:///{self.file}", poll_interval=0.05)
 
@@ -163,7 +200,8 @@ WAITING_RULES = {"K-14", "L-1", "L-3", "L-4"}
     "shape", [pytest.param(name, marks=() if name == "tables" else pytest.mark.slow) for name in SQLITE_SHAPES]
 )
 async def test_sqlite_conforms(shape: str, check: Check, tmp_path: Path) -> None:
-    await check(SQLITE_SHAPES[shape](tmp_path / "queues.db"))
+    """A file has no connection to cut or freeze."""
+    await conforms(check, SQLITE_SHAPES[shape](tmp_path / "queues.db"), impossible=NETWORK_RULES)
 
 
 @pytest.mark.sqlite
@@ -176,6 +214,8 @@ async def test_sqlite_keeps_due_times_as_text(tmp_path: Path) -> None:
 
 # --- the suite can fail
 
+MALFORMED = b"\xff"
+
 
 class Faulty(Link[bytes]):
     """A wrapper around a correct link. Each subclass introduces one bug."""
@@ -184,7 +224,14 @@ class Faulty(Link[bytes]):
         self.inner = inner
 
     async def receive(self, limit: int) -> Sequence[Received[bytes]]:
-        return await self.inner.receive(limit)
+        received = await self.inner.receive(limit)
+        for each in received:
+            self.parse(each)
+        return received
+
+    def parse(self, received: Received[bytes]) -> None:
+        if received.delivery.body == MALFORMED:
+            received.unreadable = ValueError("the body is not UTF-8")
 
     def stop(self) -> None:
         self.inner.stop()
@@ -335,6 +382,96 @@ class PretendsToExtend(Faulty):
         return [each for each in held if (each.expires or 0.0) <= trio.current_time()]
 
 
+class CountsRenewals(Faulty):
+    async def extend(self, held: Sequence[Received[bytes]]) -> Sequence[Received[bytes]]:
+        for each in held:
+            each.token.count += 1
+        return await self.inner.extend(held)
+
+
+class LeaksSocketErrors(Faulty):
+    async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
+        try:
+            return await self.inner.settle(settlements)
+        except LinkBroken as error:
+            raise ConnectionResetError from error
+
+
+class ReceiveLeaksSocketErrors(Faulty):
+    async def receive(self, limit: int) -> Sequence[Received[bytes]]:
+        try:
+            return await self.inner.receive(limit)
+        except LinkBroken as error:
+            raise ConnectionResetError from error
+
+
+class SettlesWithoutDeadline(Faulty):
+    async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
+        await wait_for_reply(self.inner.store)
+        return await self.inner.settle(settlements)
+
+
+class RenewsWithoutDeadline(Faulty):
+    async def extend(self, held: Sequence[Received[bytes]]) -> Sequence[Received[bytes]]:
+        await wait_for_reply(self.inner.store)
+        return await self.inner.extend(held)
+
+
+async def wait_for_reply(store: MemoryStore) -> None:
+    """Wait forever if the harness has frozen the queue."""
+    if store.faults.slow_settlements:
+        await trio.sleep_forever()
+
+
+class RaisesOnMalformed(Faulty):
+    def parse(self, received: Received[bytes]) -> None:
+        received.delivery.body.decode()
+
+
+class HidesMalformed(Faulty):
+    def parse(self, received: Received[bytes]) -> None:
+        pass
+
+
+class DeletesDeadLetters(MemoryQueue):
+    """Reports a dead letter that it never publishes."""
+
+    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
+        plan = super().decide(outcome, delivery, policy)
+        return attrs.evolve(plan, before=(), instead=None) if isinstance(outcome, DeadLetter) else plan
+
+
+class DropsDeadLetters(MemoryQueue):
+    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
+        return super().decide(Drop() if isinstance(outcome, DeadLetter) else outcome, delivery, policy)
+
+
+class RemovesBeforePublishing(MemoryQueue):
+    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
+        plan = super().decide(outcome, delivery, policy)
+        return attrs.evolve(plan, before=(), after=plan.before, instead=None)
+
+
+class RemovesInstead(MemoryQueue):
+    """Removes the original if a drain ends before its dead letter is confirmed."""
+
+    def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
+        plan = super().decide(outcome, delivery, policy)
+        return attrs.evolve(plan, instead=plan.verb) if plan.before else plan
+
+
+class SwallowsRefusals(MemoryPublisher):
+    async def send(self, message: OutgoingMessage) -> None:
+        with suppress(PublishNotAccepted):
+            await super().send(message)
+
+
+class PublishesWithoutDeadline(MemoryPublisher):
+    async def send(self, message: OutgoingMessage) -> None:
+        await wait_for_reply(self.broker.store(self.name))
+        await super().send(message)
+
+
 class LosesHeaders(MemoryPublisher):
     async def send(self, message: OutgoingMessage) -> None:
         await super().send(attrs.evolve(message, headers={}))
@@ -381,24 +518,36 @@ class FaultyQueue(MemoryQueue):
             yield self.link(link)
 
 
+Fault = type[Faulty | MemoryQueue | MemoryPublisher]
+
+
 @attrs.define
 class FaultyHarness(MemoryHarness):
-    fault: type[Faulty | MemoryPublisher] = Faulty
+    fault: Fault = Faulty
+
+    async def cut(self) -> None:
+        """Only the links break, so that a failing `Broker.run` does not race with their calls."""
+        self.memory.sever(self.names[-1])
+
+    async def put_malformed(self, name: str) -> None:
+        self.memory.fill(name, [MALFORMED])
 
     def source(self, broker: Broker, name: str, *, lease: float | None = None) -> MemoryQueue:
         queue = super().source(broker, name, lease=lease)
         if issubclass(self.fault, Faulty):
             queue.__class__ = FaultyQueue
             queue.link = self.fault  # type: ignore[attr-defined]
+        elif issubclass(self.fault, MemoryQueue):
+            queue.__class__ = self.fault
         return queue
 
     def publisher(self, broker: Broker, name: str) -> MemoryPublisher:
         assert broker is self.memory
-        fault = MemoryPublisher if issubclass(self.fault, Faulty) else self.fault
+        fault = self.fault if issubclass(self.fault, MemoryPublisher) else MemoryPublisher
         return fault(self.memory, name)
 
 
-FAULTS: Sequence[tuple[type[Faulty | MemoryPublisher], str]] = [
+FAULTS: Sequence[tuple[Fault, str]] = [
     (SwallowsEveryThirdAck, "K-9"),
     (SwallowsEveryThirdAck, "K-12"),
     (RequeuesTwice, "K-4"),
@@ -424,16 +573,32 @@ FAULTS: Sequence[tuple[type[Faulty | MemoryPublisher], str]] = [
     (DecodesHeaders, "K-11"),
     (SwallowsNotConnected, "K-17"),
     (ConfirmsTooEarly, "K-19"),
+    (DeletesDeadLetters, "K-36"),
+    (DeletesDeadLetters, "K-37"),
+    (DropsDeadLetters, "K-36"),
+    (DropsDeadLetters, "K-37"),
+    (RemovesBeforePublishing, "K-36"),
+    (RemovesBeforePublishing, "F-3"),
+    (RemovesInstead, "K-36"),
+    (RemovesInstead, "F-3"),
+    (SwallowsRefusals, "F-3"),
+    (CountsRenewals, "L-3"),
+    (LeaksSocketErrors, "F-1"),
+    (ReceiveLeaksSocketErrors, "F-1"),
+    (AlwaysReportsSuccess, "F-1"),
+    (SettlesWithoutDeadline, "F-2"),
+    (RenewsWithoutDeadline, "F-2"),
+    (PublishesWithoutDeadline, "F-2"),
+    (RaisesOnMalformed, "F-4"),
+    (HidesMalformed, "F-4"),
 ]
 
 
 @pytest.mark.memory
 @pytest.mark.parametrize(("fault", "rule"), FAULTS, ids=lambda each: each if isinstance(each, str) else each.__name__)
-async def test_a_broken_transport_is_caught(
-    fault: type[Faulty | MemoryPublisher], rule: str, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_a_broken_transport_is_caught(fault: Fault, rule: str, autojump_clock: trio.testing.MockClock) -> None:
     """The error states the rule, the expected result and the actual result."""
-    capabilities = SHAPES["lease" if rule in {"L-3", "L-4"} else "together"]
+    capabilities = SHAPES["lease" if rule in {"L-3", "L-4", "F-2"} else "together"]
     checks = [check for check in CHECKS if rule in check.rules]
     with pytest.raises(ExceptionGroup) as caught:
         await run_all(FaultyHarness(capabilities, fault=fault), checks)
@@ -547,7 +712,68 @@ async def test_wrongly_declared_capabilities_are_caught(
 async def test_a_good_transport_passes_the_faulty_harness(autojump_clock: trio.testing.MockClock) -> None:
     """The failures above come from the injected bugs, not from the wrapper."""
     for shape in ("together", "lease"):
-        await run_all(FaultyHarness(SHAPES[shape]))
+        assert await run_all(FaultyHarness(SHAPES[shape])) == {}
+
+
+class WaitsForExpiry(Faulty):
+    """Keeps no record of a forgotten delivery, so that closing the link does not requeue it."""
+
+    def forget(self, received: Received[bytes]) -> None:
+        remaining = max(0.0, received.expires - trio.current_time())
+        self.inner.store.requeue(self.inner.release(received), delay=remaining)
+
+
+async def test_a_forgotten_message_may_wait_for_its_lease(autojump_clock: trio.testing.MockClock) -> None:
+    capabilities = attrs.evolve(SHAPES["lease"], lease=20.0)  # longer than `patience`
+    await run_all(FaultyHarness(capabilities, fault=WaitsForExpiry), [each for each in CHECKS if "L-7" in each.rules])
+
+
+class HarnessWithoutFaults(Harness):
+    """Has only the methods that the released versions ask for."""
+
+    capabilities = SHAPES["together"]
+
+    def __init__(self) -> None:
+        self.memory = MemoryBroker()
+
+    def broker(self) -> Broker:
+        return self.memory
+
+    def source(self, broker: Broker, name: str, *, lease: float | None = None) -> MemoryQueue:
+        return broker.queue(name, lease=lease)
+
+
+async def test_checks_that_cannot_run_are_reported(
+    autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
+) -> None:
+    checks = [check for check in CHECKS if check.rules[0].startswith("F-")]
+    not_run = await run_all(HarnessWithoutFaults(), [CHECKS[0], *checks])
+    assert list(not_run) == [str(check) for check in checks]
+    assert set(not_run.values()) == {
+        f"HarnessWithoutFaults does not implement {hook}()" for hook in ("cut", "freeze", "refuse", "put_malformed")
+    }
+    assert all(f"{check} could not run: {reason}" in caplog.text for check, reason in not_run.items())
+
+
+class CutsSlowly(MemoryHarness):
+    async def cut(self) -> None:
+        await super().cut()
+        await trio.sleep(1)
+
+
+async def test_a_connection_may_fail_before_cut_returns(autojump_clock: trio.testing.MockClock) -> None:
+    assert await run_all(CutsSlowly(SHAPES["together"]), [each for each in CHECKS if "F-1" in each.rules]) == {}
+
+
+class LacksExtend(Faulty):
+    extend = Link.extend
+
+
+async def test_only_the_harness_can_excuse_a_check(autojump_clock: trio.testing.MockClock) -> None:
+    """A `NotImplementedError` from the transport is a failure."""
+    check = next(each for each in CHECKS if "F-2" in each.rules)
+    with pytest.raises(ConformanceError, match="NotImplementedError"):
+        await check(FaultyHarness(SHAPES["lease"], fault=LacksExtend))
 
 
 async def test_real_time_transports_are_not_run_on_virtual_time(autojump_clock: trio.testing.MockClock) -> None:
@@ -557,7 +783,8 @@ async def test_real_time_transports_are_not_run_on_virtual_time(autojump_clock: 
 
 def test_every_rule_has_a_check() -> None:
     core, lifecycle = range(1, 10), [10, 11, 12, 13, 14, 15, 16, 17, 18, 19]
-    expected = {f"K-{number}" for number in [*core, *lifecycle, *range(21, 27), *range(30, 36), 50, 60]}
+    expected = {f"K-{number}" for number in [*core, *lifecycle, *range(21, 27), *range(30, 38), 50, 60]}
+    expected |= {f"F-{number}" for number in range(1, 5)}
     assert {rule for check in CHECKS for rule in check.rules} == expected | {f"L-{number}" for number in range(1, 10)}
     assert all(check.description for check in CHECKS)
 

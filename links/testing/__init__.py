@@ -4,7 +4,8 @@ Implement a `Harness`, and run `CHECKS` with it::
 
     @pytest.mark.parametrize("check", CHECKS, ids=str)
     async def test_conformance(check: Check) -> None:
-        await check(MyHarness())
+        if reason := await check(MyHarness()):
+            pytest.skip(reason)
 
 Without pytest, use `trio.run(run_all, MyHarness())`. A failed check raises `ConformanceError`, which states the rule,
 the expected result and the actual result. To list all rules::
@@ -13,7 +14,8 @@ the expected result and the actual result. To list all rules::
         print(f"{check}: {check.description}")
 
 If `Capabilities` declares that a feature is missing, the checks verify the documented alternative instead of skipping
-it. The suite does not support at-most-once sources.
+it. A check that needs a fault which the harness cannot inject returns the reason and logs it. The suite does not
+support at-most-once sources.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from links.testing import batches, context, deliveries, lifecycle, link, outcomes, runner
+from links.testing import _faults, _plans, batches, context, deliveries, lifecycle, link, outcomes, runner
 from links.testing.harness import Capabilities as Capabilities
 from links.testing.harness import Harness as Harness
 from links.testing.harness import RetryLimitSupport as RetryLimitSupport
@@ -50,19 +52,22 @@ __all__ = [
 
 CHECKS: Sequence[Check] = tuple(
     each
-    for module in (deliveries, lifecycle, outcomes, link, batches, context)
+    for module in (deliveries, lifecycle, outcomes, link, batches, context, _plans, _faults)
     for each in vars(module).values()
     if isinstance(each, Check)
 )
 """All built-in checks. Use the `check` decorator to write more."""
 
 
-async def run_all(harness: Harness, checks: Sequence[Check] = CHECKS) -> None:
+async def run_all(harness: Harness, checks: Sequence[Check] = CHECKS) -> dict[str, str]:
     """Run checks one at a time, continuing after failures.
 
     Args:
         harness: The transport under test.
         checks: The checks to run. Defaults to all built-in checks.
+
+    Returns:
+        The reason for each check that could not run, by `str(check)`.
 
     Raises:
         ExceptionGroup: If any check fails. It contains one `ConformanceError` per failed check.
@@ -71,13 +76,16 @@ async def run_all(harness: Harness, checks: Sequence[Check] = CHECKS) -> None:
         The current check closes its connections, but may leave messages in its queues.
     """
     failed: list[ConformanceError] = []
+    not_run: dict[str, str] = {}
     for each in checks:
         try:
-            await each(harness)
+            if reason := await each(harness):
+                not_run[str(each)] = reason
         except ConformanceError as error:
             failed.append(error)
     if failed:
         raise ExceptionGroup(f"{len(failed)} of {len(checks)} checks failed", failed)
+    return not_run
 
 
 # Released names; see docs/compatibility.md.

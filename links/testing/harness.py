@@ -83,6 +83,7 @@ class Capabilities:
         patience: The timeout for an expected event.
         quiet: How long to keep watching for unexpected deliveries after a marker message has arrived. 0 is enough if
             earlier messages always arrive before the marker.
+        silence: The longest that a call may take after `Harness.freeze`.
     """
 
     settles: SettlementMode = SettlementMode.TOGETHER
@@ -108,12 +109,17 @@ class Capabilities:
     virtual_time: bool = False
     patience: float = attrs.field(default=10.0, converter=as_seconds)
     quiet: float = attrs.field(default=0.0, converter=as_seconds)
+    silence: float = attrs.field(default=120.0, converter=as_seconds)
 
 
 class Harness(ABC):
     """A factory for the brokers, sources and publishers of the transport under test.
 
     Every check creates fresh queues through `prepare`, so one harness can serve all checks.
+
+    `cut`, `freeze`, `refuse` and `put_malformed` inject faults, and are optional. If one raises `NotImplementedError`,
+    as it does by default, the checks that need it report that they could not run. No fault has to be undone. Do not run
+    checks concurrently if the harness implements `cut` or `freeze`.
 
     Attributes:
         capabilities: The behavior that the checks should expect.
@@ -162,3 +168,41 @@ class Harness(ABC):
         Cancellation:
             The queue may or may not exist. Its name is not used again.
         """
+
+    async def cut(self) -> None:
+        """Break every open connection of this harness's brokers, as a TCP reset does. New connections must work.
+
+        Cancellation:
+            Some connections may be broken.
+        """
+        raise NotImplementedError(f"{type(self).__name__} does not implement cut()")
+
+    async def freeze(self) -> None:
+        """Make every open connection of this harness's brokers silent, without closing it. New connections must work.
+
+        Cancellation:
+            Some connections may be silent.
+        """
+        raise NotImplementedError(f"{type(self).__name__} does not implement freeze()")
+
+    async def refuse(self, name: str) -> None:
+        """Make the server refuse every further message for a queue, whether it is published or moved there.
+
+        Args:
+            name: The queue name. The queue is not read again, so it may be deleted.
+
+        Cancellation:
+            The queue may or may not refuse messages.
+        """
+        raise NotImplementedError(f"{type(self).__name__} does not implement refuse()")
+
+    async def put_malformed(self, name: str) -> None:
+        """Add a message that the server accepts but the transport cannot parse, as another producer might.
+
+        Args:
+            name: The queue name.
+
+        Cancellation:
+            The message may or may not have been added.
+        """
+        raise NotImplementedError(f"{type(self).__name__} does not implement put_malformed()")

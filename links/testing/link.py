@@ -11,8 +11,8 @@ import trio
 from actors import open_runtime
 from links.abc import Link, Received, Source
 from links.errors import LeaseLost
-from links.testing.runner import CheckContext, Recorder, check, numbered
-from settlement import Ack, Delivery, Drop, FailFast, Policy
+from links.testing.runner import CheckContext, Recorder, check, expect_return, numbered
+from settlement import Ack, Delivery, Drop, FailFast, Policy, Retry
 
 
 @check("K-24", "K-26")
@@ -131,6 +131,26 @@ async def _keep_renewing(context: CheckContext, link: Link[Any], held: list[Rece
     context.equal([each.delivery.body for each in others], [], "redeliveries during the lease")
 
 
+@check("L-3")
+async def a_renewal_uses_no_attempt(context: CheckContext) -> None:
+    """A delivery that is renewed and then retried returns with attempt 2, or with 1 if retries are not counted."""
+    if context.capabilities.lease is None:
+        return
+    name, broker = await context.queue(), context.harness.broker()
+    async with broker.connect(), context.attached(broker, name) as (source, link):
+        await context.publish(broker, name, b"renewed")
+        (held,) = await context.take(link, 1)
+        for _ in range(3):
+            context.equal(list(await link.extend([held])), [], "lost leases")
+        link.stop()
+        plan = source.decide(Retry(), held.delivery, Policy())
+        if not (plan.before or plan.after):  # only the runtime runs steps; without it, the detach requeues
+            context.equal(await context.settle(source, link, Retry(), held), [None], "results of settle()")
+    most = 3 if context.capabilities.counts_detach else 2
+    for each in await context.remaining(name):
+        context.holds(each.attempt <= most, f"an attempt of at most {most}", each.attempt)
+
+
 @check("L-4")
 async def losing_a_lease(context: CheckContext) -> None:
     """Once another link has claimed an expired delivery, `extend` reports it lost and `settle` returns `LeaseLost`.
@@ -219,10 +239,10 @@ async def stopping(context: CheckContext) -> None:
 async def a_limit_and_what_left_without_a_verb(context: CheckContext) -> None:
     """A link delivers up to its limit, and `settle`, `give_back` and `forget` free capacity for more.
 
-    Messages passed to `give_back` or `forget` are requeued no later than when the link closes.
+    Messages passed to `give_back` or `forget` are requeued when the link closes or their leases expire, if not sooner.
     """
-    name, broker = await context.queue(), context.harness.broker()
-    async with broker.connect(), context.attached(broker, name, limit=3) as (source, link):
+    name, broker, lease = await context.queue(), context.harness.broker(), context.capabilities.lease
+    async with broker.connect(), context.attached(broker, name, lease=lease, limit=3) as (source, link):
         await context.publish(broker, name, *numbered(5))
         one, two, three = await context.take(link, 3)
         link.forget(two)
@@ -233,8 +253,7 @@ async def a_limit_and_what_left_without_a_verb(context: CheckContext) -> None:
             await context.settle(source, link, Ack(), *again), [None], "results of settling the next delivery"
         )
     left = [body for body in numbered(5) if body not in (one.delivery.body, again[0].delivery.body)]
-    found = sorted(each.body for each in await context.remaining(name))  # requeued at different times, so unordered
-    context.equal(found, left if context.capabilities.backlog else [], "messages left in the queue")
+    await expect_return(context, name, *(left if context.capabilities.backlog else []))
 
 
 @check("L-8")

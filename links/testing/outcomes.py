@@ -12,7 +12,7 @@ from actors import open_runtime
 from links.abc import Broker
 from links.testing.harness import RetryLimitSupport
 from links.testing.runner import CLOCK_SKEW, MARKER, CheckContext, Recorder, check
-from settlement import Delivery, Drop, Outcome, Policy, Retry, RetryAfter
+from settlement import DeadLetter, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
 from settlement.ledger import Ledger
 
 
@@ -180,6 +180,29 @@ async def a_cap_moves_the_message_once(context: CheckContext) -> None:
     moved = runtime.ledger("capped").dead_lettered
     if moved or not context.capabilities.moves_at_cap:  # a transport need not count a move that its broker makes
         context.equal(moved, 1, "dead-lettered")
+    await context.remains(name)
+
+
+@check("K-37")
+async def a_dead_letter_arrives_once(context: CheckContext) -> None:
+    """After `DeadLetter`, the unchanged message is in the dead-letter queue once, and no longer in its own."""
+    if context.capabilities.caps is RetryLimitSupport.NONE:
+        return
+    name, dead, broker = await context.queue(), await context.queue(), context.harness.broker()
+    policy = Policy(max_attempts=max(3, context.capabilities.least_cap), dead_letter=dead)
+    recorder, dead_letters = Recorder(context, {b"poison": [DeadLetter()]}), Recorder(context)
+    headers = {"tenant": b"7"}
+    async with open_runtime(
+        context.subscription(broker, name, recorder, name="live", policy=policy),
+        context.subscription(broker, dead, dead_letters, name="dead"),
+    ) as runtime:
+        await context.harness.publisher(broker, name).publish(b"poison", headers)
+        await dead_letters.sees(b"poison")
+        await context.quiet(broker, dead, dead_letters)
+    context.equal(recorder.bodies, [b"poison"], "handled messages")
+    context.equal(dead_letters.bodies, [b"poison", MARKER], "messages in the dead-letter queue")
+    context.headers(dead_letters.deliveries[0], headers, "headers of the dead letter")
+    context.equal(runtime.ledger("live").dead_lettered, 1, "dead-lettered")
     await context.remains(name)
 
 

@@ -20,7 +20,7 @@ import trio.testing
 
 from actors import Subscription, open_runtime
 from actors.session.attach import attach
-from links.abc import Broker, Link, Received, Settlement, Source
+from links.abc import Broker, Link, Received, Settlement, Source, log
 from links.testing.harness import Capabilities, Harness
 from settlement import Ack, Delivery, Outcome, Policy
 from settlement.aliases import AttributeAlias, keyword_aliases, renamed_field
@@ -56,6 +56,10 @@ class ConformanceError(AssertionError):
         self.rules = rules
         self.expected = expected
         self.seen = seen
+
+
+class NotRunError(Exception):
+    """Internal. Ends a check whose fault the harness cannot inject. The message is the reason."""
 
 
 class CheckContext:
@@ -397,11 +401,15 @@ class Check:
     def __str__(self) -> str:
         return f"{'+'.join(self.rules)}-{self.name}"
 
-    async def __call__(self, harness: Harness) -> None:
+    async def __call__(self, harness: Harness) -> str | None:
         """Run the check.
 
         Args:
             harness: The transport under test.
+
+        Returns:
+            None if the check passed. If the harness cannot inject the fault that the check needs, the reason, which is
+            also logged as a warning.
 
         Raises:
             ConformanceError: If an assertion fails, the check times out, or it raises another exception, which becomes
@@ -423,7 +431,14 @@ class Check:
         except ConformanceError:
             raise
         except Exception as error:
-            raise ConformanceError(rules, "no exception", _summarize(error), description=self.description) from error
+            match list(leaves(error)):
+                case [NotRunError() as reason]:
+                    log.warning("conformance check %s could not run: %s", self, reason)
+                    return str(reason)
+                case _:
+                    seen = _summarize(error)
+                    raise ConformanceError(rules, "no exception", seen, description=self.description) from error
+        return None
 
 
 def check(*rules: str, bounded: bool = True) -> Callable[[Callable[[CheckContext], Awaitable[None]]], Check]:
@@ -443,6 +458,19 @@ def check(*rules: str, bounded: bool = True) -> Callable[[Callable[[CheckContext
         return Check(function.__name__, rules, " ".join((function.__doc__ or "").split()), function, bounded)
 
     return decorate
+
+
+async def expect_return(context: CheckContext, name: str, *bodies: bytes) -> None:
+    """Assert that queue `name` holds exactly `bodies`, in any order, once their leases have expired.
+
+    Cancellation:
+        Messages may be left in the queue.
+    """
+    broker, recorder = context.harness.broker(), Recorder(context)
+    async with open_runtime(context.subscription(broker, name, recorder)):
+        await recorder.sees(*bodies, within=context.capabilities.lease or 0.0)
+        await context.quiet(broker, name, recorder)
+    context.equal(sorted(recorder.bodies), sorted([*bodies, MARKER]), "messages left in the queue, and the marker")
 
 
 def numbered(number: int, prefix: str = "m") -> list[bytes]:

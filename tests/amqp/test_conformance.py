@@ -15,16 +15,22 @@ import trio.testing
 from links.abc import Broker, Source
 from links.amqp.broker import AmqpBroker
 from links.amqp.embedded.broker import EmbeddedBroker
+from links.amqp.engine.events import Condition, Disposition, State
+from links.amqp.publisher import Encoded
 from links.testing import CHECKS, Capabilities, Check, Harness, Routing
 from settlement import Copies, Hold, Native
 from settlement.amqp import Delays
 from tests.faults.amqp_history import virtual_wall
+from tests.faults.cable import Cable
+from tests.support.conformance import ProxiedHarness, conforms
 from tests.support.rabbitmq_fixtures import DEFAULT_VERSION, Rabbit
 
 pytestmark = pytest.mark.amqp
 
 COPIES = Capabilities(native_delay=False, virtual_time=True)
 DELAYED = attrs.evolve(COPIES, native_delay=True)
+MALFORMED = b"\x00\x53\x77\x45"
+"""A message whose body is an empty list. Brokers pass it on, but it has no bytes for a handler."""
 
 
 @attrs.define
@@ -37,9 +43,38 @@ class EmbeddedHarness(Harness):
     durable: bool = True
     """Durable messages have a header section, so even the first delivery has a delivery count."""
     topic: bool = False
+    nursery: trio.Nursery | None = None
+    """Runs the cables, which `cut` and `freeze` need."""
+    cables: list[Cable] = attrs.field(factory=list)
 
     def broker(self) -> AmqpBroker:
-        return AmqpBroker("amqp://localhost", connect=self.embedded.connect, durable=self.durable)
+        return AmqpBroker("amqp://localhost", connect=self.connect, durable=self.durable)
+
+    async def connect(self) -> trio.abc.Stream:
+        stream = await self.embedded.connect()
+        if self.nursery is None:
+            return stream
+        self.cables.append(cable := Cable(stream))
+        self.nursery.start_soon(cable.carry)
+        return cable
+
+    async def cut(self) -> None:
+        for cable in self.cables:
+            cable.cut()
+
+    async def freeze(self) -> None:
+        for cable in self.cables:
+            cable.out.frozen = cable.back.frozen = True
+
+    async def refuse(self, name: str) -> None:
+        """`EmbeddedBroker.refuse` applies only to new links, so the open ones are made to reject messages."""
+        self.embedded.refuse(name, full := Condition("amqp:resource-limit-exceeded"))
+        rejected = Disposition(State.REJECTED, condition=full)
+        for peer in self.embedded.peers:
+            peer._publish = lambda to, raw, publish=peer._publish: rejected if to == name else publish(to, raw)
+
+    async def put_malformed(self, name: str) -> None:
+        self.embedded.publish(name, MALFORMED)
 
     def source(self, broker: Broker, name: str, *, lease: float | None = None) -> Source[Any]:
         assert isinstance(broker, AmqpBroker)
@@ -69,15 +104,16 @@ async def test_the_embedded_broker_conforms(shape: str, check: Check, autojump_c
     capabilities, options = SHAPES[shape]
     embedded = EmbeddedBroker()
     with virtual_wall():
-        async with embedded.running():
-            await check(EmbeddedHarness(embedded, capabilities, **options))
+        async with embedded.running(), trio.open_nursery() as nursery:
+            await conforms(check, EmbeddedHarness(embedded, capabilities, nursery=nursery, **options))
+            nursery.cancel_scope.cancel()
 
 
 # --- RabbitMQ
 
 
 @attrs.define
-class RabbitHarness(Harness):
+class RabbitHarness(ProxiedHarness):
     """Queues of one type on one node. RabbitMQ adds a header section, and so a count, to every delivery."""
 
     rabbit: Rabbit
@@ -85,7 +121,7 @@ class RabbitHarness(Harness):
     delays: Delays = Copies()
 
     def broker(self) -> AmqpBroker:
-        return AmqpBroker(self.rabbit.url)
+        return AmqpBroker(self.routed(self.rabbit.url))
 
     def source(self, broker: Broker, name: str, *, lease: float | None = None) -> Source[Any]:
         assert isinstance(broker, AmqpBroker)
@@ -94,6 +130,14 @@ class RabbitHarness(Harness):
 
     async def prepare(self, name: str) -> None:
         await self.rabbit.declare(name)
+
+    async def refuse(self, name: str) -> None:
+        await self.rabbit.delete(name)
+
+    async def put_malformed(self, name: str) -> None:
+        broker = self.broker()
+        async with broker.connect():
+            await broker.publisher(name).send(Encoded(MALFORMED))
 
 
 REAL = attrs.evolve(COPIES, virtual_time=False)
@@ -108,7 +152,7 @@ RABBITS = {
     "4.0-quorum": (("4.0", "quorum"), REAL, Copies()),
     "4.0-classic": (("4.0", "classic"), attrs.evolve(REAL, counts_redeliveries=False), Copies()),
 }
-DELAY_CHECKS = ("K-9-", "K-14-", "K-16-", "K-30-", "K-31-", "K-32-", "K-33-", "K-34-", "K-35-", "L-7-")
+DELAY_CHECKS = ("K-9-", "K-14-", "K-16-", "K-30-", "K-31-", "K-32-", "K-33-", "K-34-", "K-35-", "K-36-", "L-7-")
 """The checks that `delays` can affect. The others run on every queue type, but with every `delays` only in --long."""
 CASES = [
     pytest.param(
@@ -118,7 +162,9 @@ CASES = [
         check,
         id=f"{name}-{check}",
         marks=[]
-        if shape[0] == DEFAULT_VERSION and (isinstance(delays, Copies) or str(check).startswith(DELAY_CHECKS))
+        if shape[0] == DEFAULT_VERSION
+        and "F-2" not in check.rules
+        and (isinstance(delays, Copies) or str(check).startswith(DELAY_CHECKS))
         else [pytest.mark.long],
     )
     for name, (shape, capabilities, delays) in RABBITS.items()
@@ -129,4 +175,4 @@ CASES = [
 @pytest.mark.servers
 @pytest.mark.parametrize(("rabbit", "capabilities", "delays", "check"), CASES, indirect=["rabbit"])
 async def test_rabbitmq_conforms(rabbit: Rabbit, capabilities: Capabilities, delays: Delays, check: Check) -> None:
-    await check(RabbitHarness(rabbit, capabilities, delays))
+    await conforms(check, RabbitHarness(rabbit, capabilities, delays), url=rabbit.url)

@@ -5,12 +5,15 @@ from __future__ import annotations
 import attrs
 import pytest
 import trio
+from google.protobuf.empty_pb2 import Empty
 
 from links.abc import Broker
 from links.pubsub import EmbeddedPubSub, PubSubBroker, PubSubSource
-from links.testing import CHECKS, Capabilities, Check, Harness, RetryLimitSupport
+from links.pubsub.wire import GET_TOPIC, raw
+from links.testing import CHECKS, Capabilities, Check, RetryLimitSupport
+from tests.support.conformance import NETWORK_RULES, ProxiedHarness, conforms
 from tests.support.pubsub_clock import SPEED, FastClock
-from tests.support.pubsub_fixtures import PROJECT, create_subscription
+from tests.support.pubsub_fixtures import PROJECT, create_subscription, full_name
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -27,10 +30,13 @@ CAPABILITIES = Capabilities(
     patience=25.0,
     quiet=0.2,
 )
+DELETE_TOPIC = attrs.evolve(
+    GET_TOPIC, path=GET_TOPIC.path.replace("Get", "Delete"), request=raw("DeleteTopicRequest"), response=Empty
+)
 
 
 @attrs.define
-class PubSubHarness(Harness):
+class PubSubHarness(ProxiedHarness):
     """Creates one topic and one subscription per queue name."""
 
     address: str
@@ -41,7 +47,7 @@ class PubSubHarness(Harness):
     capabilities: Capabilities = CAPABILITIES
 
     def broker(self) -> PubSubBroker:
-        return PubSubBroker(PROJECT, emulator=self.address)
+        return PubSubBroker(PROJECT, emulator=self.routed(f"//{self.address}").removeprefix("//"))
 
     def source(self, broker: Broker, name: str, *, lease: float | None = None) -> PubSubSource:
         assert isinstance(broker, PubSubBroker)
@@ -53,6 +59,14 @@ class PubSubHarness(Harness):
             await create_subscription(
                 broker, name, enable_message_ordering=self.ordered, enable_exactly_once_delivery=self.exactly_once
             )
+
+    async def refuse(self, name: str) -> None:
+        broker = self.broker()
+        async with broker.connect():
+            await broker.connection.call(DELETE_TOPIC, DELETE_TOPIC.request(topic=full_name("topic", name)))
+
+    async def put_malformed(self, name: str) -> None:
+        raise NotImplementedError(f"every message that Pub/Sub accepts for {name} can be parsed")
 
 
 EXACTLY_ONCE_CAPABILITIES = attrs.evolve(CAPABILITIES, refuses_late=True, patience=75.0)
@@ -67,13 +81,15 @@ def harness(address: str, kind: str, *, clock_speed: float = 1.0) -> PubSubHarne
     return PubSubHarness(address, ordered=kind == "ordered", exactly_once=exactly_once, capabilities=capabilities)
 
 
-@pytest.mark.parametrize("check", CHECKS, ids=str)
+@pytest.mark.parametrize(
+    "check", [pytest.param(check, marks=pytest.mark.long if "F-2" in check.rules else ()) for check in CHECKS], ids=str
+)
 @pytest.mark.parametrize("kind", ["plain", pytest.param("ordered", marks=pytest.mark.long), EXACTLY_ONCE])
 async def test_the_embedded_service_conforms(
     embedded: EmbeddedPubSub, address: str, kind: str, check: Check, fast_clock: FastClock
 ) -> None:
     embedded.faults.early_headers = False
-    await check(harness(address, kind, clock_speed=SPEED))
+    await conforms(check, harness(address, kind, clock_speed=SPEED), url=f"//{address}", impossible=("F-4",))
 
 
 @pytest.mark.parametrize("bridge_mode", ["thread"], indirect=True)
@@ -86,14 +102,14 @@ async def test_the_loop_in_a_thread_conforms(
     bridge_mode: str, address: str, check: Check, fast_clock: FastClock
 ) -> None:
     """Link checks always run. Runtime checks run only with --long."""
-    await check(harness(address, "plain", clock_speed=SPEED))
+    await conforms(check, harness(address, "plain", clock_speed=SPEED), url=f"//{address}", impossible=("F-4",))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["plain", EXACTLY_ONCE])
 async def test_the_emulator_conforms(emulator: str, kind: str) -> None:
     """The emulator runs in real time, so the other checks run while the lease checks wait. An error names its check."""
-    others = (check for check in CHECKS if check not in LEASE_CHECKS)
+    others = (check for check in CHECKS if check not in LEASE_CHECKS and check.rules[0] not in {*NETWORK_RULES, "F-4"})
 
     async def run_others() -> None:
         for check in others:

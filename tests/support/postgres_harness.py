@@ -5,15 +5,17 @@ from __future__ import annotations
 from functools import partial
 
 import attrs
+import trio
 
 from links.abc import Broker, SettlementMode
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, SqlPublisher, SqlQueue, Table
-from links.testing import Capabilities, Harness, RetryLimitSupport
+from links.testing import Capabilities, RetryLimitSupport
+from tests.support.conformance import ProxiedHarness
 from tests.support.postgres_tables import PostgresTables
 
 
 @attrs.define
-class PostgresHarness(Harness):
+class PostgresHarness(ProxiedHarness):
     """Creates each queue as a separate table or, if `grouped`, as a group in a shared table."""
 
     url: str
@@ -69,12 +71,25 @@ class PostgresHarness(Harness):
             columns += ["done timestamptz"]
         PostgresTables(self.url).run(f"CREATE TABLE IF NOT EXISTS {self.table(name).name} ({', '.join(columns)})")
 
+    async def refuse(self, name: str) -> None:
+        allowed = f"name <> '{name}'" if self.grouped else "false"
+        await self.run(f"ALTER TABLE {self.table(name).name} ADD CHECK ({allowed}) NOT VALID")
+
+    async def put_malformed(self, name: str) -> None:
+        table = self.table(name).name
+        await self.run(f"INSERT INTO {table} (name, body, headers) VALUES ('{name}', 'bad', '[1]')")  # noqa: S608
+
+    async def run(self, statement: str) -> None:
+        """The statement may wait for a link, so it must not block the event loop."""
+        await trio.to_thread.run_sync(PostgresTables(self.url).run, statement)
+
     def broker(self) -> SqlBroker:
-        return SqlBroker(self.url, poll_interval=0.05)
+        return SqlBroker(self.routed(self.url), poll_interval=0.05)
 
     def source(self, broker: Broker, name: str, *, lease: float | None = None) -> SqlQueue[bytes]:
         assert isinstance(broker, SqlBroker)
-        claim = RowLock() if self.locks else AdvisoryLock("key {id}") if self.keyed else Lease(lease or 30.0)
+        key = f"{name} {{id}}"  # a frozen session keeps its locks, which must not block the next queue
+        claim = RowLock() if self.locks else AdvisoryLock(key) if self.keyed else Lease(lease or 30.0)
         return broker.queue(self.table(name), group=name if self.grouped else None, claim=claim)
 
     def publisher(self, broker: Broker, name: str) -> SqlPublisher:

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import attrs
 import pytest
+import trio
 
+from links.sql.engine.timing import TIMING
 from links.testing import CHECKS, Check
+from tests.support.conformance import conforms
 from tests.support.mysql_fixtures import run
 from tests.support.postgres_harness import SHAPES, PostgresHarness
 from tests.support.sql_databases import MARKS, SERVERS, url_of
@@ -38,6 +41,16 @@ class MysqlHarness(PostgresHarness):
             columns += ["INDEX (due, id)"]
         run(self.url, f"CREATE TABLE IF NOT EXISTS `{self.table(name).name}` ({', '.join(columns)})")
 
+    async def refuse(self, name: str) -> None:
+        for event in ("INSERT", "UPDATE"):
+            await self.run(
+                f"CREATE TRIGGER {name}_{event} BEFORE {event} ON {self.table(name).name} FOR EACH ROW "
+                f"IF NEW.name = '{name}' OR {not self.grouped} THEN SIGNAL SQLSTATE '45000'; END IF"
+            )
+
+    async def run(self, statement: str) -> None:
+        await trio.to_thread.run_sync(run, self.url, statement)
+
 
 WHOLE = {("postgres", "tables"), ("postgres", "advisory locks"), ("mariadb", "tables"), ("mariadb", "row locks")}
 """A plain run makes every check on these, and so with each claim strategy and on both servers."""
@@ -52,13 +65,18 @@ CASES = [
 ]
 
 
-@pytest.mark.parametrize("check", CHECKS, ids=str)
+@pytest.mark.parametrize(
+    "check", [pytest.param(check, marks=pytest.mark.long if "F-2" in check.rules else ()) for check in CHECKS], ids=str
+)
 @pytest.mark.parametrize(
     ("server", "shape"), [pytest.param(server, shape, marks=MARKS[server] + marks) for server, shape, marks in CASES]
 )
-async def test_a_queue_table_conforms(server: str, shape: str, check: Check, request: pytest.FixtureRequest) -> None:
+async def test_a_queue_table_conforms(
+    server: str, shape: str, check: Check, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(TIMING, "reconnect_interval", 0.05)
     backend = Backend.of(f"{server} lease", 1, request)
     options = {"stamps": True} if shape == "stamps" else SHAPES[shape].keywords
     harness = (PostgresHarness if backend.postgres else MysqlHarness)(url_of(backend), **options)
     harness.capabilities = attrs.evolve(harness.capabilities, patience=30.0)
-    await check(harness)
+    await conforms(check, harness, url=harness.url)

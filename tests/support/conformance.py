@@ -1,0 +1,40 @@
+"""Helpers that run the conformance suite on the built-in transports."""
+
+from __future__ import annotations
+
+from urllib.parse import urlsplit
+
+from links.testing import Check, Harness
+from tests.support.faulty_network import FaultyNetwork, faulty_network
+
+NETWORK_RULES = ("F-1", "F-2")
+"""Labels of the checks that cut or freeze connections."""
+
+
+class ProxiedHarness(Harness):
+    """A harness whose brokers connect through a proxy, if it has one."""
+
+    network: FaultyNetwork | None = None
+
+    def routed(self, url: str) -> str:
+        return url if self.network is None else self.network.url(url)
+
+    async def cut(self) -> None:
+        if self.network is None:
+            raise NotImplementedError("there is no proxy")
+        self.network.cut()
+
+    async def freeze(self) -> None:
+        if self.network is None:
+            raise NotImplementedError("there is no proxy")
+        self.network.silence()
+
+
+async def conforms(check: Check, harness: Harness, *, url: str | None = None, impossible: tuple[str, ...] = ()) -> None:
+    """Run a check, through a proxy to `url` if it needs one. Only those with an `impossible` label may fail to run."""
+    if url is not None and check.rules[0] in NETWORK_RULES:
+        async with faulty_network("127.0.0.1", urlsplit(url).port) as harness.network:
+            reason = await check(harness)
+    else:
+        reason = await check(harness)
+    assert (reason is not None) == (check.rules[0] in impossible), reason
