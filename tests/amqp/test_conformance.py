@@ -22,7 +22,7 @@ from settlement import Copies, Hold, Native
 from settlement.amqp import Delays
 from tests.faults.amqp_history import virtual_wall
 from tests.faults.cable import Cable
-from tests.support.conformance import ProxiedHarness, conforms
+from tests.support.conformance import SILENCE_CHECK, ProxiedHarness, conforms
 from tests.support.rabbitmq_fixtures import DEFAULT_VERSION, Rabbit
 
 pytestmark = pytest.mark.amqp
@@ -163,12 +163,13 @@ CASES = [
         id=f"{name}-{check}",
         marks=[]
         if shape[0] == DEFAULT_VERSION
-        and "F-2" not in check.rules
+        and check is not SILENCE_CHECK
         and (isinstance(delays, Copies) or str(check).startswith(DELAY_CHECKS))
         else [pytest.mark.long],
     )
     for name, (shape, capabilities, delays) in RABBITS.items()
     for check in CHECKS
+    if check is not SILENCE_CHECK or name == "4.3-quorum-copies"
 ]
 
 

@@ -11,7 +11,7 @@ from links.abc import Broker
 from links.pubsub import EmbeddedPubSub, PubSubBroker, PubSubSource
 from links.pubsub.wire import GET_TOPIC, raw
 from links.testing import CHECKS, Capabilities, Check, RetryLimitSupport
-from tests.support.conformance import NETWORK_RULES, ProxiedHarness, conforms
+from tests.support.conformance import NETWORK_RULES, QUICK_CHECKS, SILENCE_CHECK, ProxiedHarness, conforms
 from tests.support.pubsub_clock import SPEED, FastClock
 from tests.support.pubsub_fixtures import PROJECT, create_subscription, full_name
 
@@ -81,9 +81,7 @@ def harness(address: str, kind: str, *, clock_speed: float = 1.0) -> PubSubHarne
     return PubSubHarness(address, ordered=kind == "ordered", exactly_once=exactly_once, capabilities=capabilities)
 
 
-@pytest.mark.parametrize(
-    "check", [pytest.param(check, marks=pytest.mark.long if "F-2" in check.rules else ()) for check in CHECKS], ids=str
-)
+@pytest.mark.parametrize("check", QUICK_CHECKS, ids=str)
 @pytest.mark.parametrize("kind", ["plain", pytest.param("ordered", marks=pytest.mark.long), EXACTLY_ONCE])
 async def test_the_embedded_service_conforms(
     embedded: EmbeddedPubSub, address: str, kind: str, check: Check, fast_clock: FastClock
@@ -95,7 +93,7 @@ async def test_the_embedded_service_conforms(
 @pytest.mark.parametrize("bridge_mode", ["thread"], indirect=True)
 @pytest.mark.parametrize(
     "check",
-    [pytest.param(check, marks=() if check.rules[0].startswith("L-") else pytest.mark.long) for check in CHECKS],
+    [pytest.param(check, marks=() if check.rules[0].startswith("L-") else pytest.mark.long) for check in QUICK_CHECKS],
     ids=str,
 )
 async def test_the_loop_in_a_thread_conforms(
@@ -103,6 +101,11 @@ async def test_the_loop_in_a_thread_conforms(
 ) -> None:
     """Link checks always run. Runtime checks run only with --long."""
     await conforms(check, harness(address, "plain", clock_speed=SPEED), url=f"//{address}", impossible=("F-4",))
+
+
+@pytest.mark.long
+async def test_no_call_waits_for_a_silent_server(address: str, fast_clock: FastClock) -> None:
+    await conforms(SILENCE_CHECK, harness(address, "plain", clock_speed=SPEED), url=f"//{address}")
 
 
 @pytest.mark.slow

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from urllib.parse import urlsplit
 
-from links.testing import Check, Harness
+from links.testing import CHECKS, Check, Harness
 from tests.support.faulty_network import FaultyNetwork, faulty_network
 
 NETWORK_RULES = ("F-1", "F-2")
 """Labels of the checks that cut or freeze connections."""
+(SILENCE_CHECK,) = (check for check in CHECKS if "F-2" in check.rules)
+"""Takes about a minute in real time, so servers run it on few variants, and only under --long."""
+QUICK_CHECKS = [check for check in CHECKS if check is not SILENCE_CHECK]
 
 
 class ProxiedHarness(Harness):

@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from links.sql.engine.timing import TIMING
-from links.testing import CHECKS, Check
-from tests.support.conformance import conforms
+from links.testing import Check
+from tests.support.conformance import QUICK_CHECKS, SILENCE_CHECK, conforms
 from tests.support.mysql_fixtures import run
 from tests.support.postgres_harness import SHAPES, PostgresHarness
 from tests.support.sql_databases import MARKS, SERVERS, url_of
@@ -52,6 +52,14 @@ class MysqlHarness(PostgresHarness):
         await trio.to_thread.run_sync(run, self.url, statement)
 
 
+def harness_of(server: str, shape: str, request: pytest.FixtureRequest) -> PostgresHarness:
+    backend = Backend.of(f"{server} lease", 1, request)
+    options = {"stamps": True} if shape == "stamps" else SHAPES[shape].keywords
+    harness = (PostgresHarness if backend.postgres else MysqlHarness)(url_of(backend), **options)
+    harness.capabilities = attrs.evolve(harness.capabilities, patience=30.0)
+    return harness
+
+
 WHOLE = {("postgres", "tables"), ("postgres", "advisory locks"), ("mariadb", "tables"), ("mariadb", "row locks")}
 """A plain run makes every check on these, and so with each claim strategy and on both servers."""
 CASES = [
@@ -65,9 +73,7 @@ CASES = [
 ]
 
 
-@pytest.mark.parametrize(
-    "check", [pytest.param(check, marks=pytest.mark.long if "F-2" in check.rules else ()) for check in CHECKS], ids=str
-)
+@pytest.mark.parametrize("check", QUICK_CHECKS, ids=str)
 @pytest.mark.parametrize(
     ("server", "shape"), [pytest.param(server, shape, marks=MARKS[server] + marks) for server, shape, marks in CASES]
 )
@@ -75,8 +81,13 @@ async def test_a_queue_table_conforms(
     server: str, shape: str, check: Check, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(TIMING, "reconnect_interval", 0.05)
-    backend = Backend.of(f"{server} lease", 1, request)
-    options = {"stamps": True} if shape == "stamps" else SHAPES[shape].keywords
-    harness = (PostgresHarness if backend.postgres else MysqlHarness)(url_of(backend), **options)
-    harness.capabilities = attrs.evolve(harness.capabilities, patience=30.0)
+    harness = harness_of(server, shape, request)
     await conforms(check, harness, url=harness.url)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("shape", ["tables", "row locks", "advisory locks"])
+@pytest.mark.parametrize("server", [pytest.param(server, marks=MARKS[server]) for server in ("postgres", "mariadb")])
+async def test_no_call_waits_for_a_silent_server(server: str, shape: str, request: pytest.FixtureRequest) -> None:
+    harness = harness_of(server, shape, request)
+    await conforms(SILENCE_CHECK, harness, url=harness.url)
