@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, cast
 
 from actors.subscription import AnyHandler, AnySubscription, BatchSubscription, Middleware
-from links.abc import guarded
+from links._runtime import guarded
 from settlement.delivery import Delivery
 from settlement.outcomes import UNDONE, Retry, per_delivery
 

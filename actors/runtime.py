@@ -30,19 +30,8 @@ from actors.supervision.scheduler import Scheduler
 from actors.supervision.startup import StartUp
 from actors.supervision.stored_delay_relay import StoredDelayRelay, relay_subscriptions
 from actors.supervision.supervisor import Supervisor
-from links.abc import (
-    OPEN_BROKER,
-    Broker,
-    CleanupLimit,
-    ConnectionState,
-    Publisher,
-    Role,
-    connection_of,
-    log,
-    require_trio,
-    resources_of,
-    with_resources,
-)
+from links._runtime import OPEN_BROKER, CleanupLimit, Role, connection_of, resources_of, with_resources
+from links.abc import Broker, ConnectionState, Publisher, log, require_trio
 from links.errors import LinkError
 from settlement.aliases import keyword_aliases
 from settlement.delivery import NO_HEADERS

@@ -3,6 +3,14 @@
 A `Broker` manages the connection. A `Source` describes a queue on it, and attaches a `Link` that receives and settles
 messages. A `Publisher` sends messages. The runtime passes all durations to these classes as seconds.
 
+The members come in three tiers, in this order within each class:
+
+* Every transport implements the abstract methods, and should consider `Link.give_back`, `forget`, `until_broken` and
+  `degraded`, and `Source.check`.
+* Each capability has a few members of its own: leases, confirmation, returns that use no attempt, handler transactions,
+  stored delays, and delivery at most once. So have jobs (`JobQueue`, `Creation`) and the tools (`QueueAdmin`).
+* `Link.spreads`, `pipelines`, `settle_alone`, `overlap_from` and `prefetch` only tune the speed.
+
 Each async method documents the effect of cancelling it. A link may shield only three operations from cancellation, each
 with a deadline: closing, releasing the messages of an interrupted `receive`, and a SQL settlement with its COMMIT or
 ROLLBACK.
@@ -15,31 +23,23 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Hash
 from collections.abc import Set as AbstractSet
 from contextlib import (
     AbstractAsyncContextManager,
-    AbstractContextManager,
     asynccontextmanager,
     contextmanager,
     nullcontext,
-    suppress,
 )
-from contextvars import ContextVar
 from datetime import datetime
 from enum import Enum
-from functools import partial, wraps
-from typing import Any, Final, Generic, NoReturn, Protocol, TypeAlias, TypeVar, cast
+from typing import Any, Generic, NoReturn, TypeAlias, TypeVar
 
 import attrs
 import trio
 
 from links.background import in_background
-from links.cleanup import CleanupLimit as CleanupLimit  # noqa: PLC0414 -- for the runtime and the transports
-from links.cleanup import cleaning_up as cleaning_up  # noqa: PLC0414 -- the same
 from links.errors import NotConnected, RolledBack, SettlementError
 from links.logs import log, log_fields
 from links.sharing import ConnectionState, SharedConnection
-from links.sharing import Role as Role  # noqa: PLC0414 -- for the runtime
 from settlement.aliases import AttributeAlias, InheritsKeywordAliases, ShadowableAlias, keyword_aliases, link_overrides
 from settlement.attempts import REPLAY_HEADER, RETRY_HEADER
-from settlement.callables import argument_problem
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, publishable
 from settlement.failures import FAILURE_HEADERS, PLACE_HEADER, FailureRecord
 from settlement.ledger import FinalStatus
@@ -76,7 +76,6 @@ __all__ = [
 
 R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., Any])
-_RESOURCES: Final = "_settlement_resources"
 
 
 def require_trio(what: str) -> None:
@@ -170,13 +169,6 @@ status.
 """
 
 
-def adapt_lost_callback(lost: Callable[..., None]) -> Lost:
-    """Wrap a one-argument `lost(received)` callback so that it accepts a status. Return any other unchanged."""
-    if argument_problem(lost, "received", "line"):
-        return lambda received, _: lost(received)
-    return lost
-
-
 def _ignore_degraded(what: str, why: str | None) -> None: ...
 
 
@@ -186,11 +178,11 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
     A link is never reused. After a failure, the runtime calls `Source.attach` for a new one.
 
     Attributes:
-        spreads: If True, the runtime wakes one worker per delivery at once, so that their settlements can be batched.
-            If False, it wakes workers one at a time.
+        degraded: A synchronous callback that the runtime sets. Call `degraded(what, why)` to report a problem that
+            fails neither the link nor a call, such as a row that cannot be claimed. Call `degraded(what, None)` when it
+            is resolved.
         proves: True if the broker does not reply to settlements. `settle` then only sends them, and the runtime calls
             `proved` to confirm them.
-        pipelines: If True, the next handler call does not wait for the previous settlement, even at concurrency 1.
         broker_dead_letters: True if the broker itself dead-letters a message that keeps being returned. If a dead
             letter is refused, the runtime then sends `Plan.instead` rather than repeating the publish.
         detaches_on_pause: Whether a paused subscription releases its prefetched deliveries and detaches. Set it to
@@ -198,30 +190,34 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
         counts_crashes: True if the link supports `Policy.isolate_crashes`: a crash raises `Delivery.redelivery_count`,
             releasing an unstarted delivery does not, detaching loses no message, a link attached with `limit=1` holds
             only one, and a stopped link releases whatever `receive` has not returned.
+        spreads: If True, the runtime wakes one worker per delivery at once, so that their settlements can be batched.
+            If False, it wakes workers one at a time.
+        pipelines: If True, the next handler call does not wait for the previous settlement, even at concurrency 1.
         settle_alone: The deliveries whose settlements can take long, so that others must not wait for them. The runtime
             settles each in a call of its own. The link may change this set, but not replace it.
         overlap_from: The size from which a batch's settlements get a call of their own, so that the broker can work on
             one batch while the next is handled. At most two such calls run at once. None means never. It may change.
         prefetch: The most deliveries that the broker sends at present, if that varies below the limit, or else None.
-        degraded: A synchronous callback that the runtime sets. Call `degraded(what, why)` to report a problem that
-            fails neither the link nor a call, such as a row that cannot be claimed. Call `degraded(what, None)` when it
-            is resolved.
     """
 
-    spreads: bool = False
+    degraded: Callable[[str, str | None], None] = staticmethod(_ignore_degraded)
+    # capabilities
     proves: bool = False
-    pipelines: bool = False
     broker_dead_letters: bool = False
     detaches_on_pause: bool = True
     counts_crashes: bool = False
+    # tuning
+    spreads: bool = False
+    pipelines: bool = False
     settle_alone: AbstractSet[Received[Any]] = frozenset()
     overlap_from: int | None = None
     prefetch: int | None = None
-    degraded: Callable[[str, str | None], None] = staticmethod(_ignore_degraded)
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
         link_overrides(cls, settlement_deferred="undo")
+
+    # --- required
 
     @abstractmethod
     @keyword_aliases(limit="room")
@@ -268,6 +264,77 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
             All results are unknown.
         """
 
+    # --- optional for every transport
+
+    async def give_back(self, unsettled: Sequence[Received[R]]) -> None:
+        """Release deliveries for immediate redelivery, if the transport can. Does nothing by default.
+
+        A release should count as an attempt only if `Received.counts` is true.
+
+        Args:
+            unsettled: The deliveries to release.
+
+        Raises:
+            LinkBroken: If the link was lost.
+            ConnectionBroken: If the connection was lost.
+            OperationFailed: If only this call failed. The deliveries are released when the link closes or their leases
+                expire.
+
+        Cancellation:
+            The remaining deliveries are released when the link closes.
+        """
+
+    def forget(self, received: Received[R]) -> None:
+        """Stop tracking a delivery that will never be settled. Does nothing by default.
+
+        Its message must return to the queue when the link closes or, if it has a lease, when that expires.
+
+        While the link is attached, the runtime calls this once for each delivery that ends through neither `settle` nor
+        `give_back`.
+
+        Args:
+            received: A delivery that was superseded, abandoned or settled on arrival.
+        """
+
+    async def until_broken(self) -> NoReturn:
+        """Wait until the link fails, so that the runtime notices even if no other call is in progress.
+
+        The default waits forever, which suits a link that detects failures only in its other methods.
+
+        Raises:
+            LinkError: The error that ended the link.
+
+        Cancellation:
+            Has no effect on the link.
+        """
+        await trio.sleep_forever()
+
+    # --- leases
+
+    async def extend(self, held: Sequence[Received[R]]) -> Sequence[Received[R]]:
+        """Renew leases, and update `expires` for each renewal that the broker confirms.
+
+        Implement this method if `Source.lease` is set. It is never called for a delivery that is being settled. If
+        `settle` is called during a renewal, the link must apply the settlement after the renewal.
+
+        Args:
+            held: The deliveries whose leases to renew.
+
+        Returns:
+            The deliveries whose leases are lost.
+
+        Raises:
+            LinkBroken: If the link was lost.
+            ConnectionBroken: If the connection was lost.
+            OperationFailed: If only this call failed. The previous expiry times still apply.
+
+        Cancellation:
+            The previous expiry times still apply.
+        """
+        raise NotImplementedError(f"{type(self).__name__} must implement extend() if its source has a lease")
+
+    # --- confirmation
+
     async def flush(self) -> None:
         """Wait until earlier settlements have been written to the connection. Does nothing by default.
 
@@ -295,23 +362,7 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
         """
         raise NotImplementedError(f"{type(self).__name__} must implement proved() if it sets proves=True")
 
-    def let_go(self, received: Received[R]) -> None:
-        """Release an at-most-once delivery after its handler has finished. Calls `forget` by default.
-
-        Args:
-            received: The delivery, which needs no settlement.
-        """
-        self.forget(received)
-
-    def forget(self, received: Received[R]) -> None:
-        """Stop tracking a delivery that will never be settled. Does nothing by default.
-
-        While the link is attached, the runtime calls this once for each delivery that ends through neither `settle` nor
-        `give_back`.
-
-        Args:
-            received: A delivery that was superseded, abandoned or settled on arrival.
-        """
+    # --- handler transactions
 
     def settlement_deferred(self, received: Received[R]) -> None:
         """Note that a handler has finished, but its settlement must wait. Does nothing by default.
@@ -331,58 +382,15 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
             received: A delivery of a failed batch, or one that a `Breaker` keeps.
         """
 
-    async def until_broken(self) -> NoReturn:
-        """Wait until the link fails, so that the runtime notices even if no other call is in progress.
+    # --- at most once
 
-        The default waits forever, which suits a link that detects failures only in its other methods.
-
-        Raises:
-            LinkError: The error that ended the link.
-
-        Cancellation:
-            Has no effect on the link.
-        """
-        await trio.sleep_forever()
-
-    async def extend(self, held: Sequence[Received[R]]) -> Sequence[Received[R]]:
-        """Renew leases, and update `expires` for each renewal that the broker confirms.
-
-        Implement this method if `Source.lease` is set. It is never called for a delivery that is being settled. If
-        `settle` is called during a renewal, the link must apply the settlement after the renewal.
+    def let_go(self, received: Received[R]) -> None:
+        """Release an at-most-once delivery after its handler has finished. Calls `forget` by default.
 
         Args:
-            held: The deliveries whose leases to renew.
-
-        Returns:
-            The deliveries whose leases are lost.
-
-        Raises:
-            LinkBroken: If the link was lost.
-            ConnectionBroken: If the connection was lost.
-            OperationFailed: If only this call failed. The previous expiry times still apply.
-
-        Cancellation:
-            The previous expiry times still apply.
+            received: The delivery, which needs no settlement.
         """
-        raise NotImplementedError(f"{type(self).__name__} must implement extend() if its source has a lease")
-
-    async def give_back(self, unsettled: Sequence[Received[R]]) -> None:
-        """Release deliveries for immediate redelivery, if the transport can. Does nothing by default.
-
-        A release should count as an attempt only if `Received.counts` is true.
-
-        Args:
-            unsettled: The deliveries to release.
-
-        Raises:
-            LinkBroken: If the link was lost.
-            ConnectionBroken: If the connection was lost.
-            OperationFailed: If only this call failed. The deliveries are released when the link closes or their leases
-                expire.
-
-        Cancellation:
-            The remaining deliveries are released when the link closes.
-        """
+        self.forget(received)
 
     # Released names; see docs/compatibility.md.
     undo = settlement_deferred
@@ -419,9 +427,7 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
     decodes: bool = False
     refunds: bool = False
 
-    def renewal(self) -> float:
-        """Return the seconds until leases are next renewed, a third of `lease` by default. Called before each wait."""
-        return (self.lease or 0.0) / 3
+    # --- required
 
     @abstractmethod
     def limit(self, concurrency: int, size: int = 1) -> int:
@@ -488,27 +494,17 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
             Everything acquired so far is released within `close_timeout`.
         """
 
-    def postpone(self, delivery: Delivery[Any], delay: float) -> Plan[Any] | None:  # noqa: ARG002 -- for overrides
-        """Plan the return of a message that a `Breaker` does not hold responsible for its failure, without I/O.
+    # --- optional for every transport
 
-        The plan must use no attempt, must not wait in this process, and must not risk the message.
+    def check(self, policy: Policy) -> None:
+        """Check, without I/O, that this source supports a policy. Accepts every policy by default.
 
         Args:
-            delivery: The delivery to return.
-            delay: The seconds for which other messages should go first, if the broker can arrange that.
+            policy: The subscription's policy.
 
-        Returns:
-            The plan, or None by default. The runtime then keeps the delivery, and calls the handler again later.
+        Raises:
+            ValueError: If the policy is unsupported. The message names the option and its valid values.
         """
-        return None
-
-    def _guarded(self, handler: F) -> F:
-        """Wrap the handler, or a middleware, so that its writes are undone unless it acknowledges. For the runtime."""
-        return handler
-
-    def identify(self, delivery: Delivery[Any]) -> Hashable:
-        """Return a small value by which a `Breaker` recognizes a returning message; `Delivery.id` by default."""
-        return delivery.id
 
     def with_failure_record(self, plan: Plan[Any], failure: FailureRecord) -> Plan[Any]:
         """Make a dead-letter plan store its cause, without I/O. Override this if the plan moves instead of publishing.
@@ -526,24 +522,44 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
 
         return attrs.evolve(plan, before=recording(plan.before), after=recording(plan.after))
 
-    def check(self, policy: Policy) -> None:
-        """Check, without I/O, that this source supports a policy. Accepts every policy by default.
-
-        Args:
-            policy: The subscription's policy.
-
-        Raises:
-            ValueError: If the policy is unsupported. The message names the option and its valid values.
-        """
-
-    def brokers(self) -> Sequence[Broker]:
-        """Return the brokers that must be open: the source's broker, and any that stores its delayed copies."""
-        return (self.broker,)
-
     @property
     def place(self) -> Hashable:
         """The identity of the underlying queue. It is equal for sources of one broker that compete for messages."""
         return self
+
+    # --- leases
+
+    def renewal(self) -> float:
+        """Return the seconds until leases are next renewed, a third of `lease` by default. Called before each wait."""
+        return (self.lease or 0.0) / 3
+
+    # --- returns that use no attempt
+
+    def postpone(self, delivery: Delivery[Any], delay: float) -> Plan[Any] | None:  # noqa: ARG002 -- for overrides
+        """Plan the return of a message that a `Breaker` does not hold responsible for its failure, without I/O.
+
+        The plan must use no attempt, must not wait in this process, and must not risk the message.
+
+        Args:
+            delivery: The delivery to return.
+            delay: The seconds for which other messages should go first, if the broker can arrange that.
+
+        Returns:
+            The plan, or None by default. The runtime then keeps the delivery, and calls the handler again later.
+        """
+        return None
+
+    def identify(self, delivery: Delivery[Any]) -> Hashable:
+        """Return a small value by which a `Breaker` recognizes a returning message; `Delivery.id` by default."""
+        return delivery.id
+
+    # --- handler transactions
+
+    def _guarded(self, handler: F) -> F:
+        """Wrap the handler, or a middleware, so that its writes are undone unless it acknowledges. For the runtime."""
+        return handler
+
+    # --- stored delays
 
     def storage(self) -> tuple[Source[Any], Publisher]:
         """Prepare this source to keep delayed copies for `Stored`.
@@ -571,6 +587,10 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
             ValueError: If the delivery is not a stored copy.
         """
         raise NotImplementedError(f"{type(self).__name__} must implement forwarded() if it sets store")
+
+    def brokers(self) -> Sequence[Broker]:
+        """Return the brokers that must be open: the source's broker, and any that stores its delayed copies."""
+        return (self.broker,)
 
 
 class Publisher(InheritsKeywordAliases, ABC):
@@ -997,7 +1017,7 @@ class Broker(InheritsKeywordAliases, ABC):
         Cancellation:
             The connection is closed within `close_timeout`.
         """
-        async with using(self, as_seconds(close_timeout), nullcontext()):
+        async with self._shared_connection.visit(as_seconds(close_timeout), nullcontext()):
             yield
 
     @contextmanager
@@ -1019,7 +1039,13 @@ class Broker(InheritsKeywordAliases, ABC):
 
     @contextmanager
     def up(self) -> Generator[None, None, None]:
-        """Mark the broker as connected for the duration of a `with` block. Implementations of `run` call this."""
+        """Mark the broker as connected for the duration of a `with` block. Implementations of `run` call this.
+
+        Raises:
+            RuntimeError: If the broker is not open, because the program has called `run` itself.
+        """
+        if not self.is_open:
+            raise RuntimeError(f"{self.name} is not open; use `async with actors.connected(broker)` instead of run()")
         self._shared_connection.count += 1
         self._become(ConnectionState.UP)
         try:
@@ -1076,126 +1102,6 @@ class Broker(InheritsKeywordAliases, ABC):
     check_home = check_same_run
     lives = AttributeAlias("_shared_connection.count")
     presence = AttributeAlias("_shared_connection.state")
-
-
-def connection_of(broker: Broker) -> SharedConnection:
-    """Internal. Code that accepts any broker reads its state here, because a subclass may have its own `state`."""
-    return broker._shared_connection  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-
-
-@asynccontextmanager
-async def using(
-    broker: Broker, close_timeout: float, waiting: AbstractContextManager[None]
-) -> AsyncGenerator[None, None]:
-    """Internal. Implement `Broker.connect`. `waiting` encloses the wait for an earlier user to connect the broker.
-
-    Cancellation: if the broker has no other user, its connection is closed within `close_timeout`.
-    """
-    shared, user, entered = connection_of(broker), object(), trio.Event()
-
-    async def hold(task_status: trio.TaskStatus[None]) -> None:
-        def connected() -> None:
-            if not entered.is_set():
-                entered.set()
-                task_status.started()
-
-        with waiting:
-            await shared.until_usable(user)
-        await shared.hold(user, close_timeout, connected)
-
-    shared.join(user, Role.VISITS)
-    try:
-        async with in_background(hold):
-            yield
-    finally:
-        await shared.leave(user, close_timeout)  # noqa: ASYNC102 -- it has its own shield
-
-
-LINK: Final = "the link"
-"""Internal. The name under which a link's failure is reported. A link passes it to `degraded` with None when the server
-says that it has nothing. The runtime would otherwise wait for a delivery, or a minute, to believe that it works."""
-
-READING_POLICY: Final = Policy()
-"""Internal. The policy of a link that only reads dead letters, to which advice about retries does not apply."""
-
-CHECKING: ContextVar[dict[object, Any] | None] = ContextVar("checking", default=None)
-"""Internal. Set while `check` attaches a link that never receives. A transport that allows one consumer per queue
-registers the link here, so that it conflicts only with the other links of that check."""
-
-OPEN_BROKER: ContextVar[Callable[[Broker], None] | None] = ContextVar("open_broker", default=None)
-"""Internal. In a handler, makes its runtime keep one more broker connected until it stops."""
-
-
-def keep_open(broker: Broker) -> None:
-    """Internal. In a handler, use `OPEN_BROKER`. Elsewhere, and if another `trio.run` has the broker, do nothing."""
-    if (open_broker := OPEN_BROKER.get()) is not None:
-        with suppress(RuntimeError):
-            open_broker(broker)
-
-
-class Problems(Protocol):
-    """Internal. The operations that make a subscription degraded."""
-
-    def degrade(self, operation: str, reason: object, reporter: object) -> None:
-        """Note that an operation is failing for `reporter`."""
-
-    def withdraw(self, operation: str, reporter: object) -> None:
-        """Note that `reporter` no longer attempts it."""
-
-    def recover(self, operation: str) -> None:
-        """Note that it works again."""
-
-    def linger(self, operation: str, reason: object, seconds: float) -> None:
-        """Note that it is failing for `seconds`, unless it recovers sooner. A reason that is known already is kept."""
-
-    def unavailable(self, operation: str, reason: object) -> None:
-        """Note that it has failed for lack of a connection. The runtime stops if that lasts for `outage_timeout`."""
-
-    def available(self, operation: str) -> None:
-        """Note that it has had a connection."""
-
-
-PROBLEMS: ContextVar[Problems | None] = ContextVar("problems", default=None)
-"""Internal. In a handler, lets the library say why it is waiting."""
-
-
-class Resource(Hashable, Protocol):
-    """Internal. A table that a handler needs, such as an inbox. Start-up opens its broker and checks it."""
-
-    @property
-    def broker(self) -> Broker:
-        """The broker that has it."""
-        ...
-
-    def review(self, source: Source[Any], limit: int, size: int) -> None:
-        """Raise `ValueError` if it cannot serve a subscription with `limit` deliveries in flight, `size` per call."""
-
-    async def check(self) -> None:
-        """Wait for the broker, and raise `LinkRefused` if the table is unsuitable. Cancellation: no effect."""
-
-
-def guarded(source: Source[Any], handler: F) -> F:
-    """Internal. See `Source._guarded`."""
-    return source._guarded(handler)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-
-
-def resources_of(handler: object) -> tuple[Resource, ...]:
-    """Internal. Return what a handler needs. `functools.partial` and `functools.wraps` preserve that."""
-    found: tuple[Resource, ...] = getattr(handler, "__dict__", {}).get(_RESOURCES, ())
-    return found or (resources_of(cast("Any", handler).func) if isinstance(handler, partial) else ())
-
-
-def with_resources(handler: F, resources: Sequence[Resource]) -> F:
-    """Internal. Return a handler for which `resources_of` returns these."""
-    if not resources:
-        return handler
-
-    @wraps(handler)
-    async def wrapper(argument: object) -> object:
-        return await handler(argument)
-
-    setattr(wrapper, _RESOURCES, tuple(resources))
-    return cast("F", wrapper)
 
 
 # Released names; see docs/compatibility.md.

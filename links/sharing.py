@@ -11,8 +11,8 @@ the last user cancels and waits for.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager
 from contextvars import copy_context
 from enum import Enum
 from typing import Final, NoReturn, Protocol
@@ -20,6 +20,7 @@ from typing import Final, NoReturn, Protocol
 import attrs
 import trio
 
+from links.background import in_background
 from links.cleanup import CleanupLimit
 from links.errors import LinkError
 from links.logs import log
@@ -190,6 +191,31 @@ class SharedConnection:
                 if self._attempt is attempt:
                     self._attempt = None
                 raise attempt.error
+
+    @asynccontextmanager
+    async def visit(self, close_timeout: float, waiting: AbstractContextManager[None]) -> AsyncGenerator[None, None]:
+        """Use the connection during a block, without reconnecting. `waiting` encloses the wait for an earlier user.
+
+        Cancellation: if the broker has no other user, its connection is closed within `close_timeout`.
+        """
+        user, entered = object(), trio.Event()
+
+        async def hold(task_status: trio.TaskStatus[None]) -> None:
+            def connected() -> None:
+                if not entered.is_set():
+                    entered.set()
+                    task_status.started()
+
+            with waiting:
+                await self.until_usable(user)
+            await self.hold(user, close_timeout, connected)
+
+        self.join(user, Role.VISITS)
+        try:
+            async with in_background(hold):
+                yield
+        finally:
+            await self.leave(user, close_timeout)  # noqa: ASYNC102 -- it has its own shield
 
     async def _follow_attempt(self, close_timeout: float, connected: Callable[[], None]) -> _Attempt:
         await self.until(lambda: self._attempt is None or not self._attempt.scope.cancel_called)

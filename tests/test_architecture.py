@@ -12,12 +12,13 @@ from tests.support.source_code import PATHS, for_each, imports_and_docstrings, n
 
 pytestmark = pytest.mark.slow
 
-SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors", "links._job"}
+SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors", "links._job", "links._runtime"}
 ALLOWED_IMPORTS: dict[str, set[str]] = {
     "actors.portal.asyncio_portal": SHARED | {"actors", "asyncio"},
     "actors.schedule": SHARED | {"actors", "links.extras", "cronsim"},
     "actors.typed_json": {"links._typed_json"},
     "links._typed_json": {"links.extras", "msgspec"},
+    "links._runtime": {"settlement", "links.abc", "links.cleanup", "links.sharing"},
     "links._job": {"links._typed_json", "links.abc"},
     "links.testing.pytest_plugin": {
         "pytest",
@@ -38,11 +39,10 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
         "settlement",
         "links.errors",
         "links.background",
-        "links.cleanup",
         "links.logs",
         "links.sharing",
     },
-    "links.sharing": {"trio", "attrs", "settlement", "links.errors", "links.cleanup", "links.logs"},
+    "links.sharing": {"trio", "attrs", "settlement", "links.errors", "links.cleanup", "links.logs", "links.background"},
     "links.cleanup": {"trio"},
     "links.logs": {"settlement"},
     "links.background": {"trio", "settlement"},

@@ -11,7 +11,7 @@ from typing import Any, Literal, TypeAlias, cast
 from actors.subscription import is_async
 from actors.threads import in_thread
 from links._job import Job
-from links.abc import resources_of, with_resources
+from links._runtime import resources_of, with_resources
 from settlement.callables import argument_problem, signature_of
 from settlement.delivery import Delivery
 

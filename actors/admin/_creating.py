@@ -6,7 +6,8 @@ from collections.abc import Iterable
 
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription
-from links.abc import Creation, Publisher, Resource, resources_of
+from links._runtime import Resource, resources_of
+from links.abc import Creation, Publisher
 
 
 def creations_of(subscriptions: Iterable[AnySubscription], schedules: Iterable[Schedule]) -> list[tuple[str, Creation]]:

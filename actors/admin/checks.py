@@ -17,7 +17,8 @@ from actors.session.traits import attach
 from actors.subscription import AnySubscription, BatchSubscription, in_flight_limit
 from actors.supervision.scheduler import Scheduler
 from actors.supervision.stored_delay_relay import relay_subscriptions
-from links.abc import CHECKING, Broker, Publisher, Source, log, resources_of, using
+from links._runtime import CHECKING, resources_of, using
+from links.abc import Broker, Publisher, Source, log
 from links.errors import LinkBroken, LinkError, LinkRefused
 from settlement.groups import leaves
 from settlement.outcomes import RetryAfter

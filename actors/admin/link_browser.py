@@ -10,19 +10,8 @@ import trio
 
 from actors.admin.queues import CLOSE_TIMEOUT, responding
 from actors.session.traits import attach
-from links.abc import (
-    READING_POLICY,
-    Browser,
-    Depth,
-    Link,
-    QueueAdmin,
-    Received,
-    Settlement,
-    SettlementMode,
-    Source,
-    in_background,
-    log,
-)
+from links._runtime import READING_POLICY
+from links.abc import Browser, Depth, Link, QueueAdmin, Received, Settlement, SettlementMode, Source, in_background, log
 from links.errors import LinkBroken, LinkError, OperationFailed
 from settlement.outcomes import Ack
 

@@ -8,7 +8,8 @@ from typing import Any, Final
 
 import trio
 
-from links.abc import Broker, Depth, Publisher, Source, require_trio, using
+from links._runtime import using
+from links.abc import Broker, Depth, Publisher, Source, require_trio
 from links.errors import LinkBroken
 
 CLOSE_TIMEOUT: Final = 30.0

@@ -16,7 +16,8 @@ import trio
 
 from actors.runtime import Runtime
 from actors.subscription import AnySubscription
-from links.abc import Broker, ConnectionState, Depth, Publisher, connection_of, log, log_fields
+from links._runtime import connection_of
+from links.abc import Broker, ConnectionState, Depth, Publisher, log, log_fields
 from settlement.outcomes import Duration, seconds
 
 INTERVAL: Final = 15.0

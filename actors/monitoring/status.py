@@ -19,7 +19,8 @@ from actors.monitoring.sampler import INTERVAL, Sampler, check_interval
 from actors.reporting.health import Health
 from actors.runtime import Instrument, Runtime
 from actors.subscription import AnyHandler, AnySubscription
-from links.abc import ConnectionState, connection_of
+from links._runtime import connection_of
+from links.abc import ConnectionState
 from links.extras import missing_extra
 from settlement.outcomes import Duration
 

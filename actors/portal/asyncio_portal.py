@@ -17,7 +17,8 @@ from actors.portal.base import BasePortal, publish_within
 from actors.portal.start_limit import POLL_INTERVAL, StartLimit
 from actors.runtime import Runtime, run_during_block
 from actors.subscription import check_handler
-from links.abc import PROBLEMS, Publisher, in_background, log
+from links._runtime import PROBLEMS
+from links.abc import Publisher, in_background, log
 from settlement.delivery import NO_HEADERS
 from settlement.outcomes import Duration
 

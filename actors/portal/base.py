@@ -23,7 +23,8 @@ from actors.portal.start_limit import StartLimit
 from actors.runtime import Runtime
 from actors.subscription import AnySubscription
 from actors.supervision.connection import keep_connected
-from links.abc import Broker, ConnectionState, Publisher, connection_of, log
+from links._runtime import connection_of
+from links.abc import Broker, ConnectionState, Publisher, log
 from links.errors import NotConnected
 from settlement.groups import alone, raise_bare
 from settlement.outcomes import Duration, seconds

@@ -8,7 +8,8 @@ from typing import Final
 import attrs
 import trio
 
-from links.abc import Broker, ConnectionState, Publisher, connection_of, log
+from links._runtime import connection_of
+from links.abc import Broker, ConnectionState, Publisher, log
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, NotConnected, PublishNotAccepted
 from settlement.delivery import name_of
 from settlement.failures import PLACE_HEADER

@@ -18,7 +18,8 @@ from actors.reporting.recorder import LedgerRecorder
 from actors.subscription import AnySubscription, Subscription
 from actors.supervision.publishing import PUBLISH_FAILED, SLOW, Publishers
 from actors.supervision.restart_policy import backoff
-from links.abc import Source, connection_of
+from links._runtime import connection_of
+from links.abc import Source
 from settlement.delivery import Delivery, name_of
 from settlement.outcomes import Ack, RetryAfter
 from settlement.policy import Policy

@@ -18,7 +18,8 @@ from typing import Final, NoReturn
 
 import trio
 
-from links.abc import Link, Lost, Received, Settlement, Verdict, adapt_lost_callback, log, log_fields
+from links._runtime import adapt_lost_callback
+from links.abc import Link, Lost, Received, Settlement, Verdict, log, log_fields
 from links.amqp.connection import AmqpConnection
 from links.amqp.deliveries import disposition, received
 from links.amqp.engine.events import ACCEPTED, FAILED, RELEASED, Disposition

@@ -11,7 +11,8 @@ from typing import Any, Final
 import attrs
 import trio
 
-from links.abc import READING_POLICY, Broker, Link, Lost, Source, log, log_fields
+from links._runtime import READING_POLICY
+from links.abc import Broker, Link, Lost, Source, log, log_fields
 from links.amqp.addresses import Address, Queue, Topic, is_qualified
 from links.amqp.advice import (
     COPIES_IN_MEMORY,

@@ -11,7 +11,8 @@ from typing import NoReturn
 
 import trio
 
-from links.abc import Link, Lost, Received, Settlement, SettlementMode, Verdict, adapt_lost_callback
+from links._runtime import adapt_lost_callback
+from links.abc import Link, Lost, Received, Settlement, SettlementMode, Verdict
 from links.errors import LeaseLost, LinkError, NotApplied, OperationFailed, SettlementUnknown
 from links.memory.log import Delivered, Settled, SettlementFailed
 from links.memory.store import MemoryMessage, MemoryStore

@@ -20,7 +20,8 @@ from typing import Any, Final, NoReturn
 
 import trio
 
-from links.abc import LINK, Link, Received, Settlement, Verdict, log, log_fields
+from links._runtime import LINK
+from links.abc import Link, Received, Settlement, Verdict, log, log_fields
 from links.errors import ConnectionBroken, LeaseLost, LinkError, NotApplied, OperationFailed
 from links.pubsub.ack_batcher import AckBatcher
 from links.pubsub.connection import PubSubConnection

@@ -10,7 +10,8 @@ from typing import Any, Final, cast
 
 import trio
 
-from links.abc import PROBLEMS, CleanupLimit, Source, keep_open, log, log_fields
+from links._runtime import PROBLEMS, CleanupLimit, keep_open
+from links.abc import Source, log, log_fields
 from links.errors import LinkError, LinkRefused, OperationFailed, TransactionEnded
 from links.sql.broker import SqlBroker
 from links.sql.engine.handler_tx import (

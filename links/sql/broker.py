@@ -11,7 +11,8 @@ from typing import Any, TypeVar
 
 import trio
 
-from links.abc import Broker, Creation, JobQueue, Publisher, QueueAdmin, Source, keep_open, require_trio
+from links._runtime import keep_open
+from links.abc import Broker, Creation, JobQueue, Publisher, QueueAdmin, Source, require_trio
 from links.errors import LinkRefused
 from links.sql._creations import creations
 from links.sql._jobs import choose_table, job_queue

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import wraps
 from typing import Any, TypeAlias, TypeVar, overload
 
-from links.abc import resources_of, with_resources
+from links._runtime import resources_of, with_resources
 from links.sql._inbox_consumer import Consumer
 from links.sql.broker import SqlBroker
 from links.sql.engine.inbox_ids import MessageId, text_problem

@@ -11,7 +11,8 @@ from decimal import Context
 from functools import partial, wraps
 from typing import Any, TypeVar, cast
 
-from links.abc import Broker, Publisher, SchedulingPublisher, keep_open
+from links._runtime import keep_open
+from links.abc import Broker, Publisher, SchedulingPublisher
 from links.errors import LinkBroken, LinkRefused, OperationFailed, PublishNotAccepted
 from links.sql.engine import keyed_writes
 from links.sql.engine.codec import name_of

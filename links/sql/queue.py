@@ -12,7 +12,8 @@ from typing import Any, TypeVar, cast
 import attrs
 import trio
 
-from links.abc import CHECKING, Link, Lost, Publisher, SettlementMode, Source, in_background
+from links._runtime import CHECKING
+from links.abc import Link, Lost, Publisher, SettlementMode, Source, in_background
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused
 from links.sql.engine.advisory_locks import AdvisoryStore
 from links.sql.engine.codec import RowReader, load_object

@@ -15,7 +15,8 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from links.abc import log, log_fields, resources_of, with_resources
+from links._runtime import resources_of, with_resources
+from links.abc import log, log_fields
 from links.errors import LinkError, NotConnected, OperationFailed
 from links.sql.engine.codec import name_of
 from links.sql.engine.database import Database

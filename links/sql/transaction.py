@@ -8,7 +8,8 @@ from typing import Any, Protocol, cast
 
 import trio
 
-from links.abc import PROBLEMS, keep_open, log, log_fields
+from links._runtime import PROBLEMS, keep_open
+from links.abc import log, log_fields
 from links.errors import LinkBroken, OperationFailed, TransactionUsageError, Unavailable
 from links.sql.engine.database import Database
 from links.sql.engine.dialect import Dialect

@@ -12,7 +12,7 @@ import trio
 from actors import App, Job, LinkGaveUp, Subscription, connected, open_runtime
 from actors.admin import DeadLetters, depth
 from actors.events import Disconnected
-from links.abc import keep_open
+from links._runtime import keep_open
 from links.errors import ConnectionBroken, LinkRefused
 from links.memory import MemoryBroker
 from settlement import Policy

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple, NoReturn, TypeAlias, TypeVar
 
 import trio
 
-from links.abc import CHECKING, PROBLEMS, Broker, ConnectionState, Link, connection_of, log
+from links._runtime import CHECKING, PROBLEMS, connection_of
+from links.abc import Broker, ConnectionState, Link, log
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFailed
 from links.sql.engine.claim_waits import ClaimWaits
 from links.sql.engine.codec import RowReader

@@ -16,7 +16,8 @@ from typing import Any, Final, NoReturn, TypeVar
 
 import trio
 
-from links.abc import LINK, Link, Received, Settlement, Verdict
+from links._runtime import LINK
+from links.abc import Link, Received, Settlement, Verdict
 from links.errors import ConnectionBroken, LeaseLost, NotApplied, OperationFailed, SettlementUnknown
 from links.sql.engine.codec import any_large
 from links.sql.engine.database import LinkContext

@@ -10,7 +10,8 @@ from typing import Any, Final, Protocol, TypeVar
 
 import trio
 
-from links.abc import Verdict, cleaning_up
+from links._runtime import cleaning_up
+from links.abc import Verdict
 from links.errors import ConnectionBroken, LeaseLost, LinkRefused, NotApplied, OperationFailed
 from links.sql.engine.advisory_locks import (
     AdvisoryClaim,

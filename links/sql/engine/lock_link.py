@@ -15,7 +15,8 @@ from typing import Any, Final, NoReturn, TypeVar, cast
 
 import trio
 
-from links.abc import LINK, Link, Lost, Received, Settlement, Verdict, log, log_fields
+from links._runtime import LINK
+from links.abc import Link, Lost, Received, Settlement, Verdict, log, log_fields
 from links.errors import (
     ConnectionBroken,
     LeaseLost,

@@ -13,7 +13,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 
 import trio
 
-from links.abc import cleaning_up
+from links._runtime import cleaning_up
 from links.errors import ConnectionBroken, TransactionUsageError
 from links.sql.engine.forking import OPEN_SESSIONS
 from links.sql.engine.session import Busy, Disconnected, ProxyCursor, Session, SessionError, StatementFailed, TimedOut

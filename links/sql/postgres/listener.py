@@ -18,7 +18,8 @@ from typing import Final, NoReturn
 import psycopg
 import trio
 
-from links.abc import CHECKING, log
+from links._runtime import CHECKING
+from links.abc import log
 from links.errors import ConnectionBroken, LinkError, LinkRefused
 from links.sql.engine.dialect import Consumers, Notifier
 from links.sql.engine.executor import Call, Executor, Job

@@ -21,7 +21,8 @@ from psycopg.pq import ExecStatus, PipelineStatus, PollingStatus, TransactionSta
 from psycopg.pq.abc import PGconn
 from psycopg.rows import TupleRow, tuple_row
 
-from links.abc import cleaning_up, log
+from links._runtime import cleaning_up
+from links.abc import log
 from links.errors import TransactionUsageError
 from links.sql.engine.runner import BlockScoped, Mutex, Runner, used_outside_block
 from links.sql.engine.session import EXPLICIT_TRANSACTION

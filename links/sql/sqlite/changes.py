@@ -8,7 +8,7 @@ from typing import Final, cast
 
 import trio
 
-from links.abc import cleaning_up
+from links._runtime import cleaning_up
 from links.errors import LinkError
 from links.sql.engine.dialect import Consumers, Dialect, Notifier
 from links.sql.engine.session import SessionError
