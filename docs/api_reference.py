@@ -5,7 +5,7 @@ import importlib
 import inspect
 import re
 from pathlib import Path
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from docutils.nodes import Node
 from sphinx.application import Sphinx
@@ -22,6 +22,10 @@ PACKAGES = ("settlement", "actors", "links.amqp", "links.pubsub", "links.sql")
 
 # Members are also listed if they are inherited from an internal class, but not from one of these.
 DOCUMENTED_BASES = "Broker, Link, Source, BaseException, Enum, object"
+
+# Members that only the library itself uses, although their names have no underscore.
+INTERNAL = {"send_queue", "connects_to_any", "shares_queues_with", "declares"}
+INTERNAL_ATTRIBUTE = re.compile(r" {4}(block|sent_with|commits|rolled_back): ")
 
 
 def exports(module: str) -> dict[str, str]:
@@ -55,6 +59,18 @@ def is_alias(name: str, member: object) -> bool:
         return True
     function = member.fget if isinstance(member, property) else member
     return inspect.isroutine(function) and getattr(function, "__name__", name) != name
+
+
+def is_hidden(name: str, member: object) -> bool:
+    """Return whether to leave a class member out of the reference."""
+    return name in INTERNAL or is_alias(name, member)
+
+
+def hide_attributes(*event: Any) -> None:
+    """Remove internal attributes from a docstring, and their section if that leaves it empty."""
+    lines: list[str] = event[-1]
+    lines[:] = [line for line in lines if not INTERNAL_ATTRIBUTE.match(line)]
+    lines[:] = [line for line, after in zip(lines, [*lines[1:], ""], strict=False) if after or line != "Attributes:"]
 
 
 def constant(module: str, name: str) -> list[str]:
@@ -109,4 +125,5 @@ def setup(app: Sphinx) -> None:
     """Register the directive and the autodoc hooks."""
     app.add_directive("public-module", PublicModule)
     app.connect("autodoc-process-signature", context_manager_signature)
-    app.connect("autodoc-skip-member", lambda _app, _kind, name, member, *_: is_alias(name, member) or None)
+    app.connect("autodoc-skip-member", lambda _app, _kind, name, member, *_: is_hidden(name, member) or None)
+    app.connect("autodoc-process-docstring", hide_attributes, priority=400)  # before Napoleon converts the section
