@@ -45,12 +45,10 @@ class NeverBegan(Unavailable):
 
 def current_loop() -> str | None:
     """Return "trio" or "asyncio", or None if the caller runs under neither."""
-    if trio.lowlevel.in_trio_task():
-        return "trio"
-    with suppress(KeyError, RuntimeError):
-        sys.modules["asyncio"].get_running_loop()
-        return "asyncio"
-    return None
+    with suppress(KeyError, RuntimeError):  # first, because trio-asyncio runs asyncio's tasks inside a trio task
+        if sys.modules["asyncio"].current_task() is not None:
+            return "asyncio"
+    return "trio" if trio.lowlevel.in_trio_task() else None
 
 
 def needing_asyncio(handler: F) -> F:

@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 
 import trio
 
-from actors._event_loops import RUN_IN_ASYNCIO, needs_asyncio
+from actors._event_loops import RUN_IN_ASYNCIO, current_loop, needs_asyncio
 from actors._middleware import with_middleware
 from actors.events import DrainStarted, EventDispatcher, Observer
 from actors.reporting.blocking import BlockingWatch
@@ -292,7 +292,7 @@ class Runtime:
         await self._wait("Runtime.finished()", self._finished.wait)
 
     async def _wait(self, what: str, function: Callable[[], Awaitable[R]]) -> R:
-        if self._from_asyncio is not None and not trio.lowlevel.in_trio_task():
+        if self._from_asyncio is not None and current_loop() != "trio":
             return cast("R", await self._from_asyncio(function))
         require_trio(what)
         return await function()

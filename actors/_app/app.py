@@ -14,8 +14,6 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar, Unpack, cast, overload
 
-import trio
-
 from actors._app.building import DeclaredHandler, DeclaredSchedule, Placement, check_message_options
 from actors._app.handlers import Loop, check_annotation
 from actors._app.in_memory import AppTest
@@ -487,7 +485,7 @@ def everything_of(app: App[Any], placement: Placement | None = None) -> tuple[li
 
 
 async def _under_trio(function: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    if trio.lowlevel.in_trio_task():
+    if current_loop() == "trio":
         await function()
     else:
         from actors.portal.asyncio_portal import run_trio  # noqa: PLC0415 -- importing asyncio takes time

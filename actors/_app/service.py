@@ -13,8 +13,6 @@ from contextlib import (
 )
 from typing import Any, TypeVar, cast
 
-import trio
-
 from actors._app.handlers import Loop
 from actors._event_loops import current_loop, name_remedy
 from actors.runtime import Runtime, run_during_block
@@ -96,6 +94,6 @@ class Service:
 
     async def call(self, function: Callable[[], Awaitable[R]]) -> R:
         """Call a trio function where the brokers are open. Cancellation: it is cancelled too."""
-        if self._portal is None or trio.lowlevel.in_trio_task():
+        if self._portal is None or current_loop() == "trio":
             return await function()
         return cast("R", await self._portal.call(function))

@@ -199,7 +199,7 @@ async def test_each_message_is_decoded_once_and_one_without_a_usable_key_is_unde
     async with open_runtime(Subscription(broker.queue("q"), handle, **options)) as runtime:
         await runtime.wait_for("q", acked=1, dead_lettered=3, within=60)
     assert (decoded, handled) == (bodies, [{"key": 1}])
-    assert caplog.text.count("the key that serial_by returns") == 2
+    assert caplog.text.count("\nThis happened while getting the key that serial_by returns") == 2
 
 
 async def test_the_default_of_dropping_is_warned_of(caplog, autojump_clock):

@@ -69,6 +69,12 @@ def test_ddl_comments_contain_no_semicolons(dialect: str) -> None:
 
 
 @pytest.mark.sqlite
+def run_asyncio(main):
+    """Use a standard loop, even if another test has imported trio-asyncio."""
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        return runner.run(main())
+
+
 def test_every_call_outside_trio_names_trio_and_a_remedy(sqlite: Backend) -> None:
     async def enter(block: Any) -> None:
         async with block:
@@ -94,7 +100,7 @@ def test_every_call_outside_trio_names_trio_and_a_remedy(sqlite: Backend) -> Non
         ("portal", outbox.republish),
     ]:
         with pytest.raises(RuntimeError, match=f"requires trio.*{remedy}"):
-            asyncio.run(call())
+            run_asyncio(call)
 
 
 async def acknowledge(_: Delivery[Any]) -> None:

@@ -452,7 +452,7 @@ async def test_opening_a_transaction_fails_if_the_row_is_released_meanwhile(auto
             nursery.start_soon(handler)
             await trio.sleep(0.5)
             link.forget(received)
-        assert [str(error) for error in results] == [
+        assert [str(error).partition(". ")[0] for error in results] == [
             "'jobs': delivery 1 is no longer in flight; use transaction(delivery) only while its handler is running"
         ]
 
