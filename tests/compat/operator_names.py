@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import chdir
 
 import click
-import httpx
+import httpx  # noqa: ASYNC127 -- the client that the tests lock
 import trio
 from click.testing import CliRunner
 from prometheus_client import CollectorRegistry

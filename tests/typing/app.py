@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import assert_type
 
-import httpx
+import httpx  # noqa: ASYNC127 -- the client that the tests lock
 
 from actors import App, Job, Runtime
 from links.memory import MemoryBroker
