@@ -54,11 +54,13 @@ class Publish:
         letter: The message to publish.
         to: An address on the delivery's broker, or a publisher on any broker.
         failure: A record to add to the headers of a dead letter, unless the destination refuses it.
+        optional: Whether a refusal before the settlement leads to `Plan.instead`. Otherwise the publish is repeated.
     """
 
     letter: OutgoingMessage
     to: str | Destination
     failure: FailureRecord | None = attrs.field(default=None, kw_only=True, repr=False)
+    optional: bool = attrs.field(default=False, kw_only=True, repr=False)
 
 
 Step: TypeAlias = Wait | Publish
@@ -242,8 +244,8 @@ class Plan(Generic[V_co]):
         verb: The transport's settlement action, or None if the delivery was settled on arrival (at most once).
         before: Steps to run in order before settling. The delivery keeps its lease and in-flight slot meanwhile.
         after: Steps to run in order after settling. They continue if the link reconnects.
-        instead: The settlement action to use if a drain ends before the `before` steps succeed. The delivery is then
-            recorded as *retried*. Required if `before` is not empty.
+        instead: The settlement action to use if a drain ends before the `before` steps succeed, or an optional publish
+            is refused. The delivery is then recorded as *retried*. Required if `before` is not empty.
         notice: A notice to log and report to observers, if any.
         plain: Whether the plan has no steps and nothing to log. Computed from the other attributes.
     """

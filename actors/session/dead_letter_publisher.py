@@ -5,9 +5,12 @@ database does not come here: it is a single atomic settlement.
 
 Mailbox: `PendingSettlement[Publish]`. Each request runs in its own task, so a slow destination delays no other.
 
+A broker that blocks publishers may do so until its queues are emptied. A delivery that waits for the subscription's own
+broker to confirm is therefore set aside, so that consuming goes on.
+
 Restart rule: a failed publish is repeated with backoff for as long as the link holds the delivery, and the subscription
 is degraded meanwhile. A dead letter is never skipped. At the end of a drain's grace period there is one last attempt.
-With `Link.broker_dead_letters`, a refused publish instead returns the original for the broker to move.
+A refusal is final for a `Publish.optional`, and with `Link.broker_dead_letters`; the plan then has another settlement.
 The actor itself restarts with its link session. Errors other than `PUBLISH_FAILED` stop the runtime.
 
 Cancellation: the original stays unsettled. The publish may have succeeded, so the destination may get a duplicate.
@@ -17,12 +20,12 @@ from __future__ import annotations
 
 import math
 import random
-from functools import partial
 
 import trio
 
 from actors.messages import PendingSettlement, StepFinished, receive_all
 from actors.reporting.recorder import LedgerRecorder
+from actors.session.in_flight import InFlight
 from actors.session.lease_keeper import LeaseKeeper
 from actors.supervision.drain import DRAIN_RETRY_DELAY, Drain
 from actors.supervision.publishing import PUBLISH_FAILED, Publishers
@@ -41,6 +44,7 @@ class DeadLetterPublisher:
     def __init__(
         self,
         publishers: Publishers,
+        in_flight: InFlight,
         keeper: LeaseKeeper | None,
         recorder: LedgerRecorder,
         drain: Drain,
@@ -50,10 +54,13 @@ class DeadLetterPublisher:
         self.mailbox, self._incoming = trio.open_memory_channel[PendingSettlement[Publish]](math.inf)
         self._publishers = publishers
         self._return_refused = return_refused
+        self._in_flight = in_flight
         self._keeper = keeper
         self._recorder = recorder
         self._drain = drain
         self._attempts: set[trio.CancelScope] = set()
+        self._blocked: set[PendingSettlement[Publish]] = set()
+        """The requests that were set aside, and whose publish is still unconfirmed."""
 
     async def run(self) -> None:
         """Serve the mailbox until cancelled."""
@@ -96,6 +103,8 @@ class DeadLetterPublisher:
                 if not await self._drain.unless_requested(delay):
                     await self._drain.unless_grace_over(min(delay, DRAIN_RETRY_DELAY))
         except PublishNotAccepted as refusal:
+            if pending.step.optional:
+                return False
             log.warning(
                 "%s: delivery %s is returned for the broker to dead-letter at its retry limit, because %s failed: %s",
                 *(recorder.subscription, received.delivery.id, operation, refusal),
@@ -107,18 +116,32 @@ class DeadLetterPublisher:
 
     async def _attempt(self, pending: PendingSettlement[Publish], operation: str) -> str | None:
         """Publish once. Return None on success, otherwise the reason for the failure."""
+
+        def on_slow(reason: str) -> None:
+            self._recorder.degrade(operation, reason, pending)
+            self._set_aside(pending)
+
+        if self._blocked:  # this one will not be faster
+            self._set_aside(pending)
         with trio.CancelScope(deadline=self._deadline()) as attempt:
             self._attempts.add(attempt)
             try:
-                on_slow = partial(self._recorder.degrade, operation, reporter=pending)
                 await self._publishers.publish(pending.step, on_slow)
             except PUBLISH_FAILED as error:
-                if self._return_refused and isinstance(error, PublishNotAccepted):
+                if (self._return_refused or pending.step.optional) and isinstance(error, PublishNotAccepted):
                     raise
                 return str(error)
             finally:
                 self._attempts.remove(attempt)
+                self._blocked.discard(pending)
         return "the broker did not confirm it in time" if attempt.cancelled_caught else None
+
+    def _set_aside(self, pending: PendingSettlement[Publish]) -> None:
+        received = pending.settlement.received
+        if self._publishers.is_to_own_broker(pending.step) and received in self._in_flight.open:
+            self._blocked.add(pending)
+            self._in_flight.set_aside(received)
+            self._in_flight.unblock_worker(received)
 
     def _deadline(self) -> float:
         """Allow the last attempt half of the close timeout, which leaves the other half for the settlement."""

@@ -312,6 +312,7 @@ class LinkActor:
                 background.start_soon(self._keeper.run, self._link)
             dead_letters = DeadLetterPublisher(
                 services.publishers,
+                self.in_flight,
                 self._keeper,
                 services.recorder,
                 self._drain,

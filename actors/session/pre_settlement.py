@@ -1,7 +1,7 @@
 """Routes an outcome through the steps that precede its settlement, while the delivery keeps its lease and slot.
 
 A wait goes to the delay timer and a publish to the dead-letter publisher. After the last reply the outcome goes to the
-settler. If a drain ended before a publish succeeded, the plan's `instead` action is sent, and recorded as a retry.
+settler. If a publish was given up, the plan's `instead` action is sent, and recorded as a retry.
 
 Cancellation: the deliveries stay unsettled.
 """

@@ -47,6 +47,10 @@ class Publishers:
         if failure is not None:
             raise failure
 
+    def is_to_own_broker(self, step: Publish) -> bool:
+        """Return whether a step publishes to the broker that the subscription consumes from."""
+        return self._publisher(step).broker is self._broker
+
     def _publisher(self, step: Publish) -> Publisher:
         to = step.to
         if isinstance(to, Publisher):
