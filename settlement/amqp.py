@@ -37,6 +37,8 @@ At most once, every delivery was accepted on arrival, so only publishing is stil
 * `DeadLetter`: published to the dead-letter destination.
 
 The retry limit applies in the same way in both modes.
+
+A source passes each at-least-once retry through `keeping`, for queues that cannot take its copy or its delay.
 """
 
 from __future__ import annotations
@@ -62,6 +64,7 @@ __all__ = [
     "Accepted",
     "Delays",
     "Facts",
+    "Kept",
     "Modified",
     "Rejected",
     "Settle",
@@ -110,7 +113,23 @@ class Rejected:
         return "rejected"
 
 
-SettlementAction: TypeAlias = Accepted | Modified | Rejected
+@attrs.frozen
+class Kept:
+    """No disposition: the link keeps the message unsettled, and delivers it again itself.
+
+    Attributes:
+        delay: The seconds until then.
+        counted: Whether the next delivery has a higher attempt.
+    """
+
+    delay: float
+    counted: bool
+
+    def __str__(self) -> str:
+        return f"kept for {self.delay:g} s{'' if self.counted else ', uncounted'}"
+
+
+SettlementAction: TypeAlias = Accepted | Modified | Rejected | Kept
 Delays: TypeAlias = Copies | Hold | Native | Scheduled | Stored
 
 
@@ -130,6 +149,7 @@ AT_LEAST_ONCE = Settle.AT_LEAST_ONCE
 AT_MOST_ONCE = Settle.AT_MOST_ONCE
 
 _COPIES = Copies()
+_HOLD = Hold(1)
 
 LONGEST: Final = 9e15
 """The longest delay in seconds, about 285 million years. Delay annotations hold milliseconds in 64 bits."""
@@ -218,6 +238,35 @@ def postpone(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[Settle
     if isinstance(facts.delays, Copies | Hold):
         return _publish_then_accept(FinalStatus.RETRIED, Publish(_copy(delivery, facts, counted=False), facts.address))
     return _delayed_retry(delay, delivery, facts, Policy(), counted=False)
+
+
+def keeping(
+    plan: Plan[SettlementAction], retry: Kept, facts: Facts, *, copies: bool, native: bool
+) -> Plan[SettlementAction]:
+    """Make a plan independent of a copy or a delay that the queue may not take, by keeping the message instead.
+
+    Args:
+        plan: The plan for a retry. One that ends the message, or settles nothing, is returned as it is.
+        retry: The delay that was asked for, and whether it uses an attempt.
+        facts: The settings of the source.
+        copies: Whether a retry copy may be tried.
+        native: Whether the broker may be asked to delay the message.
+    """
+    if plan.verb is None or plan.line not in (FinalStatus.RETRIED, FinalStatus.DELAYED):
+        return plan
+    hold = facts.delays if isinstance(facts.delays, Hold) else _HOLD
+    kept = Kept(min(retry.delay, hold.max_delay), retry.counted)
+    has_copy = any(isinstance(step, Publish) for step in (*plan.before, *plan.after))
+    is_native = isinstance(plan.verb, Modified) and plan.verb.deliver_after is not None
+    if (has_copy and not copies) or (is_native and not native):
+        notice = DelayIgnored(retry.delay, "the message has to wait in this process", kept.delay)
+        return Plan(plan.line, kept, notice=notice if kept.delay < retry.delay else None)
+    match plan.before:
+        case (*waits, Publish() as step) if step.to == facts.address:
+            instead = Kept(0.0, retry.counted) if waits else kept
+            return attrs.evolve(plan, before=(*waits, attrs.evolve(step, optional=True)), instead=instead)
+        case _:
+            return plan
 
 
 def _delayed_retry(

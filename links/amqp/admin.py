@@ -19,7 +19,7 @@ from links.amqp.deaths import DEATH_RECORDS, Death, death_of
 from links.amqp.deliveries import raw_of
 from links.amqp.management import management
 from links.amqp.publisher import AmqpPublisher, Encoded
-from links.amqp.rabbitmq import QueueInfo
+from links.amqp.rabbitmq import QueueInfo, releases_freely
 from links.amqp.source import AmqpSource
 from links.amqp.wire.editing import with_entries, without_entries
 from links.amqp.wire.messages import with_properties
@@ -35,7 +35,6 @@ _HISTORY: Final = (*DEATH_RECORDS, "x-delivery-count", "x-acquired-count")
 _ROUTE: Final = ("x-exchange", "x-routing-key")
 _FIRST_ACQUIRER: Final = 3
 _GRANT_MANAGE: Final = "grant the permissions to manage and to create a temporary queue"
-_FIRST_WITH_FREE_RELEASE: Final = (4, 3)
 
 
 class AmqpAdmin(QueueAdmin):
@@ -45,8 +44,6 @@ class AmqpAdmin(QueueAdmin):
         super().__init__(source)
         self._broker, self._source = broker, source
         self._artemis_name = source.address.name.rpartition("::")[2]
-        self._qualified_name: str | None = None
-        """The `address::queue` of an Artemis queue that the source names without its different address."""
         self._unmanaged: LinkBroken | LinkRefused | None = None
         """Why Artemis's management cannot be used. It is not tried again."""
         self._capacity: RabbitCapacity | ArtemisCapacity | None = None
@@ -56,8 +53,6 @@ class AmqpAdmin(QueueAdmin):
         admin = AmqpAdmin(self._broker, self._source)
         if queue := await admin._artemis_queue():
             admin._artemis_name = queue.name
-            if self._lacks_address(queue):
-                admin._qualified_name = f"{queue.address}::{queue.name}"
         return admin
 
     async def _artemis_queue(self) -> ArtemisQueue | None:
@@ -70,10 +65,6 @@ class AmqpAdmin(QueueAdmin):
             except (LinkBroken, LinkRefused) as error:
                 self._unmanaged = error
         return None
-
-    def _lacks_address(self, queue: ArtemisQueue) -> bool:
-        """Return whether the source names only the queue, so that a publish to that name would not reach it."""
-        return self._source.address.name == queue.name and queue.name != queue.address
 
     async def _info(self) -> QueueInfo | None:
         await self._broker.until_up()
@@ -93,21 +84,18 @@ class AmqpAdmin(QueueAdmin):
     async def inspect(self, subscription: str, policy: Policy) -> bool:
         """Report the unsafe defaults, and attach the sender links that the subscription needs, without sending.
 
-        Return False for an auto-delete queue, which detaching a receiver would delete.
+        Return False for a queue that detaching a receiver would delete or purge.
         """
         info, broker = await self._info(), self._broker
-        self._source.review(info, subscription, policy)
+        await self._source.review(info, subscription, policy)
         if broker.durable is None and not isinstance(self._source, JobSource):  # a job's messages are durable
             await broker.durability_check.check(broker.connection, self._source.address)
-        if (queue := await self._artemis_queue()) and self._lacks_address(queue):
-            log.warning(
-                "%s: queue %r belongs to address %r, so Artemis discards its retry copies; name it %r",
-                *(subscription, queue.name, queue.address, f"{queue.address}::{queue.name}"),
-            )
         need = self._source.copy_need(info, policy)
         problems = [await self._dead_letter_problem(policy), await self._copy_problem(subscription, need)]
         if refusals := [LinkRefused(each) for each in problems if each]:
             raise ExceptionGroup(f"subscription {subscription!r} cannot publish", refusals)
+        if broker.connection.peer.is_artemis:
+            return not self._source.needs_consumer
         return info is None or not info.auto_delete
 
     async def check_uncounted(self, subscription: str) -> None:
@@ -153,19 +141,19 @@ class AmqpAdmin(QueueAdmin):
 
     async def publisher(self) -> Publisher:
         """Publish to the source's own address, so that other queues on its exchange get no copy."""
-        if self._qualified_name is not None:
-            return AmqpPublisher(self._broker, Queue(self._qualified_name))
         return AmqpPublisher(self._broker, self._source.address)
 
     async def read_warning(self) -> str | None:
         """Warn unless this broker is known not to count *released* towards a limit, or to delay it."""
         info = await self._info()
         peer = self._broker.connection.peer
+        if (queue := await self._artemis_queue()) and queue.purged:
+            raise LinkRefused(f"queue {self.name!r} is purged when it has no consumer, so reading it could empty it")
         if info is None:
             return None if peer.is_embedded or peer.is_artemis else await super().read_warning()
         if info.auto_delete:
             raise LinkRefused(f"queue {self.name!r} is auto-delete, so reading could delete it; use a permanent queue")
-        if info.delivery_limit is None or peer.version >= _FIRST_WITH_FREE_RELEASE:
+        if info.delivery_limit is None or releases_freely(peer, info):
             self.releases_to_back = info.kind == "quorum"
             return _delay_warning(info)
         return (
@@ -198,6 +186,11 @@ class AmqpAdmin(QueueAdmin):
             return (
                 f"cannot read the limits of {self.name!r} ({error}), so a replay can make the broker discard messages "
                 f"if the queue is bounded; {remedy}"
+            )
+        if isinstance(self._capacity, RabbitCapacity) and self._capacity.hides_messages:
+            return (
+                f"{self.name!r} has x-delayed-retry-type, and RabbitMQ does not report the delayed messages that count "
+                "towards its length limit, so a replay can make it discard messages; replay only as many as fit"
             )
         return None
 
@@ -278,7 +271,7 @@ class AmqpAdmin(QueueAdmin):
 
     def was_released(self, delivery: Delivery[Any]) -> bool:
         """Read first-acquirer, which RabbitMQ also clears when it moves a message that it has delivered."""
-        if self._broker.connection.peer.version < _FIRST_WITH_FREE_RELEASE:
+        if not (peer := self._broker.connection.peer).is_rabbitmq or not releases_freely(peer, None):
             return True  # without a delivery limit, a released message can go behind all others
         raw = raw_of(delivery) or b""
         with suppress(Undecodable):

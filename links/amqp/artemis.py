@@ -8,12 +8,11 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 import trio
 
-from links.amqp.connection import AmqpConnection
 from links.amqp.engine.events import State, Terminus
 from links.amqp.engine.session import Session
 from links.amqp.management import REQUEST_TIMEOUT
@@ -22,6 +21,9 @@ from links.amqp.wire.headers import WELL_KNOWN
 from links.amqp.wire.sections import APPLICATION_PROPERTIES, PROPERTIES, VALUE, split
 from links.amqp.wire.typed import encode_value
 from links.errors import LinkBroken, LinkRefused
+
+if TYPE_CHECKING:
+    from links.amqp.connection import AmqpConnection
 
 __all__ = ["ArtemisManagement", "ArtemisQueue", "artemis_management"]
 
@@ -43,6 +45,8 @@ class ArtemisQueue:
         consumers: How many consumers it has.
         ring_size: The number of messages beyond which it discards the oldest, or -1.
         last_value: Whether a message replaces an earlier one that has the same last-value key.
+        purged: Whether its messages are deleted when its last consumer detaches.
+        auto_delete: Whether it is deleted when it has no consumer and few enough messages, by default none.
     """
 
     name: str
@@ -54,6 +58,8 @@ class ArtemisQueue:
     consumers: int
     ring_size: int
     last_value: bool = attrs.field(default=False, kw_only=True)
+    purged: bool = attrs.field(default=False, kw_only=True)
+    auto_delete: bool = attrs.field(default=False, kw_only=True)
 
 
 @asynccontextmanager
@@ -113,9 +119,26 @@ class ArtemisManagement:
             if len(rows) == 1 and rows[0][field] == value:
                 row = rows[0]
                 figures = (int(row[each]) for each in _FIGURES)
-                last_value = bool(row.get("lastValueKey")) or str(row.get("lastValue")).lower() == "true"
-                return ArtemisQueue(row["name"], row["address"], *figures, last_value=last_value)
+                flags = {name for name, flag in row.items() if str(flag).lower() == "true"}
+                return ArtemisQueue(
+                    row["name"],
+                    row["address"],
+                    *figures,
+                    last_value=bool(row.get("lastValueKey")) or "lastValue" in flags,
+                    purged="purgeOnNoConsumers" in flags,
+                    auto_delete="autoDelete" in flags,
+                )
         return None
+
+    async def describe(self, name: str) -> tuple[ArtemisQueue, dict[str, Any]]:
+        """Return a queue, or the one that the first message will create, and the settings of its address."""
+        queue = await self.queue(name)
+        settings = await self.settings(queue.address if queue else name.partition("::")[0])
+        return queue or ArtemisQueue(
+            *(name, name, 0, 0, 0, 0, 0, settings.get("defaultRingSize", -1)),
+            last_value=bool(settings.get("defaultLastValueQueue") or settings.get("defaultLastValueKey")),
+            purged=bool(settings.get("defaultPurgeOnNoConsumers")),
+        ), settings
 
     async def settings(self, address: str) -> dict[str, Any]:
         """Return the address settings that differ from the defaults."""

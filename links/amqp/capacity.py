@@ -15,7 +15,7 @@ from links.amqp.artemis import ArtemisQueue, artemis_management
 from links.amqp.connection import AmqpConnection
 from links.amqp.rabbitmq import QueueInfo
 
-__all__ = ["ArtemisCapacity", "RabbitCapacity", "drops_head"]
+__all__ = ["ArtemisCapacity", "RabbitCapacity", "drops_head", "drops_when_full"]
 
 _OVERHEAD: Final = 64
 """The bytes that RabbitMQ may count beyond the encoded message and its routing key."""
@@ -47,6 +47,11 @@ def drops_head(info: QueueInfo) -> bool:
     return info.arguments.get("x-overflow") != "reject-publish" and any(_usable(each, 0) < math.inf for each in limits)
 
 
+def drops_when_full(settings: Mapping[str, Any]) -> bool:
+    """Return whether an Artemis address with these settings confirms and discards new messages when it is full."""
+    return "DROP" in (settings.get("addressFullMessagePolicy"), settings.get("pageFullMessagePolicy"))
+
+
 class RabbitCapacity:
     """Follows a RabbitMQ queue through one replay. The methods are those of `QueueAdmin`, and only read."""
 
@@ -65,6 +70,11 @@ class RabbitCapacity:
     def bounded(self) -> bool:
         """Whether the queue discards messages at a limit that can be read."""
         return drops_head(self._info)
+
+    @property
+    def hides_messages(self) -> bool:
+        """Whether the queue itself delays messages, which count towards its limit but are not reported."""
+        return self.bounded and self._info.arguments.get("x-delayed-retry-type", "disabled") != "disabled"
 
     async def room(self, count: int, sizes: Iterable[int], max_size: int | None) -> int:
         """Apply `x-max-length` and `x-max-length-bytes`. `sizes` is read only for the latter."""
@@ -105,7 +115,7 @@ class ArtemisCapacity:
 
     def __init__(self, connection: AmqpConnection, queue: ArtemisQueue, settings: Mapping[str, Any]) -> None:
         self._connection, self._queue, self._settings = connection, queue, settings
-        self._drops = "DROP" in (settings.get("addressFullMessagePolicy"), settings.get("pageFullMessagePolicy"))
+        self._drops = drops_when_full(settings)
         self._stops = settings.get("addressFullMessagePolicy") in ("DROP", "FAIL", "BLOCK")
         """Whether a full address takes no more messages, instead of paging them."""
         self._counted = self._drops
@@ -116,19 +126,11 @@ class ArtemisCapacity:
         """Whether the queue discards messages at a limit."""
         return self._queue.ring_size >= 0 or self._drops
 
-    @property
-    def takes_copies(self) -> bool:
-        """Whether the queue always takes a retry copy, and discards no other message for it."""
-        return not (self.bounded or self._stops or self._queue.last_value)
-
     @classmethod
     async def of(cls, connection: AmqpConnection, name: str) -> ArtemisCapacity:
         """Read the limits of a queue, or those that it will have when the first message creates it."""
         async with artemis_management(connection) as client:
-            queue = await client.queue(name)
-            settings = await client.settings(queue.address if queue else name.partition("::")[0])
-        queue = queue or ArtemisQueue(name, name, 0, 0, 0, 0, 0, settings.get("defaultRingSize", -1))
-        return cls(connection, queue, settings)
+            return cls(connection, *await client.describe(name))
 
     async def room(self, count: int, _sizes: Iterable[int], _max_size: int | None) -> int:
         """Apply the ring size. Near another limit send singly, because only the broker knows a message's size."""

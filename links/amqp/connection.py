@@ -6,6 +6,9 @@ another session is begun if none is idle.
 On RabbitMQ there are two more sessions: one for management requests, and one in which each sender link is tried first.
 A refused attach can end its session (always on 4.0, and later for a missing permission), which would break every other
 publisher in it.
+
+Artemis confirms and discards a message that is sent to a queue by its name alone, if its address has another name. A
+sender link is therefore attached to `address::queue` in that case.
 """
 
 from __future__ import annotations
@@ -15,13 +18,14 @@ import secrets
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 import attrs
 import trio
 
 from links.abc import log
 from links.amqp.addresses import Address, RoutedExchange, Topic, is_qualified
+from links.amqp.artemis import ArtemisQueue, artemis_management
 from links.amqp.engine.client_connection import ClientConnection
 from links.amqp.engine.events import Terminus
 from links.amqp.engine.sender import Sender
@@ -31,7 +35,9 @@ from links.amqp.rabbitmq import Peer, QueueInfo
 from links.errors import LinkBroken, LinkRefused
 from settlement.aliases import AttributeAlias
 
-__all__ = ["ATTACH_TIMEOUT", "LOOKUP_RETRY_INTERVAL", "AmqpConnection"]
+__all__ = ["ALARM", "ATTACH_TIMEOUT", "LOOKUP_RETRY_INTERVAL", "AmqpConnection"]
+
+ALARM: Final = "RabbitMQ has a memory or disk alarm, so it takes no messages and no management requests"
 
 LOOKUP_RETRY_INTERVAL: Final = 5.0
 """Seconds to wait after a failed queue lookup before sending another."""
@@ -42,6 +48,8 @@ MIN_IDLE_TIME: Final = 1.0
 """Seconds after its last use at which a sender link is evicted in preference to beginning another session."""
 MAX_SENDER_SESSIONS: Final = 8
 """The maximum number of sessions for sender links. The rest are reserved for subscriptions."""
+_UNMANAGED_INTERVAL: Final = 60.0
+"""Seconds for which Artemis's management is not asked again after it has failed."""
 _UNAUTHORIZED: Final = "amqp:unauthorized-access"
 
 
@@ -83,6 +91,11 @@ class AmqpConnection:
         self._trial_session: Session | None = None
         self._senders: dict[Address, _SenderEntry] = {}
 
+    @property
+    def has_alarm(self) -> bool:
+        """Whether RabbitMQ blocks publishers, which it does by closing the window of every session."""
+        return self.client.engine.window_closed and self.peer.is_rabbitmq
+
     def link_name(self, role: str) -> str:
         """Return a link name that is unique even among processes with the same container id."""
         return f"{self._token}-{next(self._link_numbers)}-{role}"
@@ -110,7 +123,25 @@ class AmqpConnection:
                 raise
 
     async def _lookup(self, name: str) -> QueueInfo:
-        return await (await self._management()).queue(name)
+        manager = await self._management()  # first, because only a session learns of an alarm
+        if self.has_alarm:
+            raise LinkBroken(ALARM)
+        return await manager.queue(name)
+
+    async def artemis_queue(self, name: str) -> tuple[ArtemisQueue, dict[str, Any]] | None:
+        """Return `ArtemisManagement.describe`, or None if the user may not ask or the broker does not answer.
+
+        Cancellation:
+            Has no side effects.
+        """
+        async with self._lookup_lock:
+            if trio.current_time() >= self._lookup_failed_at + _UNMANAGED_INTERVAL:
+                try:
+                    async with artemis_management(self) as client:
+                        return await client.describe(name)
+                except (LinkBroken, LinkRefused) as error:
+                    self._lookup_error, self._lookup_failed_at = LinkBroken(str(error)), trio.current_time()
+            return None
 
     async def renew_token(self, token: str) -> None:
         """Send RabbitMQ a new OAuth 2 token, or raise `LinkRefused`, `LinkBroken` or `ConnectionBroken`.
@@ -199,13 +230,30 @@ class AmqpConnection:
                 self._warn_bare_name(address)
         if isinstance(address, RoutedExchange):
             target = Terminus(None)
-        elif self.peer.is_artemis and is_qualified(address):
+        elif self.peer.is_artemis and (qualified := await self._qualified_name(address)):
             # A capability selects anycast or multicast. If the queue is of the other type, Artemis accepts each message
             # and discards it.
-            target = Terminus(target.address)
+            target = Terminus(qualified)
         async with self._session_lock:
             sender = self.client.attach_sender(await self._available_session(), target, name=self.link_name("sender"))
         return await self._wait_attached(sender)
+
+    async def _qualified_name(self, address: Address) -> str | None:
+        """Return the `address::queue` by which Artemis must be told of this destination, if it needs one."""
+        if is_qualified(address) or isinstance(address, Topic):
+            return address.name if is_qualified(address) else None
+        if (found := await self.artemis_queue(address.name)) is not None:
+            queue = found[0]
+            return f"{queue.address}::{queue.name}" if address.name == queue.name != queue.address else None
+        if not self._warned_bare_name:
+            self._warned_bare_name = True
+            log.warning(
+                "cannot ask Artemis for the address of queue %r (%s). If the two names differ, it discards what is "
+                "published to the queue; name each queue as 'address::queue', or grant the permissions to manage and "
+                "to create a temporary queue",
+                *(address.name, self._lookup_error),
+            )
+        return None
 
     async def _topic_names_queue(self, address: Address) -> bool:
         """Return whether `address` is a `Topic` whose bare name RabbitMQ accepts as that of an existing queue.

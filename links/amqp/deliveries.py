@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+import attrs
+
 from links.abc import Received
 from links.amqp.engine.events import ACCEPTED, DELIVERY_TIME, FAILED, REJECTED, Disposition, State
 from links.amqp.engine.handles import Arrival
@@ -16,7 +18,7 @@ from settlement.amqp import Accepted, Modified, Rejected
 from settlement.attempts import attempt
 from settlement.delivery import Delivery, new_delivery
 
-__all__ = ["can_be_counted", "disposition", "due_at", "raw_of", "received"]
+__all__ = ["can_be_counted", "disposition", "due_at", "raw_of", "received", "without_inherited_count"]
 
 
 def received(
@@ -70,6 +72,14 @@ def received(
         )
         results.append(Received(delivery, arrival, None, False, unreadable))
     return results
+
+
+def without_inherited_count(each: Received[bytes]) -> Received[bytes]:
+    """Hide the delivery count of a message that RabbitMQ moved here, so that it is no evidence of crashes."""
+    delivery = each.delivery
+    if delivery.headers.get("x-last-death-queue") in (None, delivery.source.encode()):
+        return each
+    return attrs.evolve(each, delivery=attrs.evolve(delivery, redelivery_count=None))
 
 
 def _read(raw: bytes) -> tuple[Sections, bytes, Undecodable | None]:

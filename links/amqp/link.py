@@ -3,7 +3,8 @@
 Link credit mirrors the subscription's free in-flight slots. `receive` tops the credit up to its limit, and `settle`
 grants one credit per delivery, written after the disposition. The broker therefore never sees more unsettled deliveries
 than the limit, even while dispositions are buffered. With `AT_MOST_ONCE`, credit is granted when the handler finishes.
-If `prefetch` is set, the credit stops at that many unsettled deliveries.
+If `prefetch` is set, the credit stops at that many deliveries that are waiting for a handler or are in one. Messages
+that the link keeps (`links.amqp._keeping`) are in addition.
 
 Once `settle` returns, cancellation does not stop its dispositions from being written. Closing the link is shielded and
 has a timeout, and the broker then requeues unsettled deliveries.
@@ -19,15 +20,16 @@ from typing import Final, NoReturn
 import trio
 
 from links.abc import Link, Lost, Received, Settlement, Verdict, adapt_lost_callback, log, log_fields
+from links.amqp._keeping import KeptMessages
 from links.amqp.connection import AmqpConnection
-from links.amqp.deliveries import disposition, received
+from links.amqp.deliveries import disposition, received, without_inherited_count
 from links.amqp.engine.events import ACCEPTED, FAILED, RELEASED, Disposition
 from links.amqp.engine.handles import Arrival
 from links.amqp.engine.receiver import Receiver
-from links.amqp.locks import LOCK_MARGIN, locked_until
+from links.amqp.locks import LOCK_MARGIN, LockLosses, locked_until
 from links.amqp.queue_type_probe import QueueTypeProbe
 from links.errors import AlreadySettled, LeaseLost, LinkBroken, SettlementUnknown
-from settlement.amqp import Accepted
+from settlement.amqp import Accepted, Kept
 from settlement.groups import alone, raise_bare
 from settlement.ledger import FinalStatus
 
@@ -56,6 +58,7 @@ class AmqpLink(Link[bytes]):
         at_most_once: bool,
         supports_echo: bool,
         lost: Lost,
+        kept: KeptMessages | None = None,
         probe: QueueTypeProbe | None = None,
         may_lock: bool = False,
         connection: AmqpConnection | None = None,
@@ -67,7 +70,12 @@ class AmqpLink(Link[bytes]):
         """Called when a delivery is rejected in order to remove it."""
         self.max_attempts = math.inf
         """The subscription's retry limit."""
-        self._may_lock = may_lock
+        self.limit = math.inf
+        """The most deliveries that the subscription takes, apart from those that it has set aside."""
+        self._kept = kept or KeptMessages(receiver, None)
+        self._deferred: set[Arrival] = set()
+        """The deliveries that do not count towards `prefetch`, because their handlers have finished."""
+        self._may_lock, self._lock_losses = may_lock, LockLosses()
         self._confirm_by = math.inf
         """The earliest lock expiry, as Unix time, among the deliveries settled since the last confirmation began."""
         self._receiver = receiver
@@ -99,9 +107,7 @@ class AmqpLink(Link[bytes]):
         receiver = self._receiver
         self._check()
         await trio.lowlevel.checkpoint_if_cancelled()  # do not grant credit just before closing
-        wanted = limit if self.prefetch is None else min(limit, self.prefetch - len(self._in_flight))
-        if not self._stopped and (shortfall := wanted - receiver.outstanding) > 0:
-            receiver.grant(shortfall)
+        self._top_up(limit)
         arrivals = await receiver.receive(limit)
         self._check()
         if self._probe is not None:
@@ -115,9 +121,30 @@ class AmqpLink(Link[bytes]):
         deliveries = received(
             arrivals, source=self._source, before=before, retry_header=self._retry_header, counts=self.counts
         )
+        if self.counts_crashes and self.max_attempts < math.inf:
+            for index, each in enumerate(deliveries):
+                if each.delivery.attempt > self.max_attempts:
+                    deliveries[index] = without_inherited_count(each)
+        if self._kept.attempts:
+            deliveries = [*map(self._kept.restore_attempt, deliveries)]
         if not self._at_most_once:
             self._in_flight.update(zip(arrivals, deliveries, strict=True))
         return deliveries
+
+    def _top_up(self, free_slots: float, most: float = math.inf) -> None:
+        """Grant at most `most` credit, so that the broker can fill this many slots."""
+        if self.prefetch is not None:
+            self._deferred.intersection_update(self._in_flight)
+            free_slots = min(free_slots, self.prefetch + len(self._deferred) - len(self._in_flight))
+        shortfall = min(most, free_slots - self._kept.excess - self._receiver.outstanding)
+        if shortfall > 0 and not self._stopped:
+            self._receiver.grant(int(shortfall))
+
+    def settlement_deferred(self, received: Received[bytes]) -> None:
+        """Let another delivery take this one's place among the prefetched. See `Link.settlement_deferred`."""
+        if self.prefetch is not None:
+            self._deferred.add(received.token)
+            self._top_up(math.inf, 1)
 
     async def _flush_accepted(self) -> None:
         """Wait for the write to complete. After cancellation, wait at most `ACCEPT_WRITE_TIMEOUT`."""
@@ -132,6 +159,7 @@ class AmqpLink(Link[bytes]):
 
         Prefetched ones are exchanged for new ones. Otherwise each might start with too little time left, forever.
         """
+        self._kept.drop(pointers)
         superseded = [held for arrival, held in self._in_flight.items() if arrival.pointer in pointers]
         if not superseded:
             return
@@ -158,6 +186,7 @@ class AmqpLink(Link[bytes]):
     def stop(self) -> None:
         """Revoke credit, and release any deliveries that still arrive."""
         self._stopped = True
+        self._kept.give_back()
         self._receiver.revoke_credit()
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
@@ -188,10 +217,13 @@ class AmqpLink(Link[bytes]):
             skipped = [
                 arrival
                 for arrival, settlement in zip(arrivals, settlements, strict=True)
-                if not settle(arrival, disposition(settlement.plan.verb, wall))
+                if not (
+                    self._keep(settlement.received, action)
+                    if type(action := settlement.plan.verb) is Kept
+                    else settle(arrival, disposition(action, wall))
+                )
             ]
-        if not self._stopped:
-            receiver.grant(len(settlements))
+        self._top_up(self.limit - len(held), len(settlements))
         verdicts: list[Verdict] = [None] * len(arrivals)
         for arrival in skipped:
             index = arrivals.index(arrival)
@@ -199,6 +231,15 @@ class AmqpLink(Link[bytes]):
         for index, verdict in expired:
             verdicts[index] = verdict
         return verdicts
+
+    def _keep(self, received: Received[bytes], action: Kept) -> bool:
+        """Carry out `Kept`. Return False if the delivery is already settled."""
+        if not received.token.is_open:
+            return False
+        self._kept.add(received, action)
+        if self._stopped:
+            self._kept.give_back()
+        return True
 
     def _check_locks(self, settlements: Sequence[Settlement]) -> list[tuple[int, Verdict]]:
         """Return the index and verdict of each settlement whose lock has expired.
@@ -212,7 +253,9 @@ class AmqpLink(Link[bytes]):
             arrival = settlement.received.token
             if (expiry := locked_until(arrival.raw)) > cutoff:
                 self._confirm_by = min(self._confirm_by, expiry)
+                self._lock_losses.note(self.degraded, lost=False)
             elif arrival.is_open:
+                self._lock_losses.note(self.degraded, lost=True)
                 reason = (
                     f"{self._source}: the lock on delivery {settlement.received.delivery.id} expired, so the broker "
                     "may redeliver it; lengthen the queue's lock duration or lower credit"
@@ -296,11 +339,12 @@ class AmqpLink(Link[bytes]):
     async def until_broken(self) -> NoReturn:
         """Wait until the link fails, then raise the reason.
 
-        Meanwhile, report the connection's problems, keep looking up an unknown queue type, and raise `LinkRefused` if
-        the queue is missing or unsupported.
+        Meanwhile, hand out kept messages, report the connection's problems, keep looking up an unknown queue type, and
+        raise `LinkRefused` if the queue is missing or unsupported.
         """
         try:
             async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._kept.run, self.degraded)
                 if self._connection is not None:
                     nursery.start_soon(self._connection.report_problems, self.degraded)
                 if self._probe is not None:
@@ -330,6 +374,7 @@ class AmqpLink(Link[bytes]):
         with trio.CancelScope(deadline=trio.current_time() + close_timeout, shield=True):
             for arrival in [arrival for arrival, held in self._in_flight.items() if self._is_released(held)]:
                 self._release(arrival)
+            self._kept.give_back()
             receiver.revoke_credit()
             with trio.move_on_after(min(close_timeout / 2, DRAIN_TIMEOUT)):
                 await receiver.until_drained()

@@ -6,15 +6,38 @@ The broker ignores a disposition that arrives after the lock has expired, and se
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Final
 
 from links.amqp.wire.sections import annotation_offsets
 from links.amqp.wire.values import scalar
 
-__all__ = ["LOCK_MARGIN", "locked_until"]
+__all__ = ["LOCK_MARGIN", "LockLosses", "locked_until"]
 
 LOCK_MARGIN: Final = 0.5
 """Seconds that must remain of a lock for a disposition to be sent and confirmed."""
+_REPEATED: Final = 3
+
+
+class LockLosses:
+    """Reports a link on which three locks have expired, until three deliveries in a row are settled in time."""
+
+    def __init__(self) -> None:
+        self._lost = self._in_time = 0
+
+    def note(self, degraded: Callable[[str, str | None], None], *, lost: bool) -> None:
+        """Count a settlement, and tell `Link.degraded` of a change."""
+        self._lost += lost
+        self._in_time = 0 if lost else self._in_time + 1
+        if lost and self._lost >= _REPEATED:
+            degraded(
+                "settling in time",
+                "deliveries keep losing their locks before they are settled, so the broker may redeliver them; a lock "
+                "also runs while its message waits for a handler, so lower credit or lengthen the lock duration",
+            )
+        elif self._in_time == _REPEATED:
+            self._lost = 0
+            degraded("settling in time", None)
 
 
 def locked_until(raw: bytes) -> float:

@@ -254,7 +254,10 @@ class AmqpPublisher(Publisher):
                 `annotation`.
         """
         raw = self._encode(message)
-        return without_routing_type(raw) if is_qualified(self.address) else raw
+        broker = self._broker
+        may_be_qualified = broker.connection_count and broker.connection.peer.is_artemis
+        to_one_queue = is_qualified(self.address) or (may_be_qualified and not isinstance(self.address, Topic))
+        return without_routing_type(raw) if to_one_queue else raw
 
     def _encode(self, message: OutgoingMessage) -> bytes:
         check_message(message)

@@ -1,7 +1,7 @@
 """Background lookup of a RabbitMQ queue's type, for a link that attached without knowing it.
 
-A failed lookup is a transient failure, not a refusal. Until a lookup succeeds, attempts are counted with retry copies,
-and streams are detected by their message annotations.
+A failed lookup is a transient failure, not a refusal. Until a lookup succeeds, the source assumes the worst of the
+queue, and streams are detected by their message annotations.
 """
 
 from __future__ import annotations

@@ -23,6 +23,7 @@ __all__ = [
     "delivery_limit_warning",
     "persists_by_default",
     "queue_info",
+    "releases_freely",
 ]
 
 STREAM_UNSUPPORTED: Final = (
@@ -41,6 +42,7 @@ _FIRST_WITH_MODIFIED: Final = (4,)
 _FIRST_RENEWING_TOKENS: Final = (4, 1)
 _FIRST_TRANSIENT_BY_DEFAULT: Final = (4, 2)
 _FIRST_WITH_DELAY: Final = (4, 3)
+_FIRST_WITH_FREE_RELEASE: Final = (4, 3)
 _FIRST_COUNTING_CLASSIC: Final = (4, 3)
 
 
@@ -176,18 +178,24 @@ def counts(peer: Peer, kind: str | None) -> bool:
     """Return whether *modified* with delivery-failed increments delivery-count in a queue of this kind.
 
     On RabbitMQ, this is false for classic queues before 4.3 (the count stays 0), for streams (which never redeliver),
-    and if the kind or version is unknown. Attempts are then counted with retry copies.
+    and if either may be the case. Attempts are then counted with retry copies.
     """
     if not peer.is_rabbitmq:
         return True
     if kind == "quorum":
         return peer.version >= _FIRST_WITH_MODIFIED
-    return kind == "classic" and peer.version >= _FIRST_COUNTING_CLASSIC
+    return kind in ("classic", None) and peer.version >= _FIRST_COUNTING_CLASSIC
 
 
 def delays_natively(peer: Peer, kind: str | None) -> bool:
     """Return whether a queue of this kind delays a *modified* message until its `x-opt-delivery-time`."""
     return peer.is_embedded or (peer.is_rabbitmq and kind == "quorum" and peer.version >= _FIRST_WITH_DELAY)
+
+
+def releases_freely(peer: Peer, info: QueueInfo | None) -> bool:
+    """Return whether a message can be released any number of times without reaching a delivery limit."""
+    unlimited = info is not None and info.delivery_limit is None
+    return unlimited or not peer.is_rabbitmq or peer.version >= _FIRST_WITH_FREE_RELEASE
 
 
 def persists_by_default(peer: Peer, kind: str | None) -> bool:

@@ -12,6 +12,8 @@ import attrs
 import trio
 
 from links.abc import READING_POLICY, Broker, Link, Lost, Source, log, log_fields
+from links.amqp._keeping import CopyPublisher, KeptMessages
+from links.amqp._traits import Traits, artemis_traits, rabbitmq_traits
 from links.amqp.addresses import Address, Queue, Topic, is_qualified
 from links.amqp.advice import (
     COPIES_IN_MEMORY,
@@ -25,22 +27,29 @@ from links.amqp.advice import (
     startup_warnings,
 )
 from links.amqp.base_broker import BaseBroker
-from links.amqp.connection import ATTACH_TIMEOUT, LOOKUP_RETRY_INTERVAL, AmqpConnection
+from links.amqp.connection import ATTACH_TIMEOUT, AmqpConnection
 from links.amqp.deliveries import can_be_counted, raw_of
 from links.amqp.engine.receiver import Receiver
 from links.amqp.link import AmqpLink
 from links.amqp.publisher import AmqpPublisher
 from links.amqp.queue_type_probe import QueueTypeProbe
-from links.amqp.rabbitmq import STREAM_UNSUPPORTED, QueueInfo, counts, delays_natively, delivery_limit_warning
+from links.amqp.rabbitmq import (
+    STREAM_UNSUPPORTED,
+    QueueInfo,
+    counts,
+    delays_natively,
+    delivery_limit_warning,
+    releases_freely,
+)
 from links.amqp.size_limits import apply_size_limit
 from links.amqp.stored import StoringPublisher, address_of, check_broker, message_of
 from links.errors import LinkBroken, LinkRefused
-from settlement.amqp import AT_MOST_ONCE, Delays, Facts, Settle, SettlementAction, decide, postpone
+from settlement.amqp import AT_MOST_ONCE, Delays, Facts, Kept, Settle, SettlementAction, decide, keeping, postpone
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, Destination, publishable
 from settlement.outcomes import Duration, Retry, RetryAfter, as_seconds
 from settlement.plans import Plan, Publish, TooLong, counted_anyway
-from settlement.policy import Ending, Policy, positive
+from settlement.policy import Ending, Policy, is_uncounted, positive
 
 __all__ = ["DEFAULT_DELAYS", "AmqpSource"]
 
@@ -48,8 +57,6 @@ DEFAULT_DELAYS: Final = Copies()
 """Compared by identity, because an explicit `Copies()` turns off the warnings about it."""
 ARTEMIS_LARGE_MESSAGE: Final = 100_000
 """Just under the default size in bytes from which Artemis can deliver a message with a stale delivery-count."""
-LOOKUP_RETRY_TIMEOUT: Final = 60.0
-"""Seconds for which an attach keeps repeating the queue lookup if that failed on the previous attach."""
 
 
 class AmqpSource(Source[bytes]):
@@ -68,6 +75,7 @@ class AmqpSource(Source[bytes]):
     """
 
     refunds = True
+    _durable_copies = False
 
     def __init__(
         self,
@@ -99,7 +107,11 @@ class AmqpSource(Source[bytes]):
         self._settle = settle
         self._use(delays)
         self._warnings: set[str] = set()
-        self._lookup_failed = False
+        self._info: QueueInfo | None = None
+        """The result of the latest lookup on RabbitMQ that succeeded."""
+        self._traits = Traits()
+        self._examined_on = 0
+        """The number of the connection on which Artemis last described the queue."""
 
     def __repr__(self) -> str:
         return f"<AmqpSource {self.name!r} on {self.broker.name}>"
@@ -109,16 +121,11 @@ class AmqpSource(Source[bytes]):
         self._delays = delays
         if isinstance(delays, Stored):
             delays = self._set_up_store(delays.queue)
-        to = self._copies_to(delays.annotation if isinstance(delays, Scheduled) else None)
-        self._facts = Facts(to, delays, self._settle, self._broker.retry_header)
+        annotation = delays.annotation if isinstance(delays, Scheduled) else None
+        self._copies = CopyPublisher(self._broker, self._address, annotation=annotation, durable=self._durable_copies)
+        self._facts = Facts(self._copies, delays, self._settle, self._broker.retry_header)
         uses_copies = isinstance(delays, Copies | Scheduled | Stored) and not self.at_most_once
         self._uncounted = attrs.evolve(self._facts, delays=Hold(1)) if uses_copies else None
-
-    def _copies_to(self, annotation: str | None) -> str | Destination:
-        """Return the destination of retry copies."""
-        if annotation is None and isinstance(self._address, Queue):
-            return self.name
-        return AmqpPublisher(self._broker, self._address, annotation=annotation)
 
     def _set_up_store(self, queue: Destination) -> Stored:
         """Set `store`, and return the `Stored` setting with which the decision table publishes to it."""
@@ -193,6 +200,7 @@ class AmqpSource(Source[bytes]):
         * `RetryAfter(counted=False)` counts if it needs a copy of such a message, or a copy that `Hold` would send to
           every subscriber of a topic.
         * If a retry copy or dead letter would exceed the broker's size limit, the original is requeued instead.
+        * If the queue must not get a retry copy or a `Native` delay, or refuses a copy, the link keeps the message.
 
         Args:
             outcome: The result of handling the delivery.
@@ -202,7 +210,7 @@ class AmqpSource(Source[bytes]):
         Returns:
             The settlement action, and the steps before and after it.
         """
-        facts = self._facts
+        facts, retry = self._facts, None
         if isinstance(outcome, (Retry, RetryAfter)):
             if isinstance(outcome, RetryAfter) and not outcome.counted and (why := self._why_counted(delivery)):
                 return counted_anyway(self.decide(RetryAfter(outcome.delay), delivery, policy), why)
@@ -210,15 +218,27 @@ class AmqpSource(Source[bytes]):
                 facts = self._uncounted
             elif self._has_stale_count(delivery):
                 delivery = attrs.evolve(delivery, redelivery_count=None)
+            retry = Kept(0.0, counted=True)
+            if isinstance(outcome, RetryAfter):
+                retry = Kept(outcome.delay, counted=not is_uncounted(outcome, delivery, policy))
         plan = decide(outcome, delivery, facts, policy)
-        return apply_size_limit(plan, self._excess) if plan.before or plan.after else plan
+        if plan.before or plan.after:
+            plan = apply_size_limit(plan, self._excess)
+        return plan if retry is None else self._keeping(plan, retry)
 
     def postpone(self, delivery: Delivery[Any], delay: float) -> Plan[SettlementAction] | None:
         """Return the plan of `settlement.amqp.postpone`, unless it needs a copy that cannot be published."""
         if self._why_counted(delivery):
             return None
         plan = postpone(delay, delivery, self._facts)
-        return None if any(isinstance(step, Publish) and self._excess(step) for step in plan.before) else plan
+        if any(isinstance(step, Publish) and self._excess(step) for step in plan.before):
+            return None
+        return self._keeping(plan, Kept(delay, counted=False))
+
+    def _keeping(self, plan: Plan[SettlementAction], retry: Kept) -> Plan[SettlementAction]:
+        """`Copies` rejects the original first, which is not done while its copy would probably be refused."""
+        copies = self._traits.no_copies is None and not (plan.after and self._copies.problem)
+        return keeping(plan, retry, self._facts, copies=copies, native=self._traits.no_native is None)
 
     def identify(self, delivery: Delivery[Any]) -> Hashable:
         """Return a digest of the message, which need not have an id; see `links.abc.Source.identify`."""
@@ -252,7 +272,7 @@ class AmqpSource(Source[bytes]):
         limit: int = 1,
         size: int = 1,  # noqa: ARG002
     ) -> AsyncGenerator[Link[bytes], None]:
-        """Attach a receiver on a new session, after looking up the queue's type if the broker is RabbitMQ.
+        """Attach a receiver on a new session, after looking up the queue's settings on RabbitMQ and Artemis.
 
         Leaving the block detaches the link, and the broker requeues unsettled deliveries.
 
@@ -270,7 +290,7 @@ class AmqpSource(Source[bytes]):
         Raises:
             LinkRefused: If the broker refuses the address, the address is a stream or topic on RabbitMQ, or `Native`
                 delays are requested but unsupported.
-            LinkBroken: If the attach times out, or `Native` delays are requested and the queue's type cannot be read.
+            LinkBroken: If the attach times out.
             ConnectionBroken: If the connection is lost.
             NotConnected: If the broker is not open.
 
@@ -283,6 +303,7 @@ class AmqpSource(Source[bytes]):
         add_context = partial(self._add_context, subscription)
 
         def on_result(info: QueueInfo) -> None:
+            self._info, self._traits = info, rabbitmq_traits(connection.peer, info)
             self._check_support(connection, info, subscription, policy)
             link.counts = self._counted_by_broker and counts(connection.peer, info.kind)
             link.counts_crashes = self._counts_crashes(connection, info)
@@ -296,21 +317,19 @@ class AmqpSource(Source[bytes]):
 
         try:
             queue = self._address.queue(connection.peer) if connection.peer.is_rabbitmq else None
-            info = None if queue is None else await self._lookup_queue(connection, queue, subscription)
+            found = None if queue is None else await self._lookup_queue(connection, queue, subscription)
+            info = self._info = found or self._info
+            await self._find_traits(connection, info)
             self._check_support(connection, info, subscription, policy)
-            probe = (
-                QueueTypeProbe(connection, queue, on_result, add_context)
-                if info is None and queue is not None
-                else None
-            )
+            probe = QueueTypeProbe(connection, queue, on_result, add_context) if queue and found is None else None
             link = await self._attach_link(connection, info, lost, probe, subscription)
         except LinkRefused as error:
             raise add_context(error) from error
-        is_queue = isinstance(self._address, Queue) and probe is None
         if info is not None and policy is not READING_POLICY and (warning := overflow_warning(info, limit)):
             self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
         link.max_attempts = policy.max_attempts or math.inf
-        link.detaches_on_pause = is_queue if info is None else not info.auto_delete
+        link.limit = limit
+        link.detaches_on_pause = self._may_detach(connection, info)
         link.counts_crashes = self._counts_crashes(connection, info)
         if self._delays is DEFAULT_DELAYS:
             link.on_delayed_copy = partial(
@@ -322,6 +341,12 @@ class AmqpSource(Source[bytes]):
             yield link
         finally:
             await link.close(close_timeout)  # noqa: ASYNC102 -- shielded internally, with a deadline
+
+    def _may_detach(self, connection: AmqpConnection, info: QueueInfo | None) -> bool:
+        """Return `Link.detaches_on_pause`. Without copies, every probe of a breaker would release the same message."""
+        if self._traits.needs_consumer or (info is None and not isinstance(self._address, Queue)):
+            return False
+        return releases_freely(connection.peer, info) or not (self._copies.refusal or connection.has_alarm)
 
     def _counts_crashes(self, connection: AmqpConnection, info: QueueInfo | None) -> bool:
         """Return `Link.counts_crashes`. It needs exact counts, so it is limited to queues known to keep them."""
@@ -337,11 +362,27 @@ class AmqpSource(Source[bytes]):
         """The queue, topic or raw address."""
         return self._address
 
-    def review(self, info: QueueInfo | None, subscription: str, policy: Policy) -> None:
-        """Do the checks of `attach` without a link, and warn now about what a first delayed retry would."""
+    @property
+    def needs_consumer(self) -> bool:
+        """Whether the latest `review` found that the broker may delete the messages when there is no consumer."""
+        return self._traits.needs_consumer
+
+    async def review(self, info: QueueInfo | None, subscription: str, policy: Policy) -> None:
+        """Do the checks of `attach` without a link, and warn now about what a first delayed retry would.
+
+        Cancellation:
+            Has no side effects.
+        """
+        await self._find_traits(self._broker.connection, info)
         self._check_support(self._broker.connection, info, subscription, policy)
-        if self._delays is DEFAULT_DELAYS and not self.at_most_once:
+        if self._delays is DEFAULT_DELAYS and not (self.at_most_once or self._traits.no_copies):
             self._warn_once(subscription, f"subscription {subscription!r}: {COPIES_IN_MEMORY}")
+
+    async def _find_traits(self, connection: AmqpConnection, info: QueueInfo | None) -> None:
+        if not connection.peer.is_artemis or isinstance(self._address, Topic):
+            self._traits = rabbitmq_traits(connection.peer, info)
+        elif self._examined_on != connection.number and (found := await connection.artemis_queue(self.name)):
+            self._traits, self._examined_on = artemis_traits(*found), connection.number
 
     def copy_need(self, info: QueueInfo | None, policy: Policy) -> CopyNeed | None:
         """Return when this source publishes retry copies to itself, or None if it never does."""
@@ -357,31 +398,23 @@ class AmqpSource(Source[bytes]):
         return LinkRefused(f"subscription {subscription!r}: {self.name!r} on {self.broker.name}: {error}")
 
     async def _lookup_queue(self, connection: AmqpConnection, queue: str, subscription: str) -> QueueInfo | None:
-        """Look up the queue. Return None if that fails, in which case the link retries in the background.
-
-        `Native` delays need the result, so with them a failure raises `LinkBroken`. Later attaches then keep trying for
-        `LOOKUP_RETRY_TIMEOUT`, so that the supervisor's backoff does not delay recovery.
-        """
-        deadline = trio.current_time() + (LOOKUP_RETRY_TIMEOUT if self._lookup_failed else 0.0)
-        while True:
-            try:
-                info = await connection.queue(queue)
-            except LinkBroken as error:
-                reason = f"subscription {subscription!r}: cannot read the type of queue {queue!r} ({error})"
-                if not (isinstance(self._delays, Native) and delays_natively(connection.peer, "quorum")):
-                    self._warn_once(
-                        subscription,
-                        f"{reason}; the lookup is retried automatically, and until it succeeds, retries are counted by "
-                        "republishing the message",
-                    )
-                    return None
-                self._lookup_failed = True
-                if trio.current_time() >= deadline:
-                    raise LinkBroken(f"{reason}; delays=Native() cannot be used until the type is known") from error
-                await trio.sleep(LOOKUP_RETRY_INTERVAL)
-            else:
-                self._lookup_failed = False
-                return info
+        """Look up the queue. Return None if that fails, in which case the link retries in the background."""
+        try:
+            return await connection.queue(queue)
+        except LinkBroken as error:
+            if self._info is None:
+                counted = self._counted_by_broker and counts(connection.peer, None)
+                meanwhile = "a pause keeps the link attached"
+                if isinstance(self._delays, Native):
+                    meanwhile = "delayed retries wait in this process"
+                elif not counted:
+                    meanwhile = "retries are counted by republishing the message"
+                self._warn_once(
+                    subscription,
+                    f"subscription {subscription!r}: cannot read the type of queue {queue!r} ({error}); the lookup is "
+                    f"retried automatically, and until it succeeds, {meanwhile}",
+                )
+            return None
 
     def _check_support(
         self, connection: AmqpConnection, info: QueueInfo | None, subscription: str, policy: Policy
@@ -390,7 +423,8 @@ class AmqpSource(Source[bytes]):
         kind = None if info is None else info.kind
         if kind == "stream":
             raise LinkRefused(STREAM_UNSUPPORTED)
-        if isinstance(self._delays, Native) and not delays_natively(connection.peer, kind):
+        presumed = "quorum" if info is None and self._address.queue(connection.peer) else kind
+        if isinstance(self._delays, Native) and not delays_natively(connection.peer, presumed):
             actual = connection.peer.name if kind is None else f"a {kind} queue on {connection.peer.name}"
             raise LinkRefused(
                 f"delays=Native() requires a quorum queue on RabbitMQ 4.3 or newer, not {actual}; use Hold(…) or "
@@ -416,6 +450,7 @@ class AmqpSource(Source[bytes]):
             if warning is not None:  # logged on every attach, because the queue may have been redeclared
                 log.warning("subscription %r: %s", subscription, warning, extra=log_fields(subscription))
         if not self.at_most_once:
+            self._warn_of_keeping(info, subscription)
             counted = self._counted_by_broker and counts(connection.peer, kind)
             counts_with_copies = policy.max_attempts is not None and not counted
             for warning in startup_warnings(
@@ -429,6 +464,16 @@ class AmqpSource(Source[bytes]):
             if is_broker_j(connection.peer):
                 for warning in broker_j_warnings(policy, self._delays if retries(policy) else None):
                     self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
+
+    def _warn_of_keeping(self, info: QueueInfo | None, subscription: str) -> None:
+        why = self._traits.no_native if isinstance(self._delays, Native) and info else self._traits.no_copies
+        if why is not None and not isinstance(self._delays, Hold):
+            self._warn_once(
+                subscription,
+                f"subscription {subscription!r}: queue {self.name!r} cannot have {type(self._delays).__name__} delays, "
+                f"because {why}. Delayed retries wait unsettled in this process instead, for at most 10 minutes; "
+                "change the queue, or pass delays=Hold(…)",
+            )
 
     def _warn_once(self, subscription: str, warning: str) -> None:
         """Log a warning once per source instead of on every attach."""
@@ -459,6 +504,7 @@ class AmqpSource(Source[bytes]):
                     at_most_once=self.at_most_once,
                     supports_echo=connection.peer.is_rabbitmq or connection.peer.is_embedded,
                     lost=lost,
+                    kept=KeptMessages(receiver, self._copies),
                     probe=probe,
                     may_lock=connection.peer.may_lock,
                     connection=connection,

@@ -1,6 +1,5 @@
 """The queues of jobs on each broker, and what `trio-settlement create` makes there."""
 
-import json
 import uuid
 
 import proton
@@ -10,11 +9,10 @@ import trio
 from actors import Subscription, connected, open_runtime
 from actors.admin import check, depth
 from links.amqp import AmqpBroker, Topic
-from links.amqp.artemis import artemis_management
 from links.errors import LinkRefused, PublishNotAccepted
 from settlement import Ack, Copies, DeadLetter, Drop, Hold, Policy, Retry, RetryAfter
 from tests.servers import activemq, broker_j, shared
-from tests.support.amqp_fixtures import WAIT_TIMEOUT, Handler, raw_of, take
+from tests.support.amqp_fixtures import WAIT_TIMEOUT, Handler, declare, raw_of, take
 from tests.support.availability import skip_if_unavailable
 from tests.support.job_queues import create, job
 from tests.support.rabbitmq_fixtures import rabbit_of, shapes, version_marks
@@ -51,18 +49,6 @@ def url(server, name):
 @pytest.fixture
 def broker(url):
     return AmqpBroker(url)
-
-
-async def declare(broker, name, settings):
-    """Create a queue as an operator would, with the broker's own settings."""
-    async with connected(broker):
-        if broker.connection.peer.is_rabbitmq:
-            async with broker.management() as client:
-                await client.declare(name, kind=settings.get("x-queue-type", "quorum"), arguments=settings)
-        else:
-            async with artemis_management(broker.connection) as client:
-                queue = {"name": name, "routing-type": "ANYCAST", **settings}
-                await client.call("broker", "createQueue", json.dumps(queue))
 
 
 @pytest.mark.parametrize(
@@ -173,15 +159,6 @@ async def test_a_missing_queue_ends_the_start_up_and_is_not_created(broker, name
         with pytest.raises(LinkRefused, match=f"'{name}{missing}'.*trio-settlement create"):
             async with open_runtime(subscription):
                 pass
-
-
-@on("artemis")
-@pytest.mark.parametrize(("suffix", "option"), [("", r"source=broker.queue\("), (".dead", "dead_letter=")])
-async def test_a_job_is_refused_if_artemis_would_discard_its_messages(broker, name, suffix, option):
-    await declare(broker, f"{name}{suffix}", {"address": f"{name}-address"})
-    with pytest.raises(LinkRefused, match=f"would discard .*; pass {option}'{name}-address::{name}{suffix}'"):
-        async with open_runtime(job(broker, name, Handler())[0]):
-            pass
 
 
 @on("artemis")

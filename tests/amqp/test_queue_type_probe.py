@@ -17,7 +17,7 @@ from links.amqp import AmqpBroker, EmbeddedBroker
 from links.amqp.connection import AmqpConnection
 from links.amqp.rabbitmq import QueueInfo
 from links.errors import LinkBroken, LinkRefused
-from settlement import Copies, Delivery, FailFast, Native, Policy, Retry
+from settlement import Copies, Delivery, FailFast, Native, Policy, Retry, RetryAfter
 from settlement.delays import Hold
 from tests.support.amqp_fixtures import Handler, until
 from tests.support.rabbitmq_fixtures import Rabbit, shapes
@@ -70,44 +70,25 @@ async def handler(_: Delivery[bytes]) -> None:
     await trio.lowlevel.checkpoint()
 
 
-async def test_native_delays_attach_soon_after_management_recovers(
-    autojump_clock: trio.testing.MockClock, manage: FakeManagement
+@pytest.mark.parametrize("known", [False, True])
+async def test_native_delays_need_no_lookup(
+    autojump_clock: trio.testing.MockClock, manage: FakeManagement, *, known: bool
 ) -> None:
-    """Start-up waits through a broker alarm of several minutes instead of failing."""
+    """The broker is asked for the delay only if an earlier lookup has shown that to be safe."""
     embedded, broker = rabbitmq()
-    recovered_at = 0.0
-
-    async def recover() -> None:
-        nonlocal recovered_at
-        await trio.sleep(200.0)
-        manage.response, recovered_at = kind("quorum"), trio.current_time()
-
-    async with embedded.running(), trio.open_nursery() as nursery:
-        nursery.start_soon(recover)
-        async with open_runtime(Subscription(broker.queue("orders", delays=Native()), handler)):
-            assert 0.0 < recovered_at <= trio.current_time() <= recovered_at + 16.0
-
-
-async def test_native_delays_report_a_failed_lookup_as_degraded(
-    autojump_clock: trio.testing.MockClock, manage: FakeManagement, caplog: pytest.LogCaptureFixture
-) -> None:
-    """A link that reconnects during a broker alarm waits for the queue type instead of being refused."""
-    embedded, broker = rabbitmq()
-    manage.response = kind("quorum")
+    manage.response = kind("quorum") if known else None
+    recorder = Handler({b"m": [RetryAfter(1)]})
     async with (
         embedded.running(),
-        open_runtime(Subscription(broker.queue("orders", delays=Native()), handler)) as runtime,
+        open_runtime(Subscription(broker.queue("orders", delays=Native()), recorder)) as runtime,
     ):
         manage.response = None
         embedded.peers[0].abort("cut")
         await trio.sleep(15.0)
-        (reason,) = runtime.statistics()["orders"].degraded
-        assert "cannot read the type of queue 'orders'" in reason
-        assert not runtime.statistics()["orders"].attached
-        manage.response = kind("quorum")
-        await trio.sleep(16.0)
+        embedded.publish("/queues/orders", b"\x00\x53\x70\x45\x00\x53\x75\xa0\x01m")
+        await recorder.has(b"m", b"m")
         assert runtime.statistics()["orders"].degraded == ()
-        assert runtime.statistics()["orders"].attached
+    assert [(each.attempt, each.redelivery_count) for each in recorder.deliveries] == [(1, 0), (2, int(known))]
 
 
 @pytest.mark.parametrize(("version", "response"), [("4.0.5", None), ("4.3.6", kind("classic"))])
@@ -127,7 +108,7 @@ async def test_link_switches_to_the_broker_count_once_the_type_is_known(
     autojump_clock: trio.testing.MockClock, manage: FakeManagement
 ) -> None:
     """A retry before the lookup succeeds publishes a copy, and a later one uses *modified*."""
-    embedded, broker = rabbitmq()
+    embedded, broker = rabbitmq("4.2.5")
     counted, copied = b"\x00\x53\x70\x45\x00\x53\x75\xa0\x01b", b"\x00\x53\x70\x45\x00\x53\x75\xa0\x01a"
     recorder = Handler({b"a": [Retry()], b"b": [Retry()]})
     async with (
@@ -190,7 +171,7 @@ async def test_stream_is_detected_by_its_messages_if_the_lookup_fails(
 async def test_repeated_lookup_failures_log_one_warning(
     autojump_clock: trio.testing.MockClock, manage: FakeManagement, caplog: pytest.LogCaptureFixture
 ) -> None:
-    embedded, broker = rabbitmq()
+    embedded, broker = rabbitmq("4.2.5")
     async with (
         embedded.running(),
         open_runtime(Subscription(broker.queue("orders"), handler, policy=Policy(on_undecodable=FailFast()))),

@@ -74,6 +74,17 @@ async def test_an_ack_is_recorded_only_within_the_lock(
     assert (runtime.ledger(name).acked, runtime.ledger(name).unknown) == (acked, unknown)
 
 
+async def test_health_shows_locks_that_keep_expiring(backend: Embedded, clock: Clock) -> None:
+    name, broker = await backend.queue(), backend.broker()
+    async with open_runtime(Subscription(broker.queue(name), Handler())) as runtime:
+        for until, status, problems in ((0, "unknown", 1), (2**50, "acked", 0)):
+            for _ in range(3):
+                lock = Metadata(annotations={"x-opt-locked-until": until})
+                await broker.publisher(name).publish(b"m", metadata=lock)
+            await runtime.wait_for(name, within=60, **{status: 3})
+            assert sum("losing their locks" in str(each) for each in runtime.health().problems) == problems
+
+
 async def test_a_delay_after_the_lock_requeues_the_original(backend: Embedded, clock: Clock) -> None:
     name, broker, handler = await backend.queue(), backend.broker(), Handler({b"m": [RetryAfter(1)]})
     async with open_runtime(Subscription(broker.queue(name), handler)) as runtime:

@@ -6,6 +6,7 @@ bytecode and run on conda-forge's Erlang.
 
 import os
 import signal
+import subprocess
 from base64 import b64encode
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -78,6 +79,7 @@ class Server:
         }
         self._environment = environment | {f"RABBITMQ_{name}": str(value) for name, value in settings.items()}
         self._command = [*run_as("KILL"), home / "sbin" / "rabbitmq-server"]
+        self._control = [*run_as("KILL"), home / "sbin" / "rabbitmqctl"]
 
     def start(self):
         """Start the node and wait until AMQP and the management API answer."""
@@ -93,6 +95,11 @@ class Server:
         process, self._process = self._process, None
         if process is not None:
             processes.stop(process, signal.SIGKILL if crash else signal.SIGTERM)
+
+    def set_alarm(self, *, on):
+        """Raise or clear a disk alarm, by changing how much free space the node requires."""
+        command = [*self._control, "set_disk_free_limit", "1000000GB" if on else "50MB"]
+        subprocess.run(command, env=self._environment, cwd=self._folder, check=True, capture_output=True, timeout=120)
 
     @property
     def process(self):

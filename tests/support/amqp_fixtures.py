@@ -12,6 +12,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
@@ -24,9 +25,10 @@ import trio
 from trio.abc import Clock
 from trio.testing import MockClock
 
-from actors import Runtime, Subscription, open_runtime
+from actors import Runtime, Subscription, connected, open_runtime
 from links.abc import Received
 from links.amqp.addresses import Queue
+from links.amqp.artemis import artemis_management
 from links.amqp.broker import AmqpBroker
 from links.amqp.embedded.broker import EmbeddedBroker, QueuePolicy
 from links.amqp.engine.events import State
@@ -228,6 +230,18 @@ async def take(broker: AmqpBroker, name: str, count: int) -> list[Delivery[bytes
             while len(found) < count:
                 found += [each.delivery for each in await link.receive(count - len(found))]
     return found
+
+
+async def declare(broker: AmqpBroker, name: str, settings: Mapping[str, Any]) -> None:
+    """Create a queue as an operator would, with the broker's own settings."""
+    async with connected(broker):
+        if broker.connection.peer.is_rabbitmq:
+            async with broker.management() as client:
+                await client.declare(name, kind=settings.get("x-queue-type", "quorum"), arguments=settings)
+        else:
+            async with artemis_management(broker.connection) as artemis:
+                queue = {"name": name, "routing-type": "ANYCAST", **settings}
+                await artemis.call("broker", "createQueue", json.dumps(queue))
 
 
 def raw_of(delivery: Delivery[Any]) -> bytes:

@@ -19,6 +19,7 @@ from __future__ import annotations
 import struct
 import uuid
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 
 from links.amqp.engine.binding import ffi, lib, put_condition, put_map
 from links.amqp.engine.configure import configure
@@ -38,7 +39,7 @@ from links.amqp.engine.handles import Arrival, LinkHandle, SessionHandle
 from links.amqp.engine.limits import check_links, check_sessions, record_link_limits
 from links.amqp.engine.settings import Settings
 from links.amqp.engine.states import put_terminus
-from links.amqp.wire.frames import Frame, FramePicker
+from links.amqp.wire.frames import ATTACH, Frame, FramePicker, incoming_window
 
 __all__ = ["Engine"]
 
@@ -56,6 +57,8 @@ class Engine:
         self.accepting = accepting
         self.frames_received = 0
         """The number of frames received."""
+        self.window_closed = False
+        """Whether the peer's latest begin or flow frame, in whichever session, allowed no transfers."""
         self._names = self._numbers = 0
         self._flow_echo = FlowEcho(self._pull)
         self._picker = FramePicker()
@@ -120,6 +123,9 @@ class Engine:
         if not self.accepting:
             frames = self._picker.feed(bytes(data))
             reader.events += self._flow_echo.confirmations(frames)
+            if frames and (latest := [frame for frame in frames if frame.code != ATTACH]):
+                with suppress(ValueError, IndexError):  # proton reports the malformed frame
+                    self.window_closed = not incoming_window(latest[-1])
         if reader.begun:
             record_link_limits(reader.begun, frames)
         if lib.pn_transport_capacity(transport) < 0:

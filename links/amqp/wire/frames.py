@@ -26,6 +26,7 @@ __all__ = [
     "drains",
     "fields_of",
     "flow_frame",
+    "incoming_window",
     "link_state",
     "packed",
     "reaches",
@@ -196,6 +197,11 @@ def link_state(frame: Frame) -> LinkState | None:
     limit = (_number(fields[_DELIVERY_COUNT]) + _number(fields[_CREDIT])) & _SERIAL
     drain = len(fields) > _DRAIN and fields[_DRAIN] in (_TRUE, _LONG_TRUE)
     return LinkState(_number(fields[_HANDLE]), limit, drain)
+
+
+def incoming_window(frame: Frame) -> int:
+    """Return how many more transfers the sender of a begin or flow frame will take in its session."""
+    return _number(fields_of(frame)[2 if frame.code == BEGIN else 1])
 
 
 def reaches(limit: int, required: int) -> bool:

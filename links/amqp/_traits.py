@@ -1,0 +1,54 @@
+"""What the settings of a queue forbid its consumer to do, because the broker would lose or block messages."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import attrs
+
+from links.amqp.artemis import ArtemisQueue
+from links.amqp.capacity import drops_head, drops_when_full
+from links.amqp.rabbitmq import Peer, QueueInfo
+
+__all__ = ["Traits", "artemis_traits", "rabbitmq_traits"]
+
+
+@attrs.frozen
+class Traits:
+    """The restrictions of one queue. The default has none.
+
+    Attributes:
+        no_native: Why the broker must not be asked to delay a message, if it must not.
+        no_copies: Why no retry copy may be published, if none may.
+        needs_consumer: Whether the broker deletes the queue or its messages when it has no consumer.
+    """
+
+    no_native: str | None = None
+    no_copies: str | None = None
+    needs_consumer: bool = False
+
+
+def rabbitmq_traits(peer: Peer, info: QueueInfo | None) -> Traits:
+    """Return the traits of a RabbitMQ queue, or the worst if it is unknown. Other brokers' queues have none."""
+    if not peer.is_rabbitmq:
+        return Traits()
+    if info is None:
+        return Traits(no_native="its settings are not known yet", needs_consumer=True)
+    # Delayed messages count towards the limit, but only ready ones can be dropped, and RabbitMQ 4.3 tries for ever.
+    freezes = "it has a length limit without x-overflow reject-publish, at which delayed messages can freeze RabbitMQ"
+    return Traits(
+        no_native=freezes if drops_head(info) else None,
+        needs_consumer=info.auto_delete or "x-expires" in info.arguments,
+    )
+
+
+def artemis_traits(queue: ArtemisQueue, settings: Mapping[str, Any]) -> Traits:
+    """Return the traits of an Artemis queue, given the settings of its address."""
+    no_copies = None
+    if queue.last_value:
+        no_copies = "it is a last-value queue, in which a retry copy would replace a newer message"
+    elif queue.ring_size >= 0 or drops_when_full(settings):
+        no_copies = "it discards messages when it is full, which a retry copy could cause"
+    deleted_with_messages = queue.auto_delete and settings.get("autoDeleteQueuesMessageCount", 0) != 0
+    return Traits(no_copies=no_copies, needs_consumer=queue.purged or deleted_with_messages)
