@@ -23,7 +23,7 @@ from links.amqp.engine.events import FAILED, RELEASED
 from links.amqp.engine.handles import Arrival
 from links.amqp.engine.receiver import Receiver
 from links.amqp.publisher import AmqpPublisher
-from links.errors import PublishNotAccepted
+from links.errors import LinkError, LinkRefused, PublishNotAccepted
 from settlement.amqp import Kept
 from settlement.delivery import OutgoingMessage
 
@@ -55,13 +55,19 @@ class CopyPublisher(AmqpPublisher):
         return self.refusal if self.refusal and trio.current_time() < self._refused_at + _RECENT else None
 
     async def send(self, message: OutgoingMessage) -> None:
-        """See `AmqpPublisher.send`. Cancellation: the message may or may not be published."""
+        """Like `AmqpPublisher.send`, but raise `LinkRefused` without a link, which consuming would not cure.
+
+        Cancellation:
+            The message may or may not be published.
+        """
         await self._broker.until_up()
         try:
             if self._broker.connection.has_alarm:
                 raise PublishNotAccepted(f"{self.name!r} on {self.broker.name}: {ALARM}; the message was not sent")
             await super().send(attrs.evolve(message, durable=True) if self._durable else message)
         except PublishNotAccepted as error:
+            if isinstance(error.__cause__, LinkError):
+                raise LinkRefused(str(error)) from error
             self.refusal, self._refused_at = str(error), trio.current_time()
             raise
         self.refusal = None

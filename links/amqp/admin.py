@@ -87,7 +87,8 @@ class AmqpAdmin(QueueAdmin):
         Return False for a queue that detaching a receiver would delete or purge.
         """
         info, broker = await self._info(), self._broker
-        await self._source.review(info, subscription, policy)
+        traits = await self._source._find_traits(broker.connection, info)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        self._source.review(info, subscription, policy)
         if broker.durable is None and not isinstance(self._source, JobSource):  # a job's messages are durable
             await broker.durability_check.check(broker.connection, self._source.address)
         need = self._source.copy_need(info, policy)
@@ -95,7 +96,7 @@ class AmqpAdmin(QueueAdmin):
         if refusals := [LinkRefused(each) for each in problems if each]:
             raise ExceptionGroup(f"subscription {subscription!r} cannot publish", refusals)
         if broker.connection.peer.is_artemis:
-            return not self._source.needs_consumer
+            return not traits.needs_consumer
         return info is None or not info.auto_delete
 
     async def check_uncounted(self, subscription: str) -> None:

@@ -8,11 +8,12 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 import attrs
 import trio
 
+from links.amqp.engine.client_connection import ClientConnection
 from links.amqp.engine.events import State, Terminus
 from links.amqp.engine.session import Session
 from links.amqp.management import REQUEST_TIMEOUT
@@ -22,13 +23,18 @@ from links.amqp.wire.sections import APPLICATION_PROPERTIES, PROPERTIES, VALUE, 
 from links.amqp.wire.typed import encode_value
 from links.errors import LinkBroken, LinkRefused
 
-if TYPE_CHECKING:
-    from links.amqp.connection import AmqpConnection
-
 __all__ = ["ArtemisManagement", "ArtemisQueue", "artemis_management"]
 
 _ADDRESS: Final = "activemq.management"
 _FIGURES: Final = ("messageCount", "deliveringCount", "scheduledCount", "messagesAdded", "consumerCount", "ringSize")
+
+
+class _Connection(Protocol):
+    """The part of an `AmqpConnection` that requests need."""
+
+    client: ClientConnection
+
+    def link_name(self, role: str) -> str: ...
 
 
 @attrs.frozen
@@ -63,7 +69,7 @@ class ArtemisQueue:
 
 
 @asynccontextmanager
-async def artemis_management(connection: AmqpConnection) -> AsyncGenerator[ArtemisManagement, None]:
+async def artemis_management(connection: _Connection) -> AsyncGenerator[ArtemisManagement, None]:
     """Open a client on a session of its own, for a few requests.
 
     Raises:
@@ -88,7 +94,7 @@ async def artemis_management(connection: AmqpConnection) -> AsyncGenerator[Artem
 class ArtemisManagement:
     """A client that sends one request at a time. After a cancelled request it must not be used again."""
 
-    def __init__(self, connection: AmqpConnection, session: Session) -> None:
+    def __init__(self, connection: _Connection, session: Session) -> None:
         client, name = connection.client, connection.link_name
         self._receiver = client.attach_receiver(session, Terminus(dynamic=True), name=name("receiver"), presettled=True)
         # If the management address has another name, a topic keeps the broker from creating a queue of this one.

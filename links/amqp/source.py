@@ -362,27 +362,19 @@ class AmqpSource(Source[bytes]):
         """The queue, topic or raw address."""
         return self._address
 
-    @property
-    def needs_consumer(self) -> bool:
-        """Whether the latest `review` found that the broker may delete the messages when there is no consumer."""
-        return self._traits.needs_consumer
-
-    async def review(self, info: QueueInfo | None, subscription: str, policy: Policy) -> None:
-        """Do the checks of `attach` without a link, and warn now about what a first delayed retry would.
-
-        Cancellation:
-            Has no side effects.
-        """
-        await self._find_traits(self._broker.connection, info)
+    def review(self, info: QueueInfo | None, subscription: str, policy: Policy) -> None:
+        """Do the checks of `attach` without a link, and warn now about what a first delayed retry would."""
         self._check_support(self._broker.connection, info, subscription, policy)
         if self._delays is DEFAULT_DELAYS and not (self.at_most_once or self._traits.no_copies):
             self._warn_once(subscription, f"subscription {subscription!r}: {COPIES_IN_MEMORY}")
 
-    async def _find_traits(self, connection: AmqpConnection, info: QueueInfo | None) -> None:
+    async def _find_traits(self, connection: AmqpConnection, info: QueueInfo | None) -> Traits:
+        """Update and return the queue's traits. Artemis is asked once per connection. Cancellation: no effect."""
         if not connection.peer.is_artemis or isinstance(self._address, Topic):
             self._traits = rabbitmq_traits(connection.peer, info)
         elif self._examined_on != connection.number and (found := await connection.artemis_queue(self.name)):
             self._traits, self._examined_on = artemis_traits(*found), connection.number
+        return self._traits
 
     def copy_need(self, info: QueueInfo | None, policy: Policy) -> CopyNeed | None:
         """Return when this source publishes retry copies to itself, or None if it never does."""

@@ -43,6 +43,7 @@ from actors.session.in_flight import InFlight
 from actors.session.link_actor import LinkActor
 from actors.state import Cause
 from links.abc import Received
+from settlement.amqp import Kept
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import Ended, FinalStatus, Ledger, Took
 from settlement.outcomes import Outcome
@@ -286,7 +287,10 @@ class History(ABC):
         right = (plan.line, plan.verb) == (expected.status, expected.verb)
         right &= steps == [Wait] * expected.waits + [Publish] * bool(expected.before or expected.after)
         right &= bool(plan.after) == bool(expected.after)
-        right &= plan.instead == (rules.back if plan.before else None)
+        if expected.before == "copy" and isinstance(plan.instead, Kept):  # which a drain turns into `rules.back`
+            right &= plan.instead.counted
+        else:
+            right &= plan.instead == (rules.back if plan.before else None)
         self.check(right, f"{plan} for {record}")
         retried = rules.max_attempts is not None and plan.line in (FinalStatus.RETRIED, FinalStatus.DELAYED)
         self.check(
