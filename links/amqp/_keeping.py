@@ -9,6 +9,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import count
 from typing import Final, NoReturn
 
@@ -33,12 +34,14 @@ MAX_KEPT: Final = 1000
 """How many messages a link keeps beyond its credit. Each further one takes the place of a new delivery."""
 _RECENT: Final = 60.0
 """Seconds for which a refusal says something about the next copy. A waiting copy is tried more often than that."""
+_CREDIT_WAIT: Final = 2.0
+"""Seconds for which a copy waits for credit on ActiveMQ."""
 _QUIET: Final = 5.0
 """Seconds without a kept message after which health stops reporting them."""
 
 
 class CopyPublisher(AmqpPublisher):
-    """Publishes a source's retry copies. During a RabbitMQ alarm it refuses them, instead of waiting for its end."""
+    """Publishes a source's retry copies. While the broker blocks publishers it refuses them, instead of waiting."""
 
     def __init__(self, broker: BaseBroker, address: Address, *, annotation: str | None, durable: bool) -> None:
         super().__init__(broker, address, annotation=annotation)
@@ -62,8 +65,7 @@ class CopyPublisher(AmqpPublisher):
         """
         await self._broker.until_up()
         try:
-            if self._broker.connection.has_alarm:
-                raise PublishNotAccepted(f"{self.name!r} on {self.broker.name}: {ALARM}; the message was not sent")
+            await self._refuse_if_blocked()
             await super().send(attrs.evolve(message, durable=True) if self._durable else message)
         except PublishNotAccepted as error:
             if isinstance(error.__cause__, LinkError):
@@ -71,6 +73,19 @@ class CopyPublisher(AmqpPublisher):
             self.refusal, self._refused_at = str(error), trio.current_time()
             raise
         self.refusal = None
+
+    async def _refuse_if_blocked(self) -> None:
+        """ActiveMQ gives a full address no credit, and the originals that wait for their copies help to fill it."""
+        connection = self._broker.connection
+        reason = ALARM if connection.has_alarm else None
+        if connection.peer.is_activemq:
+            with suppress(LinkError):  # which sending reports
+                sender = await connection.sender(self.address)
+                with trio.move_on_after(0 if self.refusal else _CREDIT_WAIT) as scope:
+                    await sender.until_credit()
+                reason = "the broker gives no credit, as when the address is full" if scope.cancelled_caught else None
+        if reason is not None:
+            raise PublishNotAccepted(f"{self.name!r} on {self.broker.name}: {reason}; the message was not sent")
 
 
 class KeptMessages:

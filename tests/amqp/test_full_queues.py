@@ -1,5 +1,6 @@
 """A consumer empties its queue without publishing to it, and respects the settings by which a queue loses messages."""
 
+import json
 import uuid
 from contextlib import suppress
 
@@ -8,6 +9,7 @@ import trio
 
 from actors import Subscription, connected, open_runtime
 from links.amqp import AmqpBroker
+from links.amqp.artemis import artemis_management
 from links.errors import PublishNotAccepted
 from settlement import Breaker, Copies, DeadLetter, Hold, Native, Policy, Retry, RetryAfter, Scheduled
 from tests.servers import rabbitmq, shared
@@ -184,6 +186,20 @@ async def test_artemis_gets_no_copy_that_could_displace_another_message(artemis,
         await runtime.wait_for(name, acked=3, dead_lettered=1, within=WAIT_TIMEOUT)
     assert attempts(handler) == expected
     assert not [each for each in handler.deliveries if artemis.retry_header in each.headers]
+
+
+@pytest.mark.parametrize("policy", ["FAIL", pytest.param("BLOCK", marks=pytest.mark.long)])
+async def test_retries_need_no_room_in_an_artemis_address(artemis, policy):
+    """The one message fills the address, also while it is in flight."""
+    name, handler = uuid.uuid4().hex, Handler({b"m": [RetryAfter(0.01), FREE]})
+    async with connected(producer := AmqpBroker(shared.addresses("artemis")[0], durable=True)):
+        async with artemis_management(producer.connection) as client:
+            settings = {"maxSizeMessages": 1, "addressFullMessagePolicy": policy}
+            await client.call("broker", "addAddressSettings", name, json.dumps(settings))
+        await producer.publisher(name).publish(b"m")
+    async with open_runtime(Subscription(artemis.queue(name, delays=SCHEDULED), handler)) as runtime:
+        await runtime.wait_for(name, acked=1, within=WAIT_TIMEOUT)
+    assert attempts(handler) == {b"m": [1, 2, 2]}
 
 
 async def test_every_sender_reaches_an_artemis_queue_that_is_named_unlike_its_address(artemis):

@@ -104,7 +104,7 @@ class Sender(LinkEnd):
         return pending.sent
 
     async def until_credit(self) -> None:
-        """Wait until `send_nowait` can succeed. Only one task may wait at a time.
+        """Wait until `send_nowait` can succeed. If several tasks wait, the first may use up the credit.
 
         Cancellation:
             Has no side effects.
