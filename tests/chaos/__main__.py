@@ -52,7 +52,9 @@ def parse_arguments():
 
     if arguments.soak is not None and (arguments.faults or not 0 < arguments.soak <= 600):
         parser.error("--soak takes 1 to 600 seconds, and excludes --faults")
-    arguments.faults = choose(arguments.faults, FAULTS)
+    arguments.faults = choose(
+        arguments.faults, {n: each for n, each in FAULTS.items() if arguments.server in each.servers}
+    )
     arguments.configurations = choose(arguments.configurations, of_server(arguments.server))
     return arguments
 

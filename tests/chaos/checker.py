@@ -23,6 +23,8 @@ SETTLING = 1.0
 """The seconds after a handler's return in which its settlement may still be on its way."""
 CLOCK_ERROR = 0.05
 """How much a server's clock and its rounding may shorten a delay."""
+BACKLOG_WAIT = 18.0
+"""The seconds within which slow handlers must get to another message while the broker refuses publishes."""
 RESUMING = 3.0
 """The seconds after a breaker's wait in which its link must attach, and a delivery must arrive and succeed."""
 
@@ -164,7 +166,8 @@ class Case:
         calls = self.calls(publish)
         if self.configuration.delays != "Copies" or not calls or calls[-1].outcome != "RetryAfter":
             return False
-        return self.exited(calls[-1].process, calls[-1].end, calls[-1].end + DELAY + SETTLING)
+        published = max(calls[-1].end + DELAY, self.episode.refused[1]) + SETTLING
+        return self.exited(calls[-1].process, calls[-1].end, published)
 
     def exited(self, process, start, end):
         return any(each.process == process and start <= each.time <= end for each in self.history.exits)
@@ -231,6 +234,18 @@ def progress_or_a_reason(case):
         if start < end and (gap := max(later - earlier for earlier, later in pairwise(times))) > limit:
             reason = f"A message waited for more than {limit:.0f} s while no handler started and health was clean."
             yield Miss("progress", reason, f"{publish.message}, {gap:.0f} s")
+
+
+def consuming_needs_no_publishing(case):
+    """A reason in health is not enough here, because only consuming ends a full queue or an alarm."""
+    start, end = case.episode.refused
+    first_calls = [(min((call.start for call in case.calls(e)), default=math.inf), e) for e in case.confirmed]
+    for earlier, later in pairwise(sorted([start, end, *(time for time, _ in first_calls if start < time < end)])):
+        for time, publish in first_calls:
+            if time >= later > max(earlier, publish.end) + BACKLOG_WAIT:
+                yield Miss(
+                    "progress", "No new message was handled while the broker refused publishes.", publish.message
+                )
 
 
 def processes_end_properly(case):
@@ -479,6 +494,7 @@ RULES = (
     nothing_lost,
     recovery,
     progress_or_a_reason,
+    consuming_needs_no_publishing,
     processes_end_properly,
     attempts_are_for_failures,
     free_returns_use_no_attempt,

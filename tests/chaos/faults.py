@@ -9,10 +9,10 @@ from functools import partial
 
 import attrs
 
-from tests.chaos.checker import NOTICE, SETTLING
-from tests.chaos.configurations import LEASE
+from tests.chaos.checker import BACKLOG_WAIT, NOTICE, SETTLING
+from tests.chaos.configurations import AMQP, LEASE, SERVERS
 from tests.chaos.lab import EVERYONE, START_TIMEOUT, WORKERS
-from tests.chaos.messages import MIX, PLAIN, POISON, RETRY
+from tests.chaos.messages import MIX, PLAIN, POISON, RETRY, THROTTLED
 from tests.chaos.network import Proxy
 
 A = ("a",)
@@ -35,6 +35,8 @@ class Fault:
     """Fields of the fault's `Episode`, which tell the checker what may follow from it."""
     gentle: bool = False
     """Whether it must spare even a message on its last attempt. Some are then brought there first."""
+    servers: tuple = SERVERS
+    """The servers for which it has a meaning."""
 
 
 def nothing(lab):
@@ -51,6 +53,12 @@ def _replace(lab):
     lab.network.apply(A, Proxy.cut)
     lab.network.apply(A, Proxy.heal)
     lab.start("a")
+
+
+def _restart(lab, role):
+    lab.drain(role)
+    lab.start(role)
+    lab.wait(START_TIMEOUT, lab.have_started)
 
 
 def _let_die(lab, event, *, release):
@@ -124,9 +132,7 @@ def rolling_update(lab):
     lab.hold("running", PLAIN)  # these handlers outlast the grace period
     lab.inject()
     for role in WORKERS:
-        lab.drain(role)
-        lab.start(role)
-        lab.wait(START_TIMEOUT, lab.have_started)
+        _restart(lab, role)
 
 
 def lose_machine(lab):
@@ -219,6 +225,31 @@ def slow_commits(lab):
         lab.wait(0.2)
 
 
+def refuse_publishes(how, lab):
+    """Restart both workers in front of a backlog, which they must consume although they cannot publish to its queue.
+
+    Their successors are slow and have little credit, so that a queue stays full and a few stuck deliveries stop them.
+    """
+    switch = getattr(lab.backend, how)
+    lab.publish("use", kinds=[PLAIN, PLAIN, RETRY, THROTTLED, THROTTLED, POISON])
+    for role in WORKERS:
+        lab.children[role].tell("pause")
+    lab.wait(3)
+    lab.inject()
+    switch(on=True)
+    lab.set_crowded(on=True)
+    _replace(lab)
+    _restart(lab, "b")
+    started = time.monotonic()
+    lab.wait(2 * BACKLOG_WAIT + 4)
+    lab.episode.refused = started, time.monotonic()
+    switch(on=False)
+    lab.set_crowded(on=False)
+    lab.publish("use", kinds=MIX)
+    for role in WORKERS:
+        _restart(lab, role)
+
+
 # --- the handlers' downstream service
 
 
@@ -231,15 +262,13 @@ def service_down_with_restarts(lab):
     """Kill one worker and drain the other while their breakers are open. Their successors know of no outage."""
     _under_held_handlers(lab, partial(lab.set_service, down=True), SHORT / 2)
     _replace(lab)
-    lab.drain("b")
-    lab.start("b")
-    lab.wait(START_TIMEOUT, lab.have_started)
+    _restart(lab, "b")
     lab.wait(SHORT / 2)
     lab.set_service(down=False)
 
 
-def _fault(name, apply, needs="", *, gentle=False, **effects):
-    return name, Fault(name, apply, needs, effects, gentle)
+def _fault(name, apply, needs="", *, gentle=False, servers=SERVERS, **effects):
+    return name, Fault(name, apply, needs, effects, gentle, servers)
 
 
 FAULTS = dict(
@@ -268,6 +297,8 @@ FAULTS = dict(
         _fault("server-restart", restart_server, "restart", interrupts=WORKERS),
         _fault("read-only", read_only, "read-only", interrupts=WORKERS),
         _fault("full-disk", full_disk, "disk", interrupts=WORKERS),
+        _fault("full-queue", partial(refuse_publishes, "limit_queues"), servers=AMQP, interrupts=WORKERS),
+        _fault("alarm", partial(refuse_publishes, "set_alarm"), servers=("rabbitmq",), interrupts=WORKERS),
         _fault("slow-commits", slow_commits, "slow commits", gentle=True),
         _fault("service-down", service_down, gentle=True, service_down=True),
         _fault("service-down-restarts", service_down_with_restarts, interrupts=WORKERS, service_down=True),

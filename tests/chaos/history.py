@@ -99,6 +99,8 @@ class Episode:
     server_down: bool = False
     service_down: bool = False
     """Whether the handlers' downstream service is down between `injected` and `healed`."""
+    refused: tuple = (0.0, 0.0)
+    """From when until when both workers were running while the broker refused or blocked publishes."""
     invisible: bool = False
     """Whether no surviving process can see the fault."""
     held: set = attrs.field(factory=set)

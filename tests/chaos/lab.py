@@ -10,7 +10,7 @@ from tests.chaos.children import GAVE_UP, STOP_TIMEOUT, Child
 from tests.chaos.configurations import LEASE
 from tests.chaos.history import Episode, Exit, History
 from tests.chaos.journal import Reader
-from tests.chaos.messages import BAD, DELAY, LAST, MIX, outage_file
+from tests.chaos.messages import BAD, DELAY, LAST, MIX, crowded_file, outage_file
 from tests.chaos.network import NoNetwork, Proxy, proxied
 
 WORKERS = ("a", "b")
@@ -148,6 +148,11 @@ class Lab:
         """Begin or end an outage of the handlers' downstream service."""
         file = outage_file(self._folder)
         file.touch() if down else file.unlink()
+
+    def set_crowded(self, *, on):
+        """Slow the handlers down, and give the AMQP workers that start meanwhile the least credit."""
+        file = crowded_file(self._folder)
+        file.touch() if on else file.unlink()
 
     def inject(self):
         """Note that the fault begins now."""

@@ -42,6 +42,11 @@ def outage_file(folder):
     return folder / "service-down"
 
 
+def crowded_file(folder):
+    """Return the file that exists while handlers are slow, and new workers take few messages at a time."""
+    return folder / "crowded"
+
+
 def encode(message, kind, padding=0):
     """Return a body. `padding` is a number of further bytes, which compress badly."""
     fields = {"message": message, "kind": kind, "sent": time.monotonic()}

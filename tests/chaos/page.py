@@ -75,7 +75,8 @@ def _server(name, rows):
     origin = f"{version} {_distinct(rows, 'commit')}; seed {_distinct(rows, 'seed')}; {_distinct(rows, 'date')}; "
     origin += f"load per core {_distinct(rows, 'load')}."
     names = ", ".join(f"`{each}`" for each in of_server(name) if _where(rows, configuration=each))
-    return f"### {TITLES[name]}\n\n{origin}\nConfigurations: {names}.\n\n{_faults(rows, FAULTS)}"
+    faults = [fault for fault in FAULTS if name in FAULTS[fault].servers]
+    return f"### {TITLES[name]}\n\n{origin}\nConfigurations: {names}.\n\n{_faults(rows, faults)}"
 
 
 def _figures(cells):

@@ -92,6 +92,15 @@ def test_only_a_copy_that_waited_in_a_killed_process_may_be_lost(name, killed, d
     assert (cell.lost, cell.lost_as_documented, not cell.misses) == (1, documented, documented)
 
 
+@pytest.mark.parametrize(("called", "missed"), [(INJECTED + 5, []), (HEALED - 2, ["progress"])])
+def test_a_consumer_that_waits_until_it_can_publish_is_found(called, missed):
+    story = Story("hold", refused=(INJECTED, HEALED - 1))
+    story.publish("m")
+    story.call("m", called)
+    story.health(INJECTED, HEALED, degraded=True)
+    assert story.missed() == missed
+
+
 def test_a_lost_header_is_found():
     story = Story()
     story.handled("m")

@@ -5,6 +5,7 @@ from links.sql import Lease, SqlBroker, Table
 from settlement import Copies, Hold, Native, Scheduled, Stored
 from tests.chaos.app.process import Route
 from tests.chaos.configurations import LEASE
+from tests.chaos.messages import crowded_file
 
 HEARTBEAT = 10.0
 DELAYS = Table.standard("delays")
@@ -17,11 +18,13 @@ def delays_file(folder):
 def route(configuration, url, folder):
     # Each process reaches the broker through another port, so stored delays need the identity.
     broker = AmqpBroker(url, durable=True, heartbeat=HEARTBEAT, identity="lab")
+    crowded = crowded_file(folder).exists()
     delays = {
         "Copies": Copies,
-        "Hold": lambda: Hold(100),
+        "Hold": lambda: Hold(1 if crowded else 100),
         "Native": Native,
         "Scheduled": lambda: Scheduled("x-opt-delivery-delay"),
         "Stored": lambda: Stored(SqlBroker(delays_file(folder)).queue(DELAYS, claim=Lease(LEASE))),
     }[configuration.delays]()
-    return Route(broker.queue(configuration.queue, delays=delays), broker.publisher(configuration.queue), key="key")
+    source = broker.queue(configuration.queue, delays=delays, credit=1 if crowded else None)
+    return Route(source, broker.publisher(configuration.queue), key="key")

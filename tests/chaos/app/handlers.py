@@ -17,6 +17,8 @@ from tests.chaos.messages import BAD, DELAY, HEADER, LAST, POISON, RETRY, THROTT
 
 WORK = 0.02
 """The seconds that a call takes."""
+SLOW_WORK = 1.5
+"""The same while the queues are to fill up."""
 PADDING = "x" * 1900
 """Makes the table of effects grow, so that handlers meet a full disk."""
 
@@ -32,6 +34,10 @@ class Handlers:
     placeholder: str
     outage: object
     """The file that exists while the downstream service is down."""
+    crowded: object
+    """The file that exists while handlers are slow."""
+    _seen: set = attrs.field(factory=set)
+    """The messages that have had a call since then."""
 
     async def one(self, delivery):
         (outcome,) = await self.batch([delivery])
@@ -75,7 +81,7 @@ class Handlers:
 
     async def _work(self, deliveries):
         await self._reach("running", deliveries)
-        await trio.sleep(WORK)
+        await trio.sleep(SLOW_WORK if self.crowded.exists() else WORK)
         if self.configuration.breaker and self.outage.exists():
             raise ServiceError("down")
         if any(each.message["kind"] == BAD for each in deliveries):
@@ -99,6 +105,9 @@ class Handlers:
             return DeadLetter("poison")
         # A message that a fault has already held up is not delayed, because that would count as time to recover.
         fresh = time.monotonic() < delivery.message["sent"] + DELAY
+        if self.crowded.exists():  # every message is held up, and is to be delayed once nonetheless
+            fresh = delivery.message["message"] not in self._seen
+            self._seen.add(delivery.message["message"])
         if kind == RETRY and delivery.attempt == 1 and fresh:
             loses_its_place = self.configuration.ordered and not self.configuration.keys
             return Retry() if loses_its_place else RetryAfter(DELAY)

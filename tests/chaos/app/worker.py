@@ -24,7 +24,7 @@ from tests.chaos.configurations import (
     SERVICE_RETRY,
     TICK,
 )
-from tests.chaos.messages import ServiceError, outage_file
+from tests.chaos.messages import ServiceError, crowded_file, outage_file
 
 BACKOFF = Backoff(maximum=20)
 """Has a limit, because a bad message may meet a full disk on a late attempt, and would then wait for minutes."""
@@ -40,7 +40,8 @@ def breaker_named(name):
 def make_runtime(process, gate, configuration, route):
     on_sqlite = process.server == "sqlite"
     placeholder = "?" if on_sqlite or not route.database else "%s"
-    handlers = Handlers(configuration, route.key, process.journal, gate, placeholder, outage_file(process.folder))
+    files = outage_file(process.folder), crowded_file(process.folder)
+    handlers = Handlers(configuration, route.key, process.journal, gate, placeholder, *files)
     locks_its_queue = configuration.transaction and on_sqlite and not configuration.queue_is_aside
     alone = configuration.fifo or locks_its_queue
     # An immediate retry keeps a batch together, so that its neighbours would share all of a bad message's attempts.

@@ -1,5 +1,6 @@
 """RabbitMQ and ActiveMQ Artemis. Their messages are read with Qpid Proton's own client."""
 
+import json
 import os
 import signal
 import sqlite3
@@ -8,7 +9,7 @@ from contextlib import closing, contextmanager, suppress
 from types import MappingProxyType
 from urllib.parse import urlsplit
 
-from proton import Timeout
+from proton import Message, Timeout
 from proton.reactor import ReceiverOption
 from proton.utils import BlockingConnection
 
@@ -21,6 +22,7 @@ from tests.servers.processes import check_port
 from tests.support.rabbitmq_fixtures import DEFAULT_VERSION, Node, manage
 
 READ_TIMEOUT = 60.0
+QUEUE_LIMIT = 3
 
 
 class AsQueue(ReceiverOption):
@@ -124,6 +126,18 @@ class RabbitMq(Amqp):
     def count(self, queue):
         return self._manage("GET", f"queues/%2F/{queue}?disable_stats=true&enable_queue_totals=true").get("messages")
 
+    def limit_queues(self, *, on):
+        """Set or remove a policy, which the workers cannot see."""
+        pattern = f"^({'|'.join(each.queue for each in self.configurations.values())})$"
+        overflow = {"overflow": "reject-publish"}  # first, or a classic queue drops its head as the limit is set
+        for definition in (overflow, overflow | {"max-length": QUEUE_LIMIT}) if on else ():
+            self._manage("PUT", "policies/%2F/full", {"pattern": pattern, "definition": definition})
+        if not on:
+            self._manage("DELETE", "policies/%2F/full")
+
+    def set_alarm(self, *, on):
+        self.server.set_alarm(on=on)
+
     def fill_disk(self):
         """Go below `disk_free_limit`, and wait for the alarm that blocks publishers."""
         self.disk.fill(leave=40_000_000)
@@ -147,6 +161,15 @@ class Artemis(Amqp):
 
     def count(self, queue):
         return activemq.counts(self.server.counts_url, queue).messages
+
+    def limit_queues(self, *, on):
+        """Make each address refuse messages at a limit, which on Artemis includes those in flight."""
+        settings = json.dumps({"maxSizeMessages": QUEUE_LIMIT if on else 10**6, "addressFullMessagePolicy": "FAIL"})
+        operation = {"_AMQ_ResourceName": "broker", "_AMQ_OperationName": "addAddressSettings"}
+        with closing(BlockingConnection(self.url, timeout=30, allowed_mechs="PLAIN")) as connection:
+            sender = connection.create_sender("activemq.management")
+            for each in self.configurations.values():
+                sender.send(Message(json.dumps([each.queue, settings]), properties=operation))
 
     def dead_letters(self, configuration):
         """Include what the broker itself gave up on, other than the originals that `Copies` rejects."""
