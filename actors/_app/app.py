@@ -317,18 +317,18 @@ class App(Generic[S]):
             The message may or may not have been published.
         """
         _check_is_job(job)
+        if self._open is None:
+            raise NotConnected(f"job {job.name!r} was not published; publish inside `async with app.open():`")
         if current_loop() is None:
             raise RuntimeError(
                 f"app.publish() is async, so job {job.name!r} was not published. In a handler that is a plain def, "
                 "call trio.from_thread.run(app.publish, job, message); elsewhere, use links.sql.insert"
             )
-        if self._open is None:
-            raise NotConnected(f"job {job.name!r} was not published; publish inside `async with app.open():`")
         (service, placement), body = self._open, job.encode(message)
         given = {"delay": delay, "due": due, "priority": priority, "unique_key": unique_key}
         options = {name: value for name, value in given.items() if value is not None}
         publisher: Any = placement.queue(job).publisher
-        check_message_options(job, publisher.broker, [*options])
+        check_message_options(job, (job.broker or self.broker) if placement.in_memory else publisher.broker, [*options])
         if not publisher.broker.is_open:
             raise NotConnected(
                 f"job {job.name!r} was not published, because {publisher.broker.name} is not open; if that is the "
@@ -402,9 +402,9 @@ class App(Generic[S]):
     async def in_memory(self, *, lifespan: Lifespan[S] | None = None) -> AsyncGenerator[AppTest, None]:
         """Run the app's lifespan and handlers on a new `MemoryBroker` during an `async with` block, for a test.
 
-        `publish` then reaches that broker. Schedules, added subscriptions, `rate` and `breaker` are left out, and
-        the order of a key is not kept across retries. To test code that uses `links.sql.insert` or `transaction`, pass
-        a SQL broker to `open` instead.
+        `publish` then reaches that broker, but still refuses what the app's own would. Schedules, added subscriptions,
+        `rate` and `breaker` are left out, and the order of a key is not kept across retries. To test code that uses
+        `links.sql.insert` or `transaction`, pass a SQL broker to `open` instead.
 
         Args:
             lifespan: A lifespan to use in place of the app's, such as one that yields a test's client.
@@ -425,6 +425,8 @@ class App(Generic[S]):
         self, placement: Placement, lifespan: Lifespan[S] | None, *, consume: bool, create: bool
     ) -> AsyncGenerator[Runtime | None]:
         service = self._service(placement, lifespan, consume=consume)
+        if create and not (self._jobs or self._added):
+            raise ValueError("the app knows no job, so it can create nothing; call app.add(job) for those it publishes")
         if create:
             from actors.admin._creating import create_all  # noqa: PLC0415 -- importing the tools takes time
 
@@ -504,11 +506,18 @@ def _check_lifespan(lifespan: object) -> None:
         or isinstance(lifespan, AbstractAsyncContextManager)
         or inspect.isasyncgenfunction(lifespan)
         or sync_call_problem(lifespan)
+        or sync_call_problem(_undecorated(lifespan))
     ):
         raise TypeError(
             "lifespan must be a function without arguments that returns an async context manager, such as "
             "httpx.AsyncClient or one decorated with @contextlib.asynccontextmanager"
         )
+
+
+def _undecorated(lifespan: Any) -> Any:
+    """Look behind `asynccontextmanager`, whose wrapper takes any arguments."""
+    inner = getattr(lifespan, "__wrapped__", None)
+    return inner if inspect.isasyncgenfunction(inner) else lifespan
 
 
 def _check_is_job(job: object) -> None:

@@ -14,7 +14,7 @@ import trio
 
 from actors import App, Job, Subscription
 from actors.admin import DeadLetters
-from links.errors import LinkRefused, NotConnected
+from links.errors import LinkRefused, NotConnected, TransactionUsageError
 from links.memory import MemoryBroker
 from links.sql import SqlBroker, Table, transaction
 from settlement import Ack, Backoff, Breaker, DeadLetter, Delivery, Drop, Policy, RetryAfter
@@ -75,6 +75,35 @@ async def test_a_test_of_a_job_that_never_ends_names_it(autojump_clock):
         await app.publish(DIGESTS, Digest(date.min))
         with pytest.raises(TimeoutError, match="jobs of digests had not finished after 30 s"):
             await test.finished()
+
+
+async def test_a_test_refuses_the_options_that_the_real_broker_lacks():
+    app = App(unreachable())
+    app.broker.job_options = frozenset()
+    app.handle(EMAILS)(forever)
+    async with app.in_memory():
+        with pytest.raises(ValueError, match="uses delay"):
+            await app.publish(EMAILS, ADA, delay=60)
+
+
+def test_a_lifespan_that_does_not_exit_is_reported(loop, caplog, monkeypatch):
+    monkeypatch.setattr("actors._app.service._SLOW_EXIT", 0)
+
+    @asynccontextmanager
+    async def lifespan():
+        yield
+        while "cancel them after its `yield`" not in caplog.text:
+            await loop.sleep(0.001)
+
+    app = App(MemoryBroker(), lifespan=lifespan, loop=loop.name)
+    app.handle(EMAILS)(forever)
+
+    @loop.run
+    async def _():
+        async with app.open():
+            assert not caplog.text
+
+    assert [each.levelno for each in caplog.records] == [logging.WARNING]
 
 
 async def test_a_test_can_replace_the_lifespan():
@@ -243,17 +272,22 @@ def test_an_app_creates_its_tables_and_can_publish_without_consuming_under_eithe
     assert handled == []
 
 
-async def test_on_dead_letter_can_write_to_the_database_that_the_failed_handler_had_locked(tmp_path):
+@pytest.mark.parametrize("writes", [True, False])
+async def test_on_dead_letter_writes_in_a_transaction_of_its_own(writes, tmp_path):
     app, broker = App(unreachable()), SqlBroker(tmp_path / "jobs.db")
 
     async def note(delivery, cause):
+        with pytest.raises(TransactionUsageError, match=r"use broker\.transaction"):
+            async with transaction(delivery):
+                pass
         async with broker.transaction() as connection:
             await connection.execute("CREATE TABLE failed AS SELECT ? AS why", [cause.error_type])
 
     @app.handle(EMAILS, max_attempts=1, on_dead_letter=note)
     async def send(delivery):
-        async with transaction(delivery) as connection:
-            await connection.execute("CREATE TABLE sent (id)")
+        if writes:  # which locks the database
+            async with transaction(delivery) as connection:
+                await connection.execute("CREATE TABLE sent (id)")
         raise KeyError
 
     async with app.open(broker=broker, create=True) as runtime:
@@ -315,6 +349,10 @@ async def generator():
     yield
 
 
+async def of_an_api(api):
+    yield
+
+
 MISTAKES = {
     "annotated for Digest": lambda app: app.handle(EMAILS)(for_digests),
     "delivery.message": lambda app: app.handle(EMAILS)(for_message),
@@ -339,6 +377,7 @@ MISTAKES = {
     "in its Table": lambda _: Job("a", Email, table=Table.standard("a"), priority=True),
     "not a str$": lambda _: App("postgresql://user:secret@localhost/shop"),
     "asynccontextmanager": lambda app: App(app.broker, lifespan=generator),
+    "without arguments": lambda app: App(app.broker, lifespan=asynccontextmanager(of_an_api)),
     "loop must be": lambda app: App(app.broker, loop="curio"),
     "pass those of a job": lambda app: App(app.broker, concurrency=3),
 }
@@ -359,6 +398,9 @@ def test_a_mistake_in_a_publish_is_refused_before_anything_is_written(loop):
             await app.publish(EMAILS, ADA)
         with pytest.raises(ValueError, match=r"no handler.*consume=False"):
             async with app.open():
+                pass
+        with pytest.raises(ValueError, match=r"create nothing; call app\.add"):
+            async with app.open(consume=False, create=True):
                 pass
         async with app.open(consume=False):
             for error, text, job, message, options in [
@@ -389,7 +431,8 @@ def test_opening_an_app_under_the_other_loop_names_the_option(loop):
 
 
 def test_a_handler_that_uses_the_wrong_loop_is_told_the_remedy(loop, caplog):
-    app = App(unreachable(), loop=loop.name)
+    reasons = []
+    app = App(unreachable(), loop=loop.name, on_dead_letter=lambda _, cause: reasons.append(cause.reason))
 
     @app.handle(EMAILS, max_attempts=1)
     async def send(_delivery):
@@ -410,7 +453,9 @@ def test_a_handler_that_uses_the_wrong_loop_is_told_the_remedy(loop, caplog):
             assert test.dead(EMAILS) == [BOB]
 
     assert "call trio.from_thread.run(app.publish" in caplog.text
-    assert ("Use App(…, loop='asyncio')" if loop.name == "trio" else "This code needs trio") in caplog.text
+    remedy = "Use App(…, loop='asyncio')" if loop.name == "trio" else "This code needs trio"
+    assert remedy in caplog.text
+    assert remedy in reasons[0]
 
 
 @pytest.mark.parametrize("loop", ["asyncio"], indirect=True)
