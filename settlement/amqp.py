@@ -241,7 +241,7 @@ def postpone(delay: float, delivery: Delivery[Any], facts: Facts) -> Plan[Settle
 
 
 def keeping(
-    plan: Plan[SettlementAction], retry: Kept, facts: Facts, *, copies: bool, native: bool
+    plan: Plan[SettlementAction], retry: Kept, facts: Facts, *, copies: bool, native: bool, requeues: bool
 ) -> Plan[SettlementAction]:
     """Make a plan independent of a copy or a delay that the queue may not take, by keeping the message instead.
 
@@ -251,6 +251,7 @@ def keeping(
         facts: The settings of the source.
         copies: Whether a retry copy may be tried.
         native: Whether the broker may be asked to delay the message.
+        requeues: Whether the message may be returned to its queue at all.
     """
     if plan.verb is None or plan.line not in (FinalStatus.RETRIED, FinalStatus.DELAYED):
         return plan
@@ -258,7 +259,7 @@ def keeping(
     kept = Kept(min(retry.delay, hold.max_delay), retry.counted)
     has_copy = any(isinstance(step, Publish) for step in (*plan.before, *plan.after))
     is_native = isinstance(plan.verb, Modified) and plan.verb.deliver_after is not None
-    if (has_copy and not copies) or (is_native and not native):
+    if not requeues or (has_copy and not copies) or (is_native and not native):
         notice = DelayIgnored(retry.delay, "the message has to wait in this process", kept.delay)
         return Plan(plan.line, kept, notice=notice if kept.delay < retry.delay else None)
     match plan.before:

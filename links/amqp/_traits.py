@@ -22,11 +22,14 @@ class Traits:
         no_native: Why the broker must not be asked to delay a message, if it must not.
         no_copies: Why no retry copy may be published, if none may.
         needs_consumer: Whether the broker deletes the queue or its messages when it has no consumer.
+        requeues: Whether it is sure to keep a message that is returned to it. Artemis 2.57 often discards one that
+            returns to a last-value queue, even if there is no newer value.
     """
 
     no_native: str | None = None
     no_copies: str | None = None
     needs_consumer: bool = False
+    requeues: bool = True
 
 
 def rabbitmq_traits(peer: Peer, info: QueueInfo | None) -> Traits:
@@ -51,4 +54,6 @@ def artemis_traits(queue: ArtemisQueue, settings: Mapping[str, Any]) -> Traits:
     elif queue.ring_size >= 0 or drops_when_full(settings):
         no_copies = "it discards messages when it is full, which a retry copy could cause"
     deleted_with_messages = queue.auto_delete and settings.get("autoDeleteQueuesMessageCount", 0) != 0
-    return Traits(no_copies=no_copies, needs_consumer=queue.purged or deleted_with_messages)
+    return Traits(
+        no_copies=no_copies, needs_consumer=queue.purged or deleted_with_messages, requeues=not queue.last_value
+    )

@@ -237,8 +237,11 @@ class AmqpSource(Source[bytes]):
 
     def _keeping(self, plan: Plan[SettlementAction], retry: Kept) -> Plan[SettlementAction]:
         """`Copies` rejects the original first, which is not done while its copy would probably be refused."""
-        copies = self._traits.no_copies is None and not (plan.after and self._copies.problem)
-        return keeping(plan, retry, self._facts, copies=copies, native=self._traits.no_native is None)
+        traits = self._traits
+        copies = traits.no_copies is None and not (plan.after and self._copies.problem)
+        return keeping(
+            plan, retry, self._facts, copies=copies, native=traits.no_native is None, requeues=traits.requeues
+        )
 
     def identify(self, delivery: Delivery[Any]) -> Hashable:
         """Return a digest of the message, which need not have an id; see `links.abc.Source.identify`."""
@@ -344,7 +347,9 @@ class AmqpSource(Source[bytes]):
 
     def _may_detach(self, connection: AmqpConnection, info: QueueInfo | None) -> bool:
         """Return `Link.detaches_on_pause`. Without copies, every probe of a breaker would release the same message."""
-        if self._traits.needs_consumer or (info is None and not isinstance(self._address, Queue)):
+        if self._traits.needs_consumer or not self._traits.requeues:
+            return False
+        if info is None and not isinstance(self._address, Queue):
             return False
         return releases_freely(connection.peer, info) or not (self._copies.refusal or connection.has_alarm)
 

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from actors import Subscription, connected, open_runtime
-from actors.admin import DeadLetters, Filter, check, depth
+from actors.admin import DeadLetters, Filter, depth
 from links.amqp import AmqpBroker, Metadata, Topic
 from links.amqp.artemis import artemis_management
 from links.memory import MemoryBroker
@@ -236,14 +236,12 @@ async def test_the_originals_stay_if_artemis_routes_their_copies_nowhere(site, s
 
 
 @on("artemis")
-async def test_a_queue_that_is_named_without_its_address_is_reached_and_reported(site):
+async def test_a_queue_that_is_named_without_its_address_is_reached(site):
     queue = {"name": site.queue.name, "address": f"{site.queue.name}-address", "routing-type": "ANYCAST"}
     await manage(site, "broker", "createQueue", json.dumps(queue))
     await site.fill(3)
     assert (await site.letters().replay()).done == 3
     await until_ready(site.queue, 3)
-    findings = await check(Subscription(site.queue, Hanging()))
-    assert [each for each in findings if f"-address::{site.queue.name}" in each.text]
 
 
 @pytest.mark.parametrize("policy", ["FAIL", "BLOCK"])

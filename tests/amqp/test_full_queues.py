@@ -186,6 +186,8 @@ async def test_artemis_gets_no_copy_that_could_displace_another_message(artemis,
         await runtime.wait_for(name, acked=3, dead_lettered=1, within=WAIT_TIMEOUT)
     assert attempts(handler) == expected
     assert not [each for each in handler.deliveries if artemis.retry_header in each.headers]
+    if "last-value-key" in settings:  # which can lose a message that is returned to it
+        assert not [each for each in handler.deliveries if each.redelivery_count]
 
 
 @pytest.mark.parametrize("policy", ["FAIL", pytest.param("BLOCK", marks=pytest.mark.long)])
