@@ -140,7 +140,7 @@ class DeadLetterPublisher:
         received = pending.settlement.received
         if self._publishers.is_to_own_broker(pending.step) and received in self._in_flight.open:
             self._blocked.add(pending)
-            self._in_flight.set_aside(received)
+            self._in_flight.set_aside(received, keep_key=True)
             self._in_flight.unblock_worker(received)
 
     def _deadline(self) -> float:

@@ -142,11 +142,12 @@ class InFlight:
             self.limit = min(self.limit + slots, maximum)
             self._wake()
 
-    def set_aside(self, received: Received[Any]) -> None:
+    def set_aside(self, received: Received[Any], *, keep_key: bool = False) -> None:
         """Stop counting a delivery towards the limit, unless `MAX_SET_ASIDE` others have been set aside."""
         if len(self.aside) < MAX_SET_ASIDE:
             self.aside.add(received)
-            self.free_keys([received])
+            if not keep_key:
+                self.free_keys([received])
             self._wake()
 
     def free(self, batch: Sequence[Received[Any]], *, released: bool = False) -> None:
