@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 
 import trio
 
-from actors._event_loops import RUN_IN_ASYNCIO, needs_asyncio
+from actors._event_loops import RUN_IN_ASYNCIO, current_loop, needs_asyncio
 from actors._middleware import with_middleware
 from actors.events import DrainStarted, EventDispatcher, Observer
 from actors.reporting.blocking import BlockingWatch
@@ -30,19 +30,8 @@ from actors.supervision.scheduler import Scheduler
 from actors.supervision.startup import StartUp
 from actors.supervision.stored_delay_relay import StoredDelayRelay, relay_subscriptions
 from actors.supervision.supervisor import Supervisor
-from links.abc import (
-    OPEN_BROKER,
-    Broker,
-    CleanupLimit,
-    ConnectionState,
-    Publisher,
-    Role,
-    connection_of,
-    log,
-    require_trio,
-    resources_of,
-    with_resources,
-)
+from links._runtime import OPEN_BROKER, CleanupLimit, Role, connection_of, resources_of, with_resources
+from links.abc import Broker, ConnectionState, Publisher, log, require_trio
 from links.errors import LinkError
 from settlement.aliases import keyword_aliases
 from settlement.delivery import NO_HEADERS
@@ -303,7 +292,7 @@ class Runtime:
         await self._wait("Runtime.finished()", self._finished.wait)
 
     async def _wait(self, what: str, function: Callable[[], Awaitable[R]]) -> R:
-        if self._from_asyncio is not None and not trio.lowlevel.in_trio_task():
+        if self._from_asyncio is not None and current_loop() != "trio":
             return cast("R", await self._from_asyncio(function))
         require_trio(what)
         return await function()
@@ -457,7 +446,7 @@ class Runtime:
                 starting = trio.CancelScope()
                 watchers.start_soon(self._watch_drain, startup, starting)
                 for running in self._subscriptions.values():
-                    nursery.start_soon(run, running)
+                    nursery.start_soon(run, running, name=f"{running.subscription.name}: link actor")
                     for resource in resources_of(running.subscription.handler):
                         startup.check(resource, watchers)
                 for scheduler in self._schedulers.values():

@@ -140,8 +140,8 @@ class DeadLetterPublisher:
         received = pending.settlement.received
         if self._publishers.is_to_own_broker(pending.step) and received in self._in_flight.open:
             self._blocked.add(pending)
-            self._in_flight.set_aside(received, keep_key=True)
-            self._in_flight.unblock_worker(received)
+            self._in_flight.capacity.set_aside(received, keep_key=True)
+            self._in_flight.capacity.unblock_worker(received)
 
     def _deadline(self) -> float:
         """Allow the last attempt half of the close timeout, which leaves the other half for the settlement."""

@@ -18,7 +18,8 @@ from actors.supervision.drain import DRAIN_RETRY_DELAY, Drain
 from actors.supervision.restart_policy import RestartLimits
 from actors.supervision.startup import StartUp
 from actors.supervision.supervisor import Supervisor, unless_broken
-from links.abc import Broker, Role, connection_of, require_trio
+from links._runtime import Role, connection_of
+from links.abc import Broker, require_trio
 from links.errors import ConnectionBroken, LinkError, LinkRefused
 from settlement.aliases import keyword_aliases
 from settlement.groups import alone, raise_bare
@@ -62,7 +63,7 @@ class Connection:
     def start(self, nursery: trio.Nursery, startup: StartUp) -> None:
         """Open the broker now, and keep it connected until `finish`. The nursery receives any `LinkGaveUp`."""
         self._shared.join(self, self._role)
-        nursery.start_soon(self._supervise, startup)
+        nursery.start_soon(self._supervise, startup, name=f"{self._broker.name}: connection supervisor")
         nursery.start_soon(self._leave)
 
     def finish(self) -> None:
