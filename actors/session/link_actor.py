@@ -210,7 +210,7 @@ class LinkActor:
         """Start the tasks that have no end of their own, and cancel them when the others have finished."""
         services, session = self._services, self._session
         dead_letters = DeadLetterPublisher(
-            *(services.publishers, session.keeper, services.recorder, self._drain),
+            *(services.publishers, session.in_flight, session.keeper, services.recorder, self._drain),
             return_refused=session.traits.broker_dead_letters,
         )
         async with trio.open_nursery() as background:

@@ -8,12 +8,12 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import attrs
 import trio
 
-from links.amqp.connection import AmqpConnection
+from links.amqp.engine.client_connection import ClientConnection
 from links.amqp.engine.events import State, Terminus
 from links.amqp.engine.session import Session
 from links.amqp.management import REQUEST_TIMEOUT
@@ -27,6 +27,14 @@ __all__ = ["ArtemisManagement", "ArtemisQueue", "artemis_management"]
 
 _ADDRESS: Final = "activemq.management"
 _FIGURES: Final = ("messageCount", "deliveringCount", "scheduledCount", "messagesAdded", "consumerCount", "ringSize")
+
+
+class _Connection(Protocol):
+    """The part of an `AmqpConnection` that requests need."""
+
+    client: ClientConnection
+
+    def link_name(self, role: str) -> str: ...
 
 
 @attrs.frozen
@@ -43,6 +51,8 @@ class ArtemisQueue:
         consumers: How many consumers it has.
         ring_size: The number of messages beyond which it discards the oldest, or -1.
         last_value: Whether a message replaces an earlier one that has the same last-value key.
+        purged: Whether its messages are deleted when its last consumer detaches.
+        auto_delete: Whether it is deleted when it has no consumer and few enough messages, by default none.
     """
 
     name: str
@@ -54,10 +64,12 @@ class ArtemisQueue:
     consumers: int
     ring_size: int
     last_value: bool = attrs.field(default=False, kw_only=True)
+    purged: bool = attrs.field(default=False, kw_only=True)
+    auto_delete: bool = attrs.field(default=False, kw_only=True)
 
 
 @asynccontextmanager
-async def artemis_management(connection: AmqpConnection) -> AsyncGenerator[ArtemisManagement, None]:
+async def artemis_management(connection: _Connection) -> AsyncGenerator[ArtemisManagement, None]:
     """Open a client on a session of its own, for a few requests.
 
     Raises:
@@ -82,7 +94,7 @@ async def artemis_management(connection: AmqpConnection) -> AsyncGenerator[Artem
 class ArtemisManagement:
     """A client that sends one request at a time. After a cancelled request it must not be used again."""
 
-    def __init__(self, connection: AmqpConnection, session: Session) -> None:
+    def __init__(self, connection: _Connection, session: Session) -> None:
         client, name = connection.client, connection.link_name
         self._receiver = client.attach_receiver(session, Terminus(dynamic=True), name=name("receiver"), presettled=True)
         # If the management address has another name, a topic keeps the broker from creating a queue of this one.
@@ -113,9 +125,26 @@ class ArtemisManagement:
             if len(rows) == 1 and rows[0][field] == value:
                 row = rows[0]
                 figures = (int(row[each]) for each in _FIGURES)
-                last_value = bool(row.get("lastValueKey")) or str(row.get("lastValue")).lower() == "true"
-                return ArtemisQueue(row["name"], row["address"], *figures, last_value=last_value)
+                flags = {name for name, flag in row.items() if str(flag).lower() == "true"}
+                return ArtemisQueue(
+                    row["name"],
+                    row["address"],
+                    *figures,
+                    last_value=bool(row.get("lastValueKey")) or "lastValue" in flags,
+                    purged="purgeOnNoConsumers" in flags,
+                    auto_delete="autoDelete" in flags,
+                )
         return None
+
+    async def describe(self, name: str) -> tuple[ArtemisQueue, dict[str, Any]]:
+        """Return a queue, or the one that the first message will create, and the settings of its address."""
+        queue = await self.queue(name)
+        settings = await self.settings(queue.address if queue else name.partition("::")[0])
+        return queue or ArtemisQueue(
+            *(name, name, 0, 0, 0, 0, 0, settings.get("defaultRingSize", -1)),
+            last_value=bool(settings.get("defaultLastValueQueue") or settings.get("defaultLastValueKey")),
+            purged=bool(settings.get("defaultPurgeOnNoConsumers")),
+        ), settings
 
     async def settings(self, address: str) -> dict[str, Any]:
         """Return the address settings that differ from the defaults."""
