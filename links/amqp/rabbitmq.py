@@ -207,7 +207,7 @@ def persists_by_default(peer: Peer, kind: str | None) -> bool:
 
 
 def delivery_limit_warning(info: QueueInfo, *, max_attempts: int | None, has_dead_letter: bool) -> str | None:
-    """Return a warning if the queue has a delivery limit but no dead-letter exchange, otherwise None.
+    """Return a warning if the queue has a delivery limit but no dead-letter exchange, or the limit is too low.
 
     No `Policy` can prevent such a queue from discarding messages. RabbitMQ also counts deliveries that end without an
     outcome (a crash, a lost connection and, on 4.0, a detach), so one message that crashes the process affects every
@@ -215,8 +215,15 @@ def delivery_limit_warning(info: QueueInfo, *, max_attempts: int | None, has_dea
     deliveries.
     """
     limit = info.delivery_limit
-    if limit is None or info.dead_letter is not None:
+    if limit is None:
         return None
+    if info.dead_letter is not None:
+        if not has_dead_letter or max_attempts is None or max_attempts <= limit + 1:
+            return None
+        return (
+            f"queue {info.name!r} has a delivery limit of {limit}, so RabbitMQ can dead-letter a message before it has "
+            f"had max_attempts={max_attempts}, without its cause; lower max_attempts, or raise x-delivery-limit"
+        )
     deliveries = "1 delivery" if limit == 0 else f"{limit + 1} deliveries"
     if max_attempts is None:
         retries = "" if has_dead_letter else " Retries can also reach the limit, because max_attempts is not set."

@@ -229,3 +229,9 @@ def test_warning_gives_the_number_of_deliveries_and_the_remedy(
 @pytest.mark.parametrize("info", [queue(20, "exchange 'dead'"), queue(None)])
 def test_following_the_advice_removes_the_warning(info: QueueInfo) -> None:
     assert delivery_limit_warning(info, max_attempts=None, has_dead_letter=False) is None
+
+
+@pytest.mark.parametrize(("max_attempts", "warns"), [(4, False), (5, True)])
+def test_a_delivery_limit_that_ends_the_attempts_early_is_reported(max_attempts: int, warns: bool) -> None:
+    warning = delivery_limit_warning(queue(3, "queue 'orders.dead'"), max_attempts=max_attempts, has_dead_letter=True)
+    assert ("before it has had max_attempts" in (warning or "")) == warns
