@@ -148,7 +148,7 @@ async def test_probing_uses_no_attempt_of_a_few_unlucky_messages(link, count, ma
     assert runtime.ledger("q").owed == 0, "no message waited only in this process"
 
 
-@pytest.mark.parametrize("concurrency", [1, 4])
+@pytest.mark.parametrize("concurrency", [pytest.param(1, marks=pytest.mark.long), 4])
 @pytest.mark.slow
 @pytest.mark.costly
 async def test_a_service_that_keeps_relapsing_dead_letters_nothing(link, concurrency, autojump_clock):
