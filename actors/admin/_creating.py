@@ -7,7 +7,8 @@ from collections.abc import Iterable
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription
 from links._runtime import Resource, resources_of
-from links.abc import Creation, Publisher
+from links.abc import Creation, Publisher, log
+from links.errors import LinkBroken
 
 
 def creations_of(subscriptions: Iterable[AnySubscription], schedules: Iterable[Schedule]) -> list[tuple[str, Creation]]:
@@ -30,6 +31,14 @@ def creations_of(subscriptions: Iterable[AnySubscription], schedules: Iterable[S
 
 
 async def create_all(subscriptions: Iterable[AnySubscription], schedules: Iterable[Schedule]) -> None:
-    """Create what is missing. Raises as `Creation.run` does. Cancellation: some things may have been created."""
+    """Create what is missing, before a start-up that will refuse what still is. Raises refusals and lost connections.
+
+    Cancellation: some things may have been created.
+    """
     for _, creation in creations_of(subscriptions, schedules):
-        await creation.run()
+        try:
+            await creation.run()
+        except LinkBroken as error:  # as during an alarm, which only consuming may end
+            log.warning(
+                "could not check or create %s %r; going on in case it exists: %s", creation.kind, creation.name, error
+            )

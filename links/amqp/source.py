@@ -469,8 +469,9 @@ class AmqpSource(Source[bytes]):
             self._warn_once(
                 subscription,
                 f"subscription {subscription!r}: queue {self.name!r} cannot have {type(self._delays).__name__} delays, "
-                f"because {why}. Delayed retries wait unsettled in this process instead, for at most 10 minutes; "
-                "change the queue, or pass delays=Hold(…)",
+                f"because {why}. Delayed retries wait unsettled in this process instead, for at most 10 minutes. A "
+                "shutdown or a pause returns them, and a queue with a limit then discards those that do not fit; "
+                "change the queue, as with x-overflow reject-publish, or pass a small delays=Hold(…)",
             )
 
     def _warn_once(self, subscription: str, warning: str) -> None:

@@ -15,7 +15,8 @@ import trio
 
 from actors import App, Job, Subscription
 from actors.admin import DeadLetters
-from links.errors import LinkRefused, NotConnected, TransactionUsageError
+from links.abc import Creation
+from links.errors import LinkBroken, LinkRefused, NotConnected, TransactionUsageError
 from links.memory import MemoryBroker
 from links.sql import SqlBroker, Table, transaction
 from settlement import Ack, Backoff, Breaker, DeadLetter, Delivery, Drop, Policy, RetryAfter
@@ -106,6 +107,18 @@ def test_a_lifespan_that_does_not_exit_is_reported(loop, caplog, monkeypatch):
             assert not caplog.text
 
     assert [each.levelno for each in caplog.records] == [logging.WARNING]
+
+
+async def test_an_app_starts_although_its_broker_cannot_create_anything_for_now(caplog):
+    async def blocked():
+        raise LinkBroken("the broker has an alarm")
+
+    app = App(MemoryBroker())
+    app.broker.creations = lambda queue, _policy: [Creation(app.broker, "queue", queue.name, blocked)]
+    app.handle(EMAILS)(forever)
+    async with app.open(create=True) as runtime:
+        assert runtime.health().ready
+    assert "could not check or create queue 'emails'" in caplog.text
 
 
 async def test_a_test_can_replace_the_lifespan():
