@@ -79,7 +79,7 @@ class LeasesLost:
 
     Attributes:
         deliveries: The deliveries.
-        confirmed: Whether the broker has said so. Otherwise their leases are about to end by the local clock.
+        confirmed: Whether the broker has reported the loss. Otherwise their leases are about to end by the local clock.
         done: Set when the link actor has acted.
     """
 
