@@ -145,4 +145,5 @@ class Job(Generic[T]):
         Returns:
             The queue table, as a `sqlalchemy.Table`.
         """
-        return import_module("links.sql._jobs").table_of(self).to_sqlalchemy(metadata)
+        table, _ = import_module("links.sql._jobs").place_of(self)  # on demand, since most jobs never need SQL
+        return table.to_sqlalchemy(metadata)

@@ -14,7 +14,8 @@ import trio
 from links._runtime import keep_open
 from links.abc import Broker, Creation, JobQueue, Publisher, QueueAdmin, Source, require_trio
 from links.errors import LinkRefused
-from links.sql._jobs import choose_table, job_queue
+from links.sql._inbox_table import InboxTable
+from links.sql._jobs import choose_table
 from links.sql.admin.create import create_tables
 from links.sql.admin.creations import creations
 from links.sql.admin.purge import InboxPurge, Purge
@@ -25,7 +26,7 @@ from links.sql.consuming.polling import AUTOMATIC
 from links.sql.database import Database
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue
-from links.sql.table import InboxTable, OutboxTable, Table, check_table
+from links.sql.table import OutboxTable, Table, check_table
 from links.sql.transaction import SqlConnection, check_isolation, own_transaction
 from links.sql.urls import Url, dialect_for, url_text
 from settlement.aliases import ShadowableAlias
@@ -312,7 +313,12 @@ class SqlBroker(Broker):
             source = self.queue(table, group=group)
         if not isinstance(source, SqlQueue):
             return super().job_queue(name, source)
-        return job_queue(self._database, source)
+        queue: SqlQueue[Any] = source
+        table = queue.table
+        beside = self._database.dialect.catalog.ddl.dead_letter_name(table)
+        dead_letter = ".".join(beside) if beside else table.dead_at or f"{queue.group}.dead"
+        has_headers = table.headers is not None and table.headers not in table.generated
+        return JobQueue(queue, SqlPublisher(self._database, table, queue.group), dead_letter, has_headers)
 
     def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:
         """List the tables of a queue, publisher or inbox; see `links.abc.Broker.creations`."""

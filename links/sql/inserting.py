@@ -21,7 +21,7 @@ from links.sql._jobs import place_of
 from links.sql.connections.runner import BlockScoped, HandlerConnection
 from links.sql.model.codec import dump_headers, load_row, name_of
 from links.sql.model.session import Parameters, ProxyCursor, Result, Session, result_of
-from links.sql.table import InboxTable, Table, check_table, dialect_module, split_name
+from links.sql.table import InboxColumns, Table, check_table, dialect_module, split_name
 from links.sql.transaction import SqlConnection
 from links.sql.writing.explicit_ids import review_insert
 from links.sql.writing.inbox_ids import MessageId, Unstorable, as_text, text_problem
@@ -196,7 +196,7 @@ def insert_row(connection: Any, row: ApplicationRow, required: Inserter | None =
     return _Call(row.table.name, work, advice, required.driver if required else None).on(connection)
 
 
-def insert_record(connection: Any, table: InboxTable, consumer: str, message_id: MessageId) -> Any:
+def insert_record(connection: Any, table: InboxColumns, consumer: str, message_id: MessageId) -> Any:
     """See `InboxTable.record`."""
     if not isinstance(consumer, str) or not consumer:
         raise ValueError(not_recorded(table, f"consumer must be a non-empty string, not {consumer!r}"))

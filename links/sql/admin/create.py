@@ -14,17 +14,19 @@ from links.sql.dialect import Dialect
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Session, SessionError, StatementFailed
 from links.sql.model.timing import TIMING
-from links.sql.table import InboxTable, OutboxTable, Table, split_name
+from links.sql.table import InboxColumns, OutboxTable, Table, split_name
 
 _CREATE: Final = "\nCREATE TABLE IF NOT EXISTS "
 
 
-async def create_tables(dialect: Dialect, table: Table[Any] | OutboxTable | InboxTable, *, unique: bool = True) -> None:
+async def create_tables(
+    dialect: Dialect, table: Table[Any] | OutboxTable | InboxColumns, *, unique: bool = True
+) -> None:
     """See `SqlBroker.create`. Without `unique`, a queue table accepts repeated unique keys."""
     ddl, name = dialect.catalog.ddl, table.table if isinstance(table, OutboxTable) else table.name
     if isinstance(table, OutboxTable):
         script = ddl.outbox(split_name(name), table.roles)
-    elif isinstance(table, InboxTable):
+    elif isinstance(table, InboxColumns):
         script = ddl.inbox(table)
     elif table.payload is None:
         raise ValueError(_row_mode(table))

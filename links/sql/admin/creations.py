@@ -11,7 +11,7 @@ from links.sql.admin.create import create_dead_letters, create_tables, require_t
 from links.sql.database import Database
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue
-from links.sql.table import InboxTable, Table, script, split_name
+from links.sql.table import InboxColumns, Table, script, split_name
 from links.sql.tables.validate import moves_dead_letters
 from settlement.policy import Policy
 
@@ -25,7 +25,7 @@ def creations(database: Database, known: Sequence[Table[Any]], queue: Any, polic
         beside = ddl.dead_letter_name(table)
         return beside is not None and canonical(".".join(beside)) == canonical(name)
 
-    if isinstance(table, InboxTable):
+    if isinstance(table, InboxColumns):
         run = partial(create_tables, dialect, table)
         return [Creation(database.broker, "table", table.name, run, script(ddl.inbox(table)))]
     if isinstance(queue, SqlPublisher):

@@ -9,7 +9,7 @@ from links.errors import LinkRefused
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Session, StatementFailed
 from links.sql.model.statements import all_of, null_or_past
-from links.sql.table import InboxTable, Table
+from links.sql.table import InboxColumns, Table
 from links.sql.tables.catalog import Catalog
 from links.sql.tables.schema_cache import SchemaCache
 from links.sql.tables.validate import inbox_validator, listed, times_hint
@@ -108,7 +108,7 @@ class InboxPurge:
     """Deletes old records in batches. See `SqlBroker.purge`."""
 
     def __init__(
-        self, catalog: Catalog[Any, Any], table: InboxTable, age: float, consumer: str | None, dead_since: str | None
+        self, catalog: Catalog[Any, Any], table: InboxColumns, age: float, consumer: str | None, dead_since: str | None
     ) -> None:
         if table.processed_at is None or dead_since is not None:
             raise ValueError(

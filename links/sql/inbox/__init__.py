@@ -12,10 +12,10 @@ from functools import wraps
 from typing import Any, TypeAlias, TypeVar, overload
 
 from links._runtime import resources_of, with_resources
+from links.sql._inbox_table import InboxTable
 from links.sql.broker import SqlBroker
 from links.sql.inbox.consumer import Consumer
 from links.sql.model.arguments import check_handler, check_name
-from links.sql.table import InboxTable
 from links.sql.transaction import check_isolation
 from links.sql.writing.inbox_ids import MessageId, text_problem
 from settlement.callables import sync_call_problem

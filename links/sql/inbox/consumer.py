@@ -27,7 +27,7 @@ from links.sql.consuming.handler_transactions import (
 from links.sql.consuming.outages import FORGIVEN, wait_until
 from links.sql.inbox.store import InboxStore
 from links.sql.model.session import Failure, Session, SessionError, StatementFailed, is_lock_wait, is_passing
-from links.sql.table import InboxTable
+from links.sql.table import InboxColumns
 from links.sql.transaction import enter_block
 from links.sql.writing.inbox_ids import MessageId, Unstorable, as_text
 from settlement.delivery import Delivery
@@ -101,7 +101,7 @@ class Consumer:
     def __init__(  # noqa: PLR0917 -- the arguments of `Inbox` and of `tracked`
         self,
         broker: SqlBroker,
-        table: InboxTable,
+        table: InboxColumns,
         isolation: str | None,
         handler: Handler,
         consumer: str,

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from links.errors import LinkRefused
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Parameters, Session, StatementFailed
-from links.sql.table import InboxTable
+from links.sql.table import InboxColumns
 from links.sql.tables.catalog import Catalog
 from links.sql.tables.schema_cache import SchemaCache
 from links.sql.tables.validate import inbox_validator
@@ -23,7 +23,7 @@ class _Statements(NamedTuple):
     """The statements for the records of one consumer."""
 
     schema: TableSchema[Column]
-    table: InboxTable
+    table: InboxColumns
 
     def parameters(self, consumer: str, ids: Sequence[str]) -> Parameters:
         exact = self.schema.exact_text
@@ -54,7 +54,7 @@ class _Statements(NamedTuple):
 class InboxStore:
     """The records of one consumer."""
 
-    def __init__(self, catalog: Catalog[Any, Any], table: InboxTable, consumer: str) -> None:
+    def __init__(self, catalog: Catalog[Any, Any], table: InboxColumns, consumer: str) -> None:
         self._catalog, self._table, self._consumer = catalog, table, consumer
         self.cache = SchemaCache(catalog, [table.name], self._read)
 

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
 from links.sql._layout import ColumnLayout, IndexLayout, Layout
 from links.sql.model.schema import Column, TableSchema
-from links.sql.table import InboxTable, Table, split_name
+from links.sql.table import InboxColumns, Table, split_name
 
 Name: TypeAlias = Sequence[str]
 """The schema, if any, and the table."""
@@ -186,11 +186,11 @@ class Ddl(ABC):
         columns = self._columns(roles, self.types)
         return self._statements(self._layout("outbox table", name, columns, [index] if index.tested else []))
 
-    def inbox(self, table: InboxTable) -> list[str]:
+    def inbox(self, table: InboxColumns) -> list[str]:
         """Return the statements for `inbox_layout`."""
         return self._statements(self.inbox_layout(table))
 
-    def inbox_layout(self, table: InboxTable) -> Layout:
+    def inbox_layout(self, table: InboxColumns) -> Layout:
         """Describe an inbox table."""
         columns = [
             ColumnLayout(table.consumer, self.exact_text, "the name passed to Inbox.tracked"),

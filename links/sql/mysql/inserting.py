@@ -25,7 +25,7 @@ from links.sql.mysql.errors import classify, code_of
 from links.sql.mysql.session import MysqlSession
 from links.sql.mysql.shared_writes import MysqlSharedWrites
 from links.sql.mysql.statements import FIRST_TIMESTAMP, MysqlSchema, MysqlTime, MysqlUnixTime
-from links.sql.table import InboxTable, Table, split_name, time_format
+from links.sql.table import InboxColumns, Table, split_name, time_format
 from links.sql.writing.inserter import ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, When, unknown_id
 from links.sql.writing.known_tables import Facts
 from links.sql.writing.recorder import Recorder
@@ -308,7 +308,7 @@ class MysqlRecorder(Recorder):
             ]
             return Result(rows, cursor.rowcount, [column[0] for column in columns])
 
-    async def _check(self, table: InboxTable) -> TableSchema[Column]:
+    async def _check(self, table: InboxColumns) -> TableSchema[Column]:
         self.database = (await self.execute("SELECT DATABASE()")).value
         return await super()._check(table)
 

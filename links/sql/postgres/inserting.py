@@ -20,7 +20,7 @@ from links.sql.postgres.notifier import channel_of, notification, payload
 from links.sql.postgres.session import PostgresSession
 from links.sql.postgres.shared_writes import PostgresSharedWrites
 from links.sql.postgres.statements import TRANSACTION_START, PostgresColumn, PostgresSchema, PostgresTime
-from links.sql.table import InboxTable, Table, split_name, time_format
+from links.sql.table import InboxColumns, Table, split_name, time_format
 from links.sql.writing.inserter import (
     ApplicationRow,
     Binding,
@@ -278,7 +278,7 @@ class PostgresRecorder(Recorder):
         status = getattr(getattr(driver, "info", None), "transaction_status", None)  # psycopg2 has it too
         return status == TransactionStatus.IDLE and bool(driver.autocommit)
 
-    def apply(self, table: InboxTable, consumer: str, message_id: str) -> Any:
+    def apply(self, table: InboxColumns, consumer: str, message_id: str) -> Any:
         _refuse_pipeline(self.connection, "call record(…) before the pipeline begins")
         return super().apply(table, consumer, message_id)
 

@@ -17,7 +17,7 @@ from links.sql.model.session import PLACEHOLDER, Parameters, ProxyCursor, Result
 from links.sql.sqlite.catalog import SqliteCatalog
 from links.sql.sqlite.session import SqliteSession
 from links.sql.sqlite.statements import CLOCKS, TIMES, SqliteSchema, quote, time_codec
-from links.sql.table import InboxTable, Table, split_name, time_format
+from links.sql.table import InboxColumns, Table, split_name, time_format
 from links.sql.writing.inserter import (
     ApplicationRow,
     Binding,
@@ -204,7 +204,7 @@ class SqliteRecorder(Recorder):
         values = {**parameters, **{name: CLOCKS[name].current() for name in PLACEHOLDER.findall(sql) if name in CLOCKS}}
         return await super()._run(sql % {name: f":{name}" for name in values}, values)
 
-    async def _check(self, table: InboxTable) -> TableSchema[Column]:
+    async def _check(self, table: InboxColumns) -> TableSchema[Column]:
         """Lock the database first. A transaction that has read does not wait for another writer, but fails."""
         try:
             await self.execute(f"DELETE FROM {Binding('pyformat', quote).name(*split_name(table.name))} WHERE 0", {})

@@ -17,7 +17,7 @@ from links.sql.model.ddl import claim_index, order_indexes
 from links.sql.model.schema import Column, ForeignKey, TableSchema
 from links.sql.model.session import Failure, Parameters, Session, StatementFailed
 from links.sql.model.statements import QueueSpec, Statements, key_columns, no_unique_index
-from links.sql.table import InboxTable, OutboxTable, Table, fields_of, split_name, time_format
+from links.sql.table import InboxColumns, OutboxTable, Table, fields_of, split_name, time_format
 from links.sql.tables.catalog import GRANT, Catalog
 from links.sql.times import parse_format
 from settlement.policy import Policy
@@ -163,7 +163,7 @@ class Validator:
         self._refuse([*problems, *await self._role_problems(schema, table.queue_table, roles, "OutboxTable")])
         return schema
 
-    async def inbox(self, table: InboxTable) -> TableSchema[Column]:
+    async def inbox(self, table: InboxColumns) -> TableSchema[Column]:
         """Check an inbox table. A key that takes two ids for equal would make it skip a new message."""
         catalog, key = self._catalog, [*table.key.values()]
         schema = (await self.describe(table.name, table.roles.values())).with_times(table.queue_table)
@@ -549,6 +549,6 @@ def review_foreign_keys(
     return Review(refusal, warnings)
 
 
-def inbox_validator(catalog: Catalog[Any, Any], table: InboxTable, session: Session) -> Validator:
+def inbox_validator(catalog: Catalog[Any, Any], table: InboxColumns, session: Session) -> Validator:
     """Return a validator whose errors name an inbox table."""
     return Validator(session, catalog, f"inbox table {table.name!r}")

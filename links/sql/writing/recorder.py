@@ -14,7 +14,7 @@ from links.errors import OperationFailed, TransactionUsageError
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import NO_PARAMETERS, Parameters, Result, Session
 from links.sql.model.statements import all_of
-from links.sql.table import InboxTable
+from links.sql.table import InboxColumns
 from links.sql.tables.catalog import Catalog
 from links.sql.tables.validate import Validator
 from links.sql.writing.inbox_ids import length_problem
@@ -24,13 +24,13 @@ from links.sql.writing.inserter import Inserter
 
 
 class _Checked(NamedTuple):
-    table: InboxTable
+    table: InboxColumns
     schema: TableSchema[Column]
     insert: str
     find: str
 
 
-def not_recorded(table: InboxTable, problem: str) -> str:
+def not_recorded(table: InboxColumns, problem: str) -> str:
     """Return the text of an error that precedes any write."""
     return f"inbox table {table.name!r}: nothing was recorded, because {problem}"
 
@@ -64,12 +64,12 @@ class Recorder(ABC):
     async def _run(self, sql: str, parameters: Parameters) -> Result:
         return await self.inserter.execute(self.connection, sql, parameters)
 
-    def apply(self, table: InboxTable, consumer: str, message_id: str) -> Any:
+    def apply(self, table: InboxColumns, consumer: str, message_id: str) -> Any:
         """Insert a record. Returns whether it is new, as a coroutine if the driver is async."""
         texts = {"consumer": consumer, "message_id": message_id}
         return self.inserter.run(self.connection, table.name, partial(self._record, table, texts))
 
-    async def _record(self, table: InboxTable, texts: dict[str, str]) -> bool:
+    async def _record(self, table: InboxColumns, texts: dict[str, str]) -> bool:
         known = self.inserter.known(self.connection, table.name)
         checked: _Checked | None = known.get(Recorder)
         if checked is None or checked.table != table:
@@ -94,7 +94,7 @@ class Recorder(ABC):
             ) from duplicate
         return new
 
-    def _statements(self, table: InboxTable, schema: TableSchema[Column]) -> _Checked:
+    def _statements(self, table: InboxColumns, schema: TableSchema[Column]) -> _Checked:
         key = {name: self._placeholder(role) for role, name in table.key.items()}
         row = key | ({table.processed_at: schema[table.processed_at].time.stamp} if table.processed_at else {})
         insert = schema.insert(row, f"VALUES ({', '.join(row.values())})") + self._unless_duplicate(schema, [*key])
@@ -102,7 +102,7 @@ class Recorder(ABC):
         stored = ", ".join(self._stored(schema[name]) for name in key)
         return _Checked(table, schema, insert, f"SELECT {stored} FROM {schema.sql} AS j WHERE {where}{schema.latest}")
 
-    async def _check(self, table: InboxTable) -> TableSchema[Column]:
+    async def _check(self, table: InboxColumns) -> TableSchema[Column]:
         """Raises `LinkRefused`."""
         subject = f"inbox table {table.name!r} cannot be used, so nothing was recorded"
         return await Validator(cast("Session", self), self.catalog, subject).inbox(table)
@@ -136,7 +136,7 @@ def _decoded(value: Any) -> Any:
 class PendingRecord(Coroutine[Any, Any, bool]):
     """The result of `InboxTable.record` on an async connection. A plain coroutine would count as True."""
 
-    def __init__(self, table: InboxTable, recording: Coroutine[Any, Any, bool]) -> None:
+    def __init__(self, table: InboxColumns, recording: Coroutine[Any, Any, bool]) -> None:
         self._table, self._recording = table, recording
 
     def __bool__(self) -> NoReturn:
