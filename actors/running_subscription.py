@@ -121,7 +121,9 @@ class RunningSubscription:
         self._gate = startup.gate
         try:
             async with trio.open_nursery() as nursery:
-                problems = HandlerProblems(self.recorder, nursery, self._outage_timeout, lambda: self.paused)
+                problems = HandlerProblems(
+                    self.recorder, nursery, self._outage_timeout, lambda: self.paused, self.was_busy_since
+                )
                 PROBLEMS.set(problems)  # for this task and its handlers
                 nursery.start_soon(self._timer.run, name=f"{self.subscription.name}: delay timer")
                 try:

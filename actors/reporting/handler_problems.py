@@ -16,17 +16,24 @@ _STEADY: Final = 3.0
 """The seconds without a failure after which a connection shows recovery. A full server refuses only some."""
 _FORGOTTEN: Final = 60.0
 """The seconds after which an outage is over if nothing has been tried. It exceeds the time limit of connecting."""
+_IDLE: Final = 5.0
+"""The same without any delivery in flight. A message that was postponed has then gone to another consumer."""
 
 
 class HandlerProblems:
     """Passes reports to a subscription's recorder. The nursery times those that outlast their handler call."""
 
     def __init__(
-        self, recorder: LedgerRecorder, nursery: trio.Nursery, outage_timeout: float, paused: Callable[[], bool]
+        self,
+        recorder: LedgerRecorder,
+        nursery: trio.Nursery,
+        outage_timeout: float,
+        paused: Callable[[], bool],
+        was_busy_since: Callable[[float], bool],
     ) -> None:
         self.degrade, self.withdraw, self.recover = recorder.degrade, recorder.withdraw, recorder.recover
         self._recorder, self._nursery = recorder, nursery
-        self._outage_timeout, self._paused = outage_timeout, paused
+        self._outage_timeout, self._paused, self._was_busy_since = outage_timeout, paused, was_busy_since
         self._outages: dict[str, tuple[float, float]] = {}
         """For each operation that lacks connections, since when it has had none, and when it last failed."""
         self._timers: dict[str, trio.CancelScope] = {}
@@ -74,7 +81,8 @@ class HandlerProblems:
     async def _expire(self, operation: str) -> None:
         try:
             with self._timers[operation]:
-                await trio.sleep_forever()
+                while operation not in self._outages or self._was_busy_since(trio.current_time() - _IDLE):  # noqa: ASYNC110 -- until the deadline
+                    await trio.sleep(_IDLE)
         finally:
             del self._timers[operation]
             self._outages.pop(operation, None)

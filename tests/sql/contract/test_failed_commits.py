@@ -31,6 +31,7 @@ def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TIMING, "refused_ack", 0.2)
     monkeypatch.setattr("actors.session.settlement_retrier.FIRST", 0.05)
     monkeypatch.setattr("actors.reporting.handler_problems._STEADY", 0.1)
+    monkeypatch.setattr("actors.reporting.handler_problems._IDLE", 2.0)
 
 
 def problems(runtime) -> str:
@@ -241,6 +242,18 @@ async def test_without_connections_the_subscription_is_degraded_and_uses_no_atte
         await runtime.wait_for("jobs", acked=1, within=30)
         await until(lambda: not problems(runtime))
     assert (set(shop.calls), shop.notes(), shop.backend.rows("dead")) == ({(b"a", 1)}, ["a"], [])
+
+
+@backends("postgres lease", "mysql lease")
+async def test_a_lack_of_connections_is_no_longer_reported_once_the_message_has_gone_elsewhere(shop: Shop) -> None:
+    gate = Gate(shop)
+    async with open_runtime(gated(shop, gate, "table")) as runtime:
+        gate.closed = True
+        shop.backend.add(b"a")
+        await runtime.wait_for("jobs", delayed=1, within=30)
+        assert "beginning a handler transaction" in problems(runtime)
+        shop.backend.run("DELETE FROM jobs")
+        await until(lambda: not problems(runtime), 30)
 
 
 @backends("postgres lease", "mariadb lease", "mysql lease")
