@@ -389,7 +389,7 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
     Raises:
         ValueError: If `outcome` is `DeadLetter()` and the policy has no `dead_letter`.
     """
-    plan = _default_plan(outcome, delivery, facts, policy)
+    plan = _ACK if isinstance(outcome, Ack) else _default_plan(outcome, delivery, facts, policy)
     return _with_custom_statement(plan, outcome, facts, policy) if facts.custom else plan
 
 
@@ -415,10 +415,10 @@ def _with_custom_statement(
     return attrs.evolve(plan, verb=Custom(event, text, None, group))
 
 
-def _default_plan(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy) -> Plan[SettlementAction]:
+def _default_plan(
+    outcome: Drop | DeadLetter | Retry | RetryAfter, delivery: Delivery[Any], facts: Facts, policy: Policy
+) -> Plan[SettlementAction]:
     match outcome:
-        case Ack():
-            return _ACK
         case Drop():
             return _DROP
         case DeadLetter():

@@ -95,7 +95,7 @@ class Backlog:
         if not ready or self._throttle.stopped:
             return None
         received = ready.popleft()
-        if self._woken < self._max_waking and ready and self._lot:
+        if self._woken < len(ready) and self._woken < self._max_waking and self._lot:
             self.wake()
         return received
 

@@ -171,8 +171,9 @@ class Settler:
     def _all_done(self, settlements: Sequence[Settlement], by_status: _ByStatus) -> None:
         """Call `_done` for each settlement, with a fast path for a batch that shares one plan."""
         plan = settlements[0].plan
-        if not plan.after and all(settlement.plan is plan for settlement in settlements):
-            by_status.setdefault(plan.line, []).extend([settlement.received for settlement in settlements])
+        alike = [settlement.received for settlement in settlements if settlement.plan is plan]
+        if len(alike) == len(settlements) and not plan.after:
+            by_status.setdefault(plan.line, []).extend(alike)
         else:
             for settlement in settlements:
                 self._done(settlement, by_status)

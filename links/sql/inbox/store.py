@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import Any, Final, NamedTuple
+from functools import lru_cache
+from typing import Any, Final
 
 from links.errors import LinkRefused
 from links.sql.model.schema import Column, TableSchema
@@ -19,17 +20,18 @@ from links.sql.writing.inbox_ids import Unstorable, length_problem
 _SAVEPOINT: Final = "SAVEPOINT recording"
 
 
-class _Statements(NamedTuple):
+class _Statements:
     """The statements for the records of one consumer."""
 
-    schema: TableSchema[Column]
-    table: InboxColumns
+    def __init__(self, schema: TableSchema[Column], table: InboxColumns) -> None:
+        self.schema, self.table = schema, table
+        self.insert = lru_cache(2)(self._insert)
 
     def parameters(self, consumer: str, ids: Sequence[str]) -> Parameters:
         exact = self.schema.exact_text
         return {"consumer": exact(consumer), **{f"id{n}": exact(each) for n, each in enumerate(ids)}}
 
-    def insert(self, count: int) -> str:
+    def _insert(self, count: int) -> str:
         schema, table = self.schema, self.table
         consumer, key = schema[table.consumer].exact("consumer"), [table.consumer, table.message_id]
         stamp = {table.processed_at: schema[table.processed_at].time.stamp} if table.processed_at else {}
