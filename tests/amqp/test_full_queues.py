@@ -116,7 +116,8 @@ async def test_a_consumer_that_starts_during_an_alarm_empties_its_queue(own_node
             await handler.has(b"bad", b"bad", b"bad")
             await until(lambda: "alarm" in str(runtime.health().problems))
         finally:
-            await trio.to_thread.run_sync(lambda: own_node.set_alarm(on=False))
+            with trio.move_on_after(WAIT_TIMEOUT, shield=True):
+                await trio.to_thread.run_sync(lambda: own_node.set_alarm(on=False))
         await runtime.wait_for(name, dead_lettered=1, within=WAIT_TIMEOUT)
         await until(lambda: not runtime.health().problems)
     assert attempts(handler) == expected

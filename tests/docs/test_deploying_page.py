@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from importlib import import_module
 from importlib.util import find_spec
 
-import httpx
+import httpx  # noqa: ASYNC127 -- it only calls a local worker
 import pytest
 import trio
 
@@ -99,7 +99,7 @@ async def test_the_stop_timeouts_exceed_the_slowest_shutdown(with_app, monkeypat
                 await stall(close_timeout)  # noqa: ASYNC102 -- shielded
 
     class Stalling(MemoryBroker):
-        async def run(self, close_timeout=5.0, *, task_status=trio.TASK_STATUS_IGNORED):
+        async def run(self, close_timeout=5.0, *, task_status=trio.TASK_STATUS_IGNORED):  # noqa: ASYNC128 -- passed on
             try:
                 await super().run(close_timeout, task_status=task_status)
             finally:
@@ -109,7 +109,7 @@ async def test_the_stop_timeouts_exceed_the_slowest_shutdown(with_app, monkeypat
         await trio.sleep(1000 if delivery.message else 0)
 
     monkeypatch.setattr(MemoryQueue, "attach", attach_and_stall)
-    monkeypatch.setattr(MemoryLink, "settle", lambda *_: trio.sleep_forever())
+    monkeypatch.setattr(MemoryLink, "settle", lambda *_: trio.sleep_forever())  # noqa: ASYNC105 -- the caller awaits it
     broker, job = Stalling(), Job("orders", bool)
     broker.fill("orders", [b"true", b"false"])
     app = App(broker)

@@ -255,7 +255,7 @@ class Model:
 
     def __init__(self, setup: Setup, messages: Sequence[Message]) -> None:
         self._setup = setup
-        self._pending: list[Write | Message | BreakDeferredConstraint | _Broken] = []
+        self._pending: list[Write | Message | Block | BreakDeferredConstraint | _Broken] = []
         self._ended = False
         """Whether the database has rolled back the whole transaction. No block opens, and nothing pending commits."""
         self._effects = Effects()
@@ -339,6 +339,8 @@ class Model:
         outcomes = dict(zip(new, self._function(call, new, MIDDLEWARE, records=new) if new else [], strict=True))
         if self._setup.memory:
             self._commit()
+        elif not new:  # looking for the records is a block, even if all of them exist
+            self._pending.append(Block(()))
         recorded = all(outcome in ACKS for outcome in outcomes.values())
         return [outcomes.get(message, Ack() if recorded else AGAIN) for message in batch]
 
