@@ -568,7 +568,15 @@ class OutboxTable:
 
 @attrs.frozen
 class InboxColumns:
-    """What the library reads of an `InboxTable`, whose methods need the layers above this module."""
+    """What the library reads of an `InboxTable`, whose methods need the layers above this module.
+
+    Attributes:
+        name: The table's name.
+        consumer: The column for the consumer's name.
+        message_id: The column for the message's id.
+        processed_at: The column for the time of handling, if there is one.
+        times: As for `Table`.
+    """
 
     name: str
     consumer: str = attrs.field(kw_only=True)

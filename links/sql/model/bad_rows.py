@@ -27,9 +27,11 @@ async def isolate(
     Cancellation: as for `attempt`.
     """
     failures: dict[T, Exception] = {}
-    parts, deadline = [rows], time.monotonic() + TIMING.statement / 2
+    parts: list[Sequence[T]] = [rows]
+    deadline = time.monotonic() + TIMING.statement / 2
     while parts:
-        if (error := await attempt(part := parts.pop())) is None:
+        part: Sequence[T] = parts.pop()
+        if (error := await attempt(part)) is None:
             continue
         if is_lock_wait(error) and time.monotonic() > deadline:
             return failures | dict.fromkeys(chain(part, *parts), error)

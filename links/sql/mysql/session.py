@@ -217,7 +217,7 @@ class MysqlSession(Session):
 
     def __init__(self, url: MysqlUrl, *, end_sessions: bool = True) -> None:
         self.url, self.exchange = url, _Exchange()
-        self.handler, self.probe = MysqlHandlerHost(self), MysqlProbe(self, end_sessions=end_sessions)
+        self.handler, self.probe = MysqlHandlerHost(self), MysqlProbe(self, end_sessions=end_sessions)  # pyright: ignore[reportIncompatibleVariableOverride] -- set only here
         self.connection: pymysql.Connection[Any] | None = None
         self.socket: socket.socket | None = None
         """A duplicate of the driver's socket, for watching and interrupting it."""

@@ -57,7 +57,7 @@ class MysqlSharedWrites(SharedWrites):
 
         async def attempt() -> dict[str, bool]:
             async with session.atomic_after(holders) as (before,):
-                used = {keys[position - 1] for position, _ in before.rows}
+                used: set[str] = {keys[position - 1] for position, _ in before.rows}
                 if new := [key for key in keys if key not in used]:
                     await self._insert_rows(session, schema, [rows[key] for key in new], once=None, returning=None)
                 if new and (ahead or schema.suppresses_writes):

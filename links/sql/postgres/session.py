@@ -177,7 +177,7 @@ class PostgresSession(Session):
 
     def __init__(self, url: PostgresUrl, *, exclusive: bool = False) -> None:
         self.url, self.exclusive = url, exclusive
-        self.handler, self.probe = PostgresHandlerHost(self), PostgresProbe(self)
+        self.handler, self.probe = PostgresHandlerHost(self), PostgresProbe(self)  # pyright: ignore[reportIncompatibleVariableOverride] -- set only here
         self._prepared: dict[str, str] = {}
         """Maps statements to their EXECUTE."""
         self._prepared_count = 0

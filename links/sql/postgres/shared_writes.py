@@ -75,7 +75,7 @@ class PostgresSharedWrites(SharedWrites):
     def __init__(self, insert: Callable[..., Query]) -> None:
         self._insert = insert
 
-    def can_identify(self, column: Column, value: Any) -> bool:
+    def can_identify(self, column: Column, value: object) -> bool:
         """A varchar drops the spaces that exceed its length."""
         exact = cast("PostgresColumn", column).base_type in _EXACT.get(type(value), ())
         return exact and not (isinstance(value, str) and value.endswith(" "))
