@@ -86,7 +86,7 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         claim = with_limit(statements.claim if only is None else statements.claim_one, request.limit)
         if only is None:
             claim, parameters = self._plans.dead_rows.apply(claim, parameters, request)
-            claim = statements.skipping(claim, len(request.held))
+            claim = statements.skipping(claim, len(request.held) + len(request.skipped))
         if not statements.guard:
             return [(claim, parameters)]
         return [(statements.guard, parameters), (claim, {**parameters, "held": array([*request.held])})]

@@ -42,7 +42,9 @@ _NO_TIMEOUTS: Final = (
     "SELECT set_config(name, '0', true) FROM pg_catalog.pg_settings "
     "WHERE name IN ('idle_in_transaction_session_timeout', 'transaction_timeout')"
 )
-_IDENTITY: Final = b"SELECT pg_postmaster_start_time()::text, oid FROM pg_database WHERE datname = current_database()"
+_IDENTITY: Final = (
+    b"SELECT extract(epoch FROM pg_postmaster_start_time()), oid FROM pg_database WHERE datname = current_database()"
+)
 
 
 class PostgresDialect(Dialect):

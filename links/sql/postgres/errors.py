@@ -116,8 +116,8 @@ def dial_error(failures: Mapping[Address, str]) -> psycopg.OperationalError:
     return (_Refused if refused else _Full if full else psycopg.OperationalError)("; ".join(dict.fromkeys(reasons)))
 
 
-def connect_error(error: psycopg.OperationalError, url: PostgresUrl) -> LinkRefused | ConnectionBroken:
-    """Translate a `dial_error`, and describe it without credentials."""
+def connect_error(error: psycopg.Error, url: PostgresUrl) -> LinkRefused | ConnectionBroken:
+    """Translate a `dial_error` or an invalid parameter, and describe it without credentials."""
     transient = NoFreeConnection if isinstance(error, _Full) else ConnectionBroken
-    kind = LinkRefused if isinstance(error, _Refused) else transient
+    kind = LinkRefused if isinstance(error, _Refused | psycopg.ProgrammingError) else transient
     return kind(f"{url.name}: {HIDDEN_DETAILS if url.ambiguous else ' '.join(str(error).split())}")

@@ -199,7 +199,7 @@ class PostgresSession(Session):
         conninfo = await in_own_thread(lambda: self.url.conninfo) if self.url.fetch_password else self.url.conninfo
         try:
             return await TrioConnection.open(conninfo)
-        except psycopg.OperationalError as error:
+        except (psycopg.OperationalError, psycopg.ProgrammingError) as error:
             failure = connect_error(error, self.url)
         raise failure  # outside the except block, so that the driver's error is not chained
 

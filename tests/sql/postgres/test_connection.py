@@ -17,8 +17,11 @@ import trio
 import trio.testing
 from psycopg.pq import TransactionStatus
 
+from links.errors import LinkRefused
+from links.sql import SqlBroker
 from links.sql.model.session import StatementFailed
 from links.sql.model.timing import TIMING
+from links.sql.postgres.dialect import PostgresDialect
 from links.sql.postgres.psycopg_internals import Ready, Wait
 from links.sql.postgres.session import temporary_session
 from links.sql.postgres.trio_connection import TrioConnection, flush
@@ -94,6 +97,18 @@ async def test_hosts_are_tried_in_order(database: str, closed_port: int) -> None
         assert await fetch_value(connection, "SELECT 1") == 1
     with pytest.raises(psycopg.ProgrammingError, match=r"port has 3 value\(s\), but there are 2 hosts"):
         await TrioConnection.open(database, host="127.0.0.1,127.0.0.1", port=f"{port},{port},{port}")
+
+
+async def test_an_invalid_parameter_refuses_the_broker(database: str) -> None:
+    with pytest.RaisesGroup(
+        pytest.RaisesExc(LinkRefused, match="connect_timeout must be"), allow_unwrapped=True, flatten_subgroups=True
+    ):
+        await SqlBroker(f"{database}{'&' if '?' in database else '?'}connect_timeout=soon").run()
+
+
+def test_a_database_is_recognized_in_any_time_zone(database: str) -> None:
+    url = f"{database}{'&' if '?' in database else '?'}options=-c%20TimeZone%3D"
+    assert PostgresDialect(f"{url}UTC").is_same_database(PostgresDialect(f"{url}Etc/GMT-9"))
 
 
 async def test_a_refused_connection_does_not_leak_the_password(database: str, closed_port: int) -> None:
