@@ -106,6 +106,7 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
         """Return whether `settle_and_claim` can also take these actions, which otherwise need a transaction."""
         return False
 
+    @abstractmethod
     async def settle_and_claim(
         self, session: N, actions: Sequence[SettlementAction], tokens: Sequence[Token], request: ClaimRequest | None
     ) -> tuple[Collection[int], list[ClaimedRow] | None] | None:
@@ -114,23 +115,19 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
         Returns the rows that were changed, and those that were claimed or None if no claim was made. A dialect to
         which this saves nothing returns None, without writing.
         """
-        return None
 
     @abstractmethod
     async def extend(self, session: N, tokens: Sequence[Token]) -> dict[int, Token]:
         """Renew leases, and return the new tokens. Skip expired FIFO leases, whose group may have moved on."""
 
-    @abstractmethod
-    async def refund(self, session: N, tokens: Sequence[Token]) -> Collection[int]:
-        """Release leases and restore their attempts. Returns the rows that were changed."""
-
-    @abstractmethod
     def lock_statement(self, tokens: Sequence[Token]) -> Query:
         """Return the statement for `lock`."""
+        return self.queue.statements.lock, {"ids": [token.id for token in tokens]}
 
-    @abstractmethod
     def locked(self, result: Result, tokens: Sequence[Token]) -> Collection[int]:
-        """Interpret the result of `lock_statement`."""
+        """Interpret the result of `lock_statement`, whose rows begin with their tokens."""
+        found = {row[: len(Token._fields)] for row in result.rows}
+        return [index for index, token in enumerate(tokens) if token in found]
 
     async def lock(self, session: N, tokens: Sequence[Token]) -> Collection[int]:
         """In the open transaction, lock the rows that still have these tokens and that nobody else has locked."""

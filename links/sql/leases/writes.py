@@ -37,6 +37,7 @@ Batch: TypeAlias = Sequence[Received[Any]]
 GONE: Final = (LeaseLost, SettlementUnknown)
 """The results of a write after which a token is of no more use."""
 LEASE_LOST: Final = "the lease was lost: the row was deleted, claimed or changed by another connection"
+_REFUND: Final = Delay(0, count=False, refund=True)
 _MAX_WRITTEN: Final = 10_000
 """For some 30,000 ids, MariaDB gives up the index, and locks every row of the table."""
 
@@ -434,7 +435,5 @@ class Release(_RowOperation):
     _batch_key = _refunds
 
     async def _write(self, session: Session, batch: Batch) -> Collection[int]:
-        tokens = [self.tokens[received] for received in batch]
-        if self._counted[batch[0]]:
-            return await self._store.settle(session, [PutBack(count=False)] * len(batch), tokens)
-        return await self._store.refund(session, tokens)
+        action = PutBack(count=False) if self._counted[batch[0]] else _REFUND
+        return await self._store.settle(session, [action] * len(batch), [self.tokens[received] for received in batch])

@@ -89,13 +89,6 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
     def _hurried(self) -> bool:
         return self.queue.statements.schema.rows_may_wait and not self.waits.limit()
 
-    def lock_statement(self, tokens: Sequence[Token]) -> Query:
-        return self.queue.statements.lock, {"ids": [token.id for token in tokens]}
-
-    def locked(self, result: Result, tokens: Sequence[Token]) -> list[int]:
-        found = set(result.rows)
-        return [index for index, token in enumerate(tokens) if token in found]
-
     def _check(self, ids: list[Any]) -> Statement | None:
         """Return a query for what was stored, if a trigger may have changed it."""
         statements = self.queue.statements
@@ -178,12 +171,6 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
             held = {index: tokens[index].id for index in self.locked(locked, tokens)}
             writes = statements.settlements((row_id, actions[index]) for index, row_id in held.items())
             return await self._commit(trips, [*writes], held, claim[0] if claim else None)
-
-    async def refund(self, session: MysqlSession, tokens: Sequence[Token]) -> Collection[int]:
-        async with _TwoTrips(session, hurried=self._hurried) as trips:
-            if held := self.locked((await trips.read(self.lock_statement(tokens)))[0], tokens):
-                await trips.write([(self.queue.statements.refund, {"ids": [tokens[index].id for index in held]})])
-            return held
 
     async def extend(self, session: MysqlSession, tokens: Sequence[Token]) -> dict[int, Token]:
         statements, fifo = self.queue.statements, self.queue.table.fifo

@@ -201,17 +201,10 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
             return changed, await self._claimed(session, results[len(writes) :]) if claim else None
         return changed, None
 
-    async def _update(self, session: PostgresSession, sql: str, parameters: Parameters) -> dict[int, Any]:
-        (result,) = await session.pipeline_after(self._update_waits(session), (sql, parameters))
-        return _changed(result)
-
     async def extend(self, session: PostgresSession, tokens: Sequence[Token]) -> dict[int, Token]:
-        parameters = _token_arrays(tokens) | {"lease": self._lease}
-        renewed = await self._update(session, self.queue.statements.extend, parameters)
-        return {index: tokens[index]._replace(until=until) for index, until in renewed.items()}
-
-    async def refund(self, session: PostgresSession, tokens: Sequence[Token]) -> Collection[int]:
-        return await self._update(session, self.queue.statements.refund, _token_arrays(tokens))
+        query = self.queue.statements.extend, _token_arrays(tokens) | {"lease": self._lease}
+        (renewed,) = await session.pipeline_after(self._update_waits(session), query)
+        return {index: tokens[index]._replace(until=until) for index, until in _changed(renewed).items()}
 
     def lock_statement(self, tokens: Sequence[Token]) -> Query:
         return self.queue.statements.lock, _token_arrays(tokens)

@@ -13,13 +13,13 @@ from links.sql.consuming.claims import Candidate, Candidates, ClaimRequest, Clai
 from links.sql.leases.store import HeadsClaimed, LeaseStore
 from links.sql.locks.advisory_locks import ATTEMPT_SUPPRESSED, AdvisoryStore
 from links.sql.model.codec import ClaimedRow, Token
-from links.sql.model.session import NoRowsAffected, Parameters, Query, Result
+from links.sql.model.session import NoRowsAffected, Parameters
 from links.sql.sqlite.catalog import canonical_name
 from links.sql.sqlite.files import HeldKeys
 from links.sql.sqlite.session import SqliteSession
 from links.sql.sqlite.statements import AdvisoryStatements, LeaseStatements, SqliteTime, from_now
 from links.sql.tables.prepared import PreparedQueue
-from settlement.sql import Delay, SettlementAction
+from settlement.sql import SettlementAction
 
 _TOKEN: Final = ("id", "token", "attempt")
 
@@ -104,7 +104,7 @@ class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
     ) -> Collection[int]:
         settlement = self.queue.statements.settlement
         async with session.atomic():
-            if not isinstance(actions[0], Delay):
+            if actions.count(actions[0]) == len(actions):
                 return await self._write(session, settlement(actions[0]), tokens)
             pairs = enumerate(zip(actions, tokens, strict=True))
             return [
@@ -124,10 +124,6 @@ class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
             changed = await self._write(session, self.queue.statements.settlement(actions[0]), tokens)
             return changed, await self.claim(session, request)
 
-    async def refund(self, session: SqliteSession, tokens: Sequence[Token]) -> Collection[int]:
-        async with session.atomic():
-            return await self._write(session, (self.queue.statements.refund, {}), tokens)
-
     async def extend(self, session: SqliteSession, tokens: Sequence[Token]) -> dict[int, Token]:
         statements = self.queue.statements
         async with session.atomic():
@@ -137,13 +133,6 @@ class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
                 return {index: tokens[index]._replace(until=until) for index in changed}
             live = await self._live(session, [token.id for token in tokens], until)
             return {index: live[tokens[index].id] for index in changed if tokens[index].id in live}
-
-    def lock_statement(self, tokens: Sequence[Token]) -> Query:
-        return self.queue.statements.read_leases, {"ids": [token.id for token in tokens]}
-
-    def locked(self, result: Result, tokens: Sequence[Token]) -> Collection[int]:
-        stored = {row[:-1] for row in result.rows}
-        return [index for index, token in enumerate(tokens) if token in stored]
 
 
 class SqliteAdvisoryLocks(AdvisoryStore[SqliteSession, AdvisoryStatements]):

@@ -249,7 +249,7 @@ class LeaseStatements(SqliteStatements):
             keys = self.keys = KeyStatements(self)
             heads = f"FROM {schema.sql} AS j WHERE {self.by_ids} AND {keys.claimable}"
             self.claim_heads = f"SELECT {', '.join(self.selected())} {heads}"
-        self.claim = self.lock_next
+        self.claim, self.lock = self.lock_next, self.read_leases
         self.claim_one = f"SELECT {', '.join(self.selected())} {self.next_rows(self.id.equals('id'))}"
         self.take = schema.update(", ".join(filter(None, (until, self.increment))), self.by_ids)
         self.extend = schema.update(until, all_of(self._by_token, self.unexpired if self.table.fifo else None))

@@ -121,16 +121,16 @@ async def test_leases_are_renewed_and_fenced(backend, kind, times):
 async def test_a_release_whose_reply_is_lost_spares_the_next_coarse_lease(backend, monkeypatch):
     add(backend, table := create(backend, "integer", times="seconds"))
     store = backend.choose(postgres=PostgresLeases, mysql=MysqlLeases)
-    refund = store.refund
+    settle = store.settle
 
-    async def lose_reply(self, session, tokens):
-        monkeypatch.setattr(store, "refund", refund)
-        await refund(self, session, tokens)
+    async def lose_reply(self, session, actions, tokens):
+        monkeypatch.setattr(store, "settle", settle)
+        await settle(self, session, actions, tokens)
         backend.run("UPDATE jobs SET tries = tries + 1, lease = ?", int(tokens[0].until))  # a claim in the same second
         session.close()
         raise Disconnected("lost")
 
-    monkeypatch.setattr(store, "refund", lose_reply)
+    monkeypatch.setattr(store, "settle", lose_reply)
     async with linked(backend.queue(table)) as link:
         await link.give_back(await receive(link))
     assert backend.run("SELECT tries FROM jobs WHERE lease IS NOT NULL") == [(2,)]

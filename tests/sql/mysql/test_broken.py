@@ -252,20 +252,22 @@ async def test_row_claimed_for_a_slot_that_stays_occupied_is_released_uncounted(
     tables.add(b"a", b"b")
     seen: list[tuple[bytes, int]] = []
     missed: list[Sequence[Token]] = []
-    refund = MysqlLeases.refund
+    settle = MysqlLeases.settle
 
-    async def refund_on_sixth_try(self: MysqlLeases, session: MysqlSession, tokens: Sequence[Token]) -> Any:
-        if len(missed) < 5:  # simulate a lock that outlasts the retries within one operation
+    async def refund_on_sixth_try(self: MysqlLeases, session: MysqlSession, actions, tokens: Sequence[Token]) -> Any:
+        if (
+            getattr(actions[0], "refund", False) and len(missed) < 5
+        ):  # simulate a lock that outlasts the retries within one operation
             missed.append(tokens)
             return []
-        return await refund(self, session, tokens)
+        return await settle(self, session, actions, tokens)
 
     async def handler(delivery: Delivery[bytes]) -> None:
         seen.append((delivery.body, delivery.attempt))
         if delivery.body == b"a":
             cursor.execute("SELECT 1 FROM jobs WHERE id = 1 FOR UPDATE")  # makes the settlement fail
 
-    monkeypatch.setattr(MysqlLeases, "refund", refund_on_sixth_try)
+    monkeypatch.setattr(MysqlLeases, "settle", refund_on_sixth_try)
     queue = tables.broker().queue(tables.table())
     with connect(mysql_database, autocommit=False) as other, other.cursor() as cursor:
         async with open_runtime(Subscription(queue, handler, name="jobs")) as runtime:
