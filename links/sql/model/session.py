@@ -132,7 +132,7 @@ def _renamed(sql: str, names: Mapping[str, str]) -> str:
 
 
 class ProxyCursor:
-    """A cursor for `Inserter.insert` whose statements go through a framework or a handler's session.
+    """A connection for `Inserter.execute` whose statements go through a framework or a handler's session.
 
     Args:
         connection: What the statements run on.
@@ -142,21 +142,6 @@ class ProxyCursor:
 
     def __init__(self, connection: object, run: Callable[[str, Parameters], Result], owner: object) -> None:
         self.connection, self.run, self.owner = connection, run, owner
-
-    def execute(self, sql: str, parameters: Parameters) -> ProxyCursor:
-        """Run a statement, and return this cursor, which is true if any row was found or written."""
-        self._rows, self.rowcount, _, self.lastrowid = self.run(sql, parameters)
-        return self
-
-    def __bool__(self) -> bool:
-        return bool(self._rows) or self.rowcount > 0
-
-    def fetchall(self) -> Sequence[tuple[Any, ...]]:
-        """Return the rows of the latest statement."""
-        return self._rows
-
-    def close(self) -> None:
-        """Do nothing, because results are read at once."""
 
 
 def result_of(cursor: Any) -> Result:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from contextlib import closing
 from datetime import datetime
+from functools import partial
 from typing import Any, Final
 
 import pymysql
@@ -27,7 +28,6 @@ from links.sql.mysql.shared_writes import MysqlSharedWrites
 from links.sql.mysql.statements import FIRST_TIMESTAMP, MysqlSchema, MysqlTime, MysqlUnixTime
 from links.sql.table import InboxColumns, Table, split_name, time_format
 from links.sql.writing.inserter import ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, When, unknown_id
-from links.sql.writing.known_tables import Facts
 from links.sql.writing.recorder import Recorder
 from links.sql.writing.unique_keys import KeyAction, UniqueKeySql
 
@@ -72,26 +72,6 @@ def _is_unique(table: Table[Any]) -> str:
     return f"COALESCE(COLLATION_NAME REGEXP '_0900_bin|_nopad_bin', DATA_TYPE = 'varbinary') AND EXISTS ({index})"
 
 
-def _completed(cursor: Cursor, row: ApplicationRow, known: Facts) -> ApplicationRow:
-    table = row.table
-
-    def holds(name: str, condition: str) -> bool:
-        if (name, condition) not in known:
-            bind = Binding("pyformat", DDL.quote)
-            if cursor.execute(f"SELECT {condition} {_column(table, name, bind)}", bind.values):
-                known[name, condition] = bool(int(cursor.fetchall()[0][0]))
-        return bool(known.get((name, condition)))
-
-    if row.keyed and table.unique_key and not holds(table.unique_key, _is_unique(table)):
-        problem = no_unique_index(table, "lacks a unique index that compares keys exactly", DDL.types["unique_key"])
-        raise PublishNotAccepted(f"table {table.name!r}: nothing was written: {problem}")
-    if row.returning and row.returning is not int and table.id not in row.columns and not holds(table.id, _COUNTS):
-        raise unknown_id(table)
-    if table.payload and row.text is not None and holds(table.payload, _NEEDS_TEXT):
-        row = row.with_text()
-    return row.completed([name for name in row.omitted if holds(name, _REQUIRED)], (dict, list))
-
-
 def _due(table: Table[Any], name: str, due: When, bind: Binding) -> str:
     """Return an expression for a due time that is right for any column type, time zone and SQL mode."""
     codec = MysqlTime(f"table {table.name!r}")
@@ -122,26 +102,6 @@ def _in_session_zone(utc: str) -> str:
     read_as = f"CONVERT_TZ(CONVERT_TZ({due}, '+00:00', {_ZONE}), {_ZONE}, '+00:00')"
     early = f"GREATEST(TIMESTAMPDIFF(MICROSECOND, {read_as}, {due}), 0)"
     return f"CONVERT_TZ({due} + INTERVAL {early} MICROSECOND, '+00:00', {_ZONE})"
-
-
-def _check_modes(cursor: Cursor, rows: Sequence[ApplicationRow]) -> None:
-    """The server does the comparing, since the application decides how strings are decoded."""
-    has_mode, table = "SELECT 1 FROM DUAL WHERE INSTR(@@sql_mode, %(mode)s) > 0", rows[0].table
-    if not cursor.execute(has_mode, {"mode": "STRICT_"}):
-        raise PublishNotAccepted(
-            f"table {table.name!r}: this session's sql_mode is not strict, so a value that does not fit would be "
-            "silently truncated; add STRICT_TRANS_TABLES to sql_mode"
-        )
-    has_zero = any(row.columns.get(table.id) == 0 for row in rows)
-    if has_zero and not cursor.execute(has_mode, {"mode": "NO_AUTO_VALUE_ON_ZERO"}):
-        raise PublishNotAccepted(
-            f"table {table.name!r}: this session would replace the id 0 with the next AUTO_INCREMENT value; add "
-            "NO_AUTO_VALUE_ON_ZERO to sql_mode, or use another id"
-        )
-
-
-def _cursor(connection: pymysql.Connection[Any] | ProxyCursor) -> closing[Any]:
-    return closing(connection if isinstance(connection, ProxyCursor) else connection.cursor(Cursor))
 
 
 def _as_pymysql(error: Exception) -> pymysql.MySQLError:
@@ -228,10 +188,39 @@ class MysqlInserter(Inserter):
             cursor.execute(sql, values)
             return result_of(cursor)
 
+    def column_query(self, table: Table[Any], column: str, condition: str, bind: Binding) -> str:
+        return f"SELECT {condition} {_column(table, column, bind)}"
+
+    async def _completed(self, connection: Any, row: ApplicationRow) -> ApplicationRow:
+        table, holds = row.table, partial(self.holds, connection, row.table)
+        if row.keyed and table.unique_key and not await holds(table.unique_key, _is_unique(table)):
+            problem = no_unique_index(table, "lacks a unique index that compares keys exactly", DDL.types["unique_key"])
+            raise PublishNotAccepted(f"table {table.name!r}: nothing was written: {problem}")
+        generated = row.returning and row.returning is not int and table.id not in row.columns
+        if generated and not await holds(table.id, _COUNTS):
+            raise unknown_id(table)
+        if table.payload and row.text is not None and await holds(table.payload, _NEEDS_TEXT):
+            row = row.with_text()
+        return row.completed([name for name in row.omitted if await holds(name, _REQUIRED)], (dict, list))
+
+    async def _check_modes(self, connection: Any, rows: Sequence[ApplicationRow]) -> None:
+        """The server does the comparing, since the application decides how strings are decoded."""
+        has_mode, table = "SELECT 1 FROM DUAL WHERE INSTR(@@sql_mode, %(mode)s) > 0", rows[0].table
+        if not (await self.execute(connection, has_mode, {"mode": "STRICT_"})).rows:
+            raise PublishNotAccepted(
+                f"table {table.name!r}: this session's sql_mode is not strict, so a value that does not fit would be "
+                "silently truncated; add STRICT_TRANS_TABLES to sql_mode"
+            )
+        has_zero = any(row.columns.get(table.id) == 0 for row in rows)
+        if has_zero and not (await self.execute(connection, has_mode, {"mode": "NO_AUTO_VALUE_ON_ZERO"})).rows:
+            raise PublishNotAccepted(
+                f"table {table.name!r}: this session would replace the id 0 with the next AUTO_INCREMENT value; add "
+                "NO_AUTO_VALUE_ON_ZERO to sql_mode, or use another id"
+            )
+
     async def completed(self, connection: Any, rows: Sequence[ApplicationRow]) -> list[ApplicationRow]:
-        with _cursor(connection) as cursor:
-            _check_modes(cursor, rows)
-            return [_completed(cursor, row, self.known(connection, row.table.name)) for row in rows]
+        await self._check_modes(connection, rows)
+        return [await self._completed(connection, row) for row in rows]
 
     async def max_size(self, connection: Any) -> int:
         """Bytes may be sent in hexadecimal, and text escaped. A statement that is too long ends the connection."""
@@ -250,25 +239,25 @@ class MysqlInserter(Inserter):
         return (await self.execute(connection, sql, bind.values)).rowcount
 
     async def insert(self, connection: pymysql.Connection[Any] | ProxyCursor, row: ApplicationRow) -> Any:
-        with _cursor(connection) as cursor:
-            row = _completed(cursor, row, self.known(connection, row.table.name))
-            guarded = next((name for name, value in row.columns.items() if type(value) in (bytes, str, int)), None)
-            if guarded is None or row.columns.get(row.table.id) == 0:
-                _check_modes(cursor, [row])
-            try:
-                cursor.execute(*self.statement(row, "pyformat", guarded))
-            except Exception as error:
-                if code_of(_as_pymysql(error)) == _TOO_MANY_ROWS:
-                    _check_modes(cursor, [row])
-                bind = Binding("pyformat", DDL.quote)
+        row = await self._completed(connection, row)
+        guarded = next((name for name, value in row.columns.items() if type(value) in (bytes, str, int)), None)
+        if guarded is None or row.columns.get(row.table.id) == 0:
+            await self._check_modes(connection, [row])
+        try:
+            result = await self.execute(connection, *self.statement(row, "pyformat", guarded))
+        except Exception as error:
+            if code_of(_as_pymysql(error)) == _TOO_MANY_ROWS:
+                await self._check_modes(connection, [row])  # noqa: ASYNC120 -- the driver blocks
+            duplicate, bind = _is_duplicate(error), Binding("pyformat", DDL.quote)
+            if duplicate and row.once:
                 # A locking read also sees rows newer than a REPEATABLE READ snapshot. The INSERT already has the lock.
-                duplicate = _is_duplicate(error)
-                if duplicate and row.once and cursor.execute(f"{bind.exists(row)} LOCK IN SHARE MODE", bind.values):
+                exists = f"{bind.exists(row)} LOCK IN SHARE MODE"
+                if (await self.execute(connection, exists, bind.values)).rows:  # noqa: ASYNC120 -- the same
                     return False
-                if duplicate and row.keyed is KeyAction.KEEP:
-                    return False
-                raise
-            return (row.columns.get(row.table.id) or cursor.lastrowid,) if row.returning else True
+            if duplicate and row.keyed is KeyAction.KEEP:
+                return False
+            raise
+        return (row.columns.get(row.table.id) or result.last_id,) if row.returning else True
 
 
 INSERTER: Final = MysqlInserter()

@@ -114,29 +114,6 @@ def _time(table: Table[Any], column: str, when: When, bind: Binding) -> str:
     return f"(SELECT {moment} {_attribute(table, column, bind)})"
 
 
-async def _holds(connection: Any, table: Table[Any], column: str, condition: str) -> bool:
-    """Return whether a condition on a column's row in the catalog is true, asking only once."""
-    known = INSERTER.known(connection, table.name)
-    if (column, condition) not in known:
-        bind = Binding("pyformat", DDL.quote)
-        query = f"SELECT {condition} {_attribute(table, column, bind)}"
-        for (holds,) in (await _execute(connection, query, bind.values)).rows:
-            known[column, condition] = holds
-    return bool(known.get((column, condition)))
-
-
-async def _completed(connection: Any, row: ApplicationRow) -> ApplicationRow:
-    table, needed = row.table, _REQUIRED_IN_ORDER if row.table.fifo else _REQUIRED
-    required = [name for name in row.omitted if await _holds(connection, table, name, needed)]
-    if table.payload and row.text is not None and await _holds(connection, table, table.payload, _TEXTUAL):
-        row = row.with_text()
-    as_json = [dict]  # a list is an array
-    with contextlib.suppress(psycopg.ProgrammingError, AttributeError):
-        connection.adapters.get_dumper(dict, PyFormat.AUTO)  # the application has its own, such as for hstore
-        as_json = []
-    return row.completed(required, as_json)
-
-
 class PostgresInserter(Inserter):
     """PostgreSQL's inserts."""
 
@@ -183,8 +160,22 @@ class PostgresInserter(Inserter):
         returning = f" RETURNING {', '.join(returned)}" if returned else ""
         return f"{guard}INSERT INTO {name} {source if columns else 'DEFAULT VALUES'}{conflict}{returning}", bind.values
 
+    async def _completed(self, connection: Any, row: ApplicationRow) -> ApplicationRow:
+        table, needed = row.table, _REQUIRED_IN_ORDER if row.table.fifo else _REQUIRED
+        required = [name for name in row.omitted if await self.holds(connection, table, name, needed)]
+        if table.payload and row.text is not None and await self.holds(connection, table, table.payload, _TEXTUAL):
+            row = row.with_text()
+        as_json = [dict]  # a list is an array
+        with contextlib.suppress(psycopg.ProgrammingError, AttributeError):
+            connection.adapters.get_dumper(dict, PyFormat.AUTO)  # the application has its own, such as for hstore
+            as_json = []
+        return row.completed(required, as_json)
+
+    def column_query(self, table: Table[Any], column: str, condition: str, bind: Binding) -> str:
+        return f"SELECT {condition} {_attribute(table, column, bind)}"
+
     async def completed(self, connection: Any, rows: Sequence[ApplicationRow]) -> list[ApplicationRow]:
-        return [await _completed(connection, row) for row in rows]
+        return [await self._completed(connection, row) for row in rows]
 
     async def insert_all(self, connection: Any, rows: Sequence[ApplicationRow]) -> int:
         """Values get the types of their columns as in `statement`. In a subquery, they would otherwise become text."""
@@ -200,16 +191,25 @@ class PostgresInserter(Inserter):
             guard = f"WITH a_text AS (SELECT CAST({typed[table.payload]} AS json)) "
         columns = ", ".join(map(bind.name, (*rows[0].columns, *rows[0].times)))
         sql = f"{guard}INSERT INTO {name} ({columns}) OVERRIDING SYSTEM VALUE {self.selecting(rows, bind, value)}"
-        return (await _execute(connection, sql, bind.values)).rowcount
+        return (await self.execute(connection, sql, bind.values)).rowcount
 
     def is_async(self, connection: Any) -> bool:
         return isinstance(connection, psycopg.AsyncConnection)
 
-    async def execute(self, connection: Any, sql: str, values: Parameters) -> Result:
-        return await _execute(connection, sql, values)
+    async def execute(self, connection: _Connection, sql: str, values: Parameters) -> Result:
+        """With a blocking connection, this does not suspend."""
+        if isinstance(connection, ProxyCursor):
+            return connection.run(sql, values)
+        if isinstance(connection, psycopg.AsyncConnection):
+            async with psycopg.AsyncCursor(connection, row_factory=tuple_row) as cursor:
+                await cursor.execute(sql.encode(), values)
+                return Result(await cursor.fetchall() if cursor.description else (), cursor.rowcount)
+        with psycopg.Cursor(connection, row_factory=tuple_row) as blocking:
+            blocking.execute(sql.encode(), values)
+            return Result(blocking.fetchall() if blocking.description else (), blocking.rowcount)
 
     async def notify(self, connection: Any, row: ApplicationRow) -> None:
-        await _execute(connection, *notification(canonical(row.table.name), _group_of(row)))
+        await self.execute(connection, *notification(canonical(row.table.name), _group_of(row)))
 
     def apply(self, connection: _Connection, row: ApplicationRow) -> Any:
         _refuse_pipeline(connection, f"use {'record' if row.returning is int else 'insert'}_statement(…)")
@@ -221,10 +221,10 @@ class PostgresInserter(Inserter):
 
     async def insert(self, connection: Any, row: ApplicationRow) -> Any:
         # A rule can forbid RETURNING.
-        inline = row.notify and not await _holds(connection, row.table, row.table.id, _HAS_RULES)
+        inline = row.notify and not await self.holds(connection, row.table, row.table.id, _HAS_RULES)
         try:
-            completed = await _completed(connection, row)
-            result = await _execute(connection, *self.statement(completed, "pyformat", notify=inline))
+            completed = await self._completed(connection, row)
+            result = await self.execute(connection, *self.statement(completed, "pyformat", notify=inline))
         except psycopg.errors.CannotCoerce as error:
             if isinstance(row.columns.get(row.table.payload or ""), str):
                 error.add_note(f"Nothing was inserted. If column {row.table.payload!r} is bytea, pass body.encode().")
@@ -236,7 +236,7 @@ class PostgresInserter(Inserter):
         if row.keyed:
             return False
         bind = Binding("pyformat", DDL.quote)
-        if row.once and (await _execute(connection, bind.exists(row), bind.values)).rows:
+        if row.once and (await self.execute(connection, bind.exists(row), bind.values)).rows:
             return False
         raise insert_suppressed(row.table.name)
 
@@ -250,19 +250,6 @@ def _refuse_pipeline(connection: _Connection, advice: str) -> None:
         raise ValueError(
             f"connection must not be in pipeline mode, because the INSERT's result is needed immediately; {advice}"
         )
-
-
-async def _execute(connection: _Connection, sql: str, values: Parameters) -> Result:
-    """Run a statement on the application's connection. With a blocking one, this does not suspend."""
-    if isinstance(connection, ProxyCursor):
-        return connection.run(sql, values)
-    if isinstance(connection, psycopg.AsyncConnection):
-        async with psycopg.AsyncCursor(connection, row_factory=tuple_row) as cursor:
-            await cursor.execute(sql.encode(), values)
-            return Result(await cursor.fetchall() if cursor.description else (), cursor.rowcount)
-    with psycopg.Cursor(connection, row_factory=tuple_row) as blocking:
-        blocking.execute(sql.encode(), values)
-        return Result(blocking.fetchall() if blocking.description else (), blocking.rowcount)
 
 
 INSERTER: Final = PostgresInserter()

@@ -6,6 +6,7 @@ import contextlib
 import sqlite3
 from collections.abc import Sequence
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 from weakref import WeakValueDictionary
@@ -29,7 +30,6 @@ from links.sql.writing.inserter import (
     insert_suppressed,
     looks_numeric,
 )
-from links.sql.writing.known_tables import Facts
 from links.sql.writing.recorder import Recorder
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
@@ -62,47 +62,6 @@ def _time(table: Table[Any], name: str, when: When, bind: Binding) -> str:
 
     cases = " ".join(f"WHEN '{declared}' THEN {value(declared)}" for declared in TIMES)
     return f"CASE {_column(table, name, bind)} {cases} ELSE {value('NUMERIC')} END"
-
-
-def _new_id(cursor: Any, row: ApplicationRow) -> Any:
-    """Return the id of the row that a cursor has just inserted. It need not be the rowid."""
-    if (given := row.columns.get(row.table.id)) is not None or row.returning is int:
-        return cursor.lastrowid if given is None else given
-    bind = Binding("named", quote)
-    source = f"{bind.name(*split_name(row.table.name))} WHERE _rowid_ = {bind.value(cursor.lastrowid)}"
-    return cursor.execute(f"SELECT {bind.name(row.table.id)} FROM {source}", bind.values).fetchall()[0][0]
-
-
-def _cursor(connection: sqlite3.Connection | ProxyCursor) -> contextlib.closing[Any]:
-    return contextlib.closing(connection if isinstance(connection, ProxyCursor) else sqlite3.Cursor(connection))
-
-
-def _completed(cursor: Any, rows: Sequence[ApplicationRow], known: Facts) -> list[ApplicationRow]:
-    table = rows[0].table
-    unadapted = [kind for kind in (dict, list) if (kind, sqlite3.PrepareProtocol) not in sqlite3.adapters]
-
-    def holds(name: str, condition: str) -> bool:
-        if (name, condition) not in known:
-            bind = Binding("named", quote)
-            query = f"SELECT 1 WHERE {_column(table, name, bind, condition)}"
-            known[name, condition] = bool(cursor.execute(query, bind.values).fetchall())
-        return bool(known[name, condition])
-
-    def complete(row: ApplicationRow) -> ApplicationRow:
-        required = [name for name in row.omitted if holds(name, "`notnull` AND dflt_value IS NULL")]
-        row = row.completed(required, unadapted)
-        if (payload := table.payload) and row.text is not None:
-            declared_json = "" if looks_numeric(row.columns[payload]) else " OR upper(type) IN ('JSON', 'JSONB')"
-            row = row.with_text() if holds(payload, _TEXTUAL + declared_json) else row
-        for name in row.times:
-            if not time_format(table, name) and not holds(name, f"upper(trim(type)) IN {tuple(TIMES)}"):
-                raise PublishNotAccepted(
-                    f"table {table.name!r} cannot store a time: column {name!r} must exist and be declared "
-                    "REAL, INTEGER or TEXT, unless Table(…, times=…) states what it holds"
-                )
-        return row
-
-    return [*map(complete, rows)]
 
 
 class SqliteInserter(Inserter):
@@ -155,9 +114,27 @@ class SqliteInserter(Inserter):
             _MARKS[id(connection)] = mark
         return mark
 
+    def column_query(self, table: Table[Any], column: str, condition: str, bind: Binding) -> str:
+        return f"SELECT CASE WHEN {_column(table, column, bind, condition)} THEN 1 ELSE 0 END"
+
+    async def _completed(self, connection: Any, row: ApplicationRow) -> ApplicationRow:
+        table, holds = row.table, partial(self.holds, connection, row.table)
+        unadapted = [kind for kind in (dict, list) if (kind, sqlite3.PrepareProtocol) not in sqlite3.adapters]
+        required = [name for name in row.omitted if await holds(name, "`notnull` AND dflt_value IS NULL")]
+        row = row.completed(required, unadapted)
+        if (payload := table.payload) and row.text is not None:
+            declared_json = "" if looks_numeric(row.columns[payload]) else " OR upper(type) IN ('JSON', 'JSONB')"
+            row = row.with_text() if await holds(payload, _TEXTUAL + declared_json) else row
+        for name in row.times:
+            if not time_format(table, name) and not await holds(name, f"upper(trim(type)) IN {tuple(TIMES)}"):
+                raise PublishNotAccepted(
+                    f"table {table.name!r} cannot store a time: column {name!r} must exist and be declared "
+                    "REAL, INTEGER or TEXT, unless Table(…, times=…) states what it holds"
+                )
+        return row
+
     async def completed(self, connection: Any, rows: Sequence[ApplicationRow]) -> list[ApplicationRow]:
-        with _cursor(connection) as cursor:
-            return _completed(cursor, rows, self.known(connection, rows[0].table.name))
+        return [await self._completed(connection, row) for row in rows]
 
     async def insert_all(self, connection: Any, rows: Sequence[ApplicationRow]) -> int:
         first, bind = rows[0], Binding("named", quote)
@@ -167,16 +144,20 @@ class SqliteInserter(Inserter):
         return (await self.execute(connection, sql, bind.values)).rowcount
 
     async def insert(self, connection: sqlite3.Connection | ProxyCursor, row: ApplicationRow) -> Any:
-        bind = Binding("named", quote)
-        with _cursor(connection) as cursor:
-            (row,) = _completed(cursor, [row], self.known(connection, row.table.name))
-            if cursor.execute(*self.statement(row, "named")).rowcount > 0:
-                return (_new_id(cursor, row),) if row.returning else True
-            if row.keyed:
-                return False
-            if row.once and cursor.execute(bind.exists(row), bind.values).fetchall():
-                return False
+        row, bind = await self._completed(connection, row), Binding("named", quote)
+        if (result := await self.execute(connection, *self.statement(row, "named"))).rowcount > 0:
+            return (await self._new_id(connection, row, result.last_id),) if row.returning else True
+        if row.keyed or (row.once and (await self.execute(connection, bind.exists(row), bind.values)).rows):
+            return False
         raise insert_suppressed(row.table.name)
+
+    async def _new_id(self, connection: Any, row: ApplicationRow, rowid: Any) -> Any:
+        """Return the id of the row that has just been inserted. It need not be the rowid."""
+        if (given := row.columns.get(row.table.id)) is not None or row.returning is int:
+            return rowid if given is None else given
+        bind = Binding("named", quote)
+        source = f"{bind.name(*split_name(row.table.name))} WHERE _rowid_ = {bind.value(rowid)}"
+        return (await self.execute(connection, f"SELECT {bind.name(row.table.id)} FROM {source}", bind.values)).value
 
 
 INSERTER: Final = SqliteInserter()

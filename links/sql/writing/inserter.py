@@ -322,6 +322,19 @@ class Inserter(ABC):
         """Return what earlier calls on the application's connection have found out about a table."""
         return facts_of(self.owner(connection), table)
 
+    @abstractmethod
+    def column_query(self, table: Table[Any], column: str, condition: str, bind: Binding) -> str:
+        """Return a query that evaluates a condition on a column's row in the catalog."""
+
+    async def holds(self, connection: Any, table: Table[Any], column: str, condition: str) -> bool:
+        """Return whether such a condition is true, asking only once."""
+        known = self.known(connection, table.name)
+        if (column, condition) not in known:
+            query = self.column_query(table, column, condition, bind := Binding(self.style, self.quote))
+            for (value,) in (await self.execute(connection, query, bind.values)).rows:
+                known[column, condition] = bool(int(value or 0))
+        return bool(known.get((column, condition)))
+
     def is_async(self, connection: Any) -> bool:
         """Return whether the application's connection has an async driver."""
         return False
