@@ -413,10 +413,10 @@ class SqlQueue(Source[R]):
             raise LinkRefused(f"{spec}: {problem}")
         if regroups and isinstance(policy.dead_letter, str) and (problem := regrouping_problem(queue.statements)):
             queue.warn("%s: %s", spec, problem)
-        review = review_foreign_keys(queue.foreign_keys, self.table, policy, spec.custom)
-        if review.refusal is not None:
-            raise LinkRefused(f"{spec}: {review.refusal}")
-        for line in review.warnings:
+        refusal, warnings = review_foreign_keys(queue.foreign_keys, self.table, policy, spec.custom)
+        if refusal is not None:
+            raise LinkRefused(f"{spec}: {refusal}")
+        for line in warnings:
             queue.warn("%s: %s", spec, line)
 
     @asynccontextmanager

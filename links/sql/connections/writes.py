@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import functools
 import itertools
 from abc import ABC, abstractmethod
 from bisect import bisect_left
@@ -18,10 +17,10 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
-from links.abc import log
 from links.errors import LinkError
 from links.sql.connections.connector import Connector
 from links.sql.connections.runner import Runner
+from links.sql.model.once import warn_once
 from links.sql.model.session import (
     HANDLER_SAVEPOINT,
     Disconnected,
@@ -90,15 +89,6 @@ def blame(error: Exception, *, committing: bool) -> End:
         return End.REFUSED
     theirs = isinstance(error, WritesFailed) or Failure.SERIALIZATION in error.failure
     return End.FAILED if theirs or (committing and not is_passing(error)) else End.REFUSED
-
-
-@functools.lru_cache(1024)
-def _warn_of_isolation(name: str, level: str) -> None:
-    log.warning(
-        "%s: default_transaction_isolation is %r, but the transactions that this library begins for the application "
-        "are read committed; choose their level with isolation=… of Inbox or broker.transaction(), or with RowLock(…)",
-        *(name, level),
-    )
 
 
 class Transaction(ABC):
@@ -176,7 +166,11 @@ class Transaction(ABC):
         if self._runner is None or not self.in_block:
             return False
         if self.isolation is None and (level := self._runner.session.handler.default_isolation):
-            _warn_of_isolation(self.dialect.name, level)
+            warn_once(
+                f"{self.dialect.name}: default_transaction_isolation is {level!r}, but the transactions that this "
+                "library begins for the application are read committed; choose their level with isolation=… of Inbox "
+                "or broker.transaction(), or with RowLock(…)"
+            )
         self._blocks.append(moment())
         self.entered, self._marked = self.entered + 1, False
         self.connection = self.dialect.handler_connection(self._runner)

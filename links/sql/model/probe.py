@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import enum
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Hashable, Sequence
 from typing import Any
+
+from links.sql.model.timing import TIMING
 
 
 class Activity(enum.Enum):
@@ -35,6 +38,8 @@ class Probe(ABC):
     """After `identify`, what tells the server from others."""
     route: Hashable = None
     """Equal for the sessions that a `sibling` can see."""
+    idle_limit: float = math.inf
+    """After how many idle seconds the server ends the session."""
     logged_in = False
     unanswered = False
     """Whether the connection was closed while it was `waiting`."""
@@ -45,9 +50,9 @@ class Probe(ABC):
         """Whether the connection is closed because it was lost. The server may not have noticed that."""
 
     @property
-    @abstractmethod
     def heartbeat(self) -> float:
         """The seconds for which the connection may be idle."""
+        return min(TIMING.heartbeat, self.idle_limit / 3)
 
     @property
     @abstractmethod

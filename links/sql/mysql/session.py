@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import datetime as dt
-import functools
 import math
 import re
 import socket
@@ -25,9 +24,9 @@ import trio
 from pymysql.constants import CLIENT, SERVER_STATUS
 from pymysql.converters import conversions, escape_item, escape_string
 
-from links.abc import log
 from links.errors import ConnectionBroken, LinkError, LinkRefused, TransactionUsageError
 from links.sql.connections.sockets import readable
+from links.sql.model.once import warn_once
 from links.sql.model.probe import Activity, Probe
 from links.sql.model.session import (
     EXPLICIT_TRANSACTION,
@@ -177,16 +176,6 @@ def _inline(sql: str, parameters: Parameters) -> str:
     return sql % {name: literal(value) for name, value in parameters.items()}
 
 
-@functools.lru_cache(1024)
-def _warn_of_lost_commits(name: str, flush: int) -> None:
-    """Warn once for each database."""
-    log.warning(
-        "%s: innodb_flush_log_at_trx_commit is %d, so a crash of the server can lose confirmed messages and repeat "
-        "settled ones; to prevent that, set it to 1 on the server",
-        *(name, flush),
-    )
-
-
 class _Exchange:
     """Held during a round trip, because heartbeats come from other threads. It records what the watch needs."""
 
@@ -298,7 +287,10 @@ class MysqlSession(Session):
                 "to ROW or MIXED on the server"
             )
         if flush in (0, 2):  # MariaDB's 3 is as durable as 1
-            _warn_of_lost_commits(self.url.name, flush)
+            warn_once(
+                f"{self.url.name}: innodb_flush_log_at_trx_commit is {flush}, so a crash of the server can lose "
+                "confirmed messages and repeat settled ones; to prevent that, set it to 1 on the server"
+            )
         self.max_packet, self.database, self.connection_id = packet, database, number
         self.handler.resettable = not init
         theirs = dict(zip(_SETTINGS, map(literal, initial.rows[0]), strict=True), sql_mode=literal(mode))
@@ -522,10 +514,6 @@ class MysqlProbe(Probe):
     @property
     def broken(self) -> bool:
         return self._broken
-
-    @property
-    def heartbeat(self) -> float:
-        return min(TIMING.heartbeat, self.idle_limit / 3)
 
     @property
     def replies(self) -> int:

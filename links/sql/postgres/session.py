@@ -7,7 +7,6 @@ the settings are only checked.
 from __future__ import annotations
 
 import contextlib
-import functools
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import asynccontextmanager
@@ -29,8 +28,8 @@ from psycopg.types.datetime import (
 )
 from psycopg.types.json import JsonbLoader, JsonLoader
 
-from links.abc import log
 from links.errors import ConnectionBroken, LinkRefused
+from links.sql.model.once import warn_once
 from links.sql.model.probe import Activity, Probe
 from links.sql.model.session import (
     HANDLER_SAVEPOINT,
@@ -158,11 +157,6 @@ def _literal(value: Any) -> str | None:
     return None
 
 
-@functools.lru_cache(1024)
-def _warn_once(message: str) -> None:
-    log.warning("%s", message)
-
-
 class PostgresSession(Session):
     """One connection. `exclusive` refuses a pooler."""
 
@@ -248,7 +242,7 @@ class PostgresSession(Session):
             )
             if setting not in _PREFERRED:
                 raise LinkRefused(f"{problem}; {remedy}")
-            _warn_once(f"{problem}, so {_PREFERRED[setting][1]}; {remedy}")
+            warn_once(f"{problem}, so {_PREFERRED[setting][1]}; {remedy}")
         if self.exclusive:
             raise LinkRefused(
                 f"{name}: advisory locks need a dedicated session, but the URL points to a connection pooler; pass the "
@@ -258,7 +252,7 @@ class PostgresSession(Session):
     def _check_setting(self, name: str, setting: str, value: str, *, chosen: bool) -> None:
         """Note an idle limit, and warn of a value that endangers messages unless the program has `chosen` it."""
         if setting in _MAKE_DURABLE and value == "off" and not chosen:
-            _warn_once(
+            warn_once(
                 f"{name}: {setting} is off, so a crash of the server can lose confirmed messages and repeat settled "
                 f"ones; {_MAKE_DURABLE[setting]}"
             )
@@ -266,7 +260,7 @@ class PostgresSession(Session):
             if idle := setting.startswith("idle"):
                 self.probe.idle_limit = min(self.probe.idle_limit, seconds)
             if not chosen and (not idle or seconds < _SHORTEST_IDLE_LIMIT):
-                _warn_once(
+                warn_once(
                     f"{name}: {setting} is {seconds:g} s, so a handler that holds a lock or a transaction for longer "
                     f"loses it, and its message is redelivered; add options=-c%20{setting}%3D0 to the URL, or a limit "
                     f"that you accept, or behind a pooler run ALTER ROLE … SET {setting} = 0"
@@ -512,15 +506,11 @@ class PostgresProbe(Probe):
     """Heartbeats, and the server's list of sessions."""
 
     def __init__(self, session: PostgresSession) -> None:
-        self.session, self.route, self.idle_limit = session, id(session.url), math.inf
+        self.session, self.route = session, id(session.url)
 
     @property
     def broken(self) -> bool:
         return self.session.connection.broken
-
-    @property
-    def heartbeat(self) -> float:
-        return min(TIMING.heartbeat, self.idle_limit / 3)
 
     @property
     def replies(self) -> int:

@@ -473,19 +473,6 @@ def regrouping_problem(statements: Statements[Any]) -> str | None:
 # ON DELETE action does what the schema asks for.
 
 
-@attrs.frozen
-class Review:
-    """The result of checking a queue's foreign keys.
-
-    Attributes:
-        refusal: Why it must not start, or None.
-        warnings: One line for each problem that does not prevent the start.
-    """
-
-    refusal: str | None
-    warnings: Sequence[str]
-
-
 def listed(keys: Iterable[ForeignKey]) -> str:
     """Name the referring tables and their actions, for a message."""
     return ", ".join(sorted({f"{key.table!r} (ON DELETE {key.on_delete})" for key in keys}))
@@ -522,8 +509,11 @@ def blocked_move(keys: Iterable[ForeignKey]) -> str:
 
 def review_foreign_keys(
     keys: Sequence[ForeignKey], table: Table[Any], policy: Policy, custom: Collection[str]
-) -> Review:
-    """Check every way in which a subscription deletes rows. `custom` names the events with the user's own SQL."""
+) -> tuple[str | None, list[str]]:
+    """Check every way in which a subscription deletes rows. `custom` names the events with the user's own SQL.
+
+    Returns why it must not start, if so, and a warning for each other problem.
+    """
     refusal: str | None = None
     warnings: list[str] = []
     if moves_dead_letters(table, policy, custom):
@@ -531,7 +521,7 @@ def review_foreign_keys(
         if restricting := [key for key in keys if key.restricts]:
             warnings.append(blocked_move(restricting))
     if table.processed_at is not None:
-        return Review(refusal, warnings)
+        return refusal, warnings
     publishes = not isinstance(policy.dead_letter, str | None) and "dead_letter" not in custom
     if publishes:
         refusal = _destructive(keys, "publishing a dead letter", _KEEP_ROWS)
@@ -546,7 +536,7 @@ def review_foreign_keys(
                 f"finishing a row deletes it, which fails while rows refer to it by foreign key in {names}; the "
                 f"settlement is retried, which can stall the subscription; {_KEEP_ROWS}"
             )
-    return Review(refusal, warnings)
+    return refusal, warnings
 
 
 def inbox_validator(catalog: Catalog[Any, Any], table: InboxColumns, session: Session) -> Validator:

@@ -7,7 +7,6 @@ On PostgreSQL, only one that the sequence has reached can.
 from __future__ import annotations
 
 import contextlib
-import functools
 import json
 from collections.abc import Mapping
 from typing import Any, Final
@@ -18,6 +17,7 @@ import attrs
 from links.abc import log
 from links.errors import PublishNotAccepted
 from links.sql.model.codec import body_of
+from links.sql.model.once import warn_once
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Session
 from links.sql.table import Table
@@ -42,16 +42,10 @@ def review_insert(table: Table[Any], row_id: Any, key: object) -> None:
         return
     plain = attrs.evolve(table, priority=None, unique_key=None, ordered=False)  # type: ignore[misc]  # as in `renamed`
     if table.id in table.generated or plain == Table.standard(table.name):
-        _warn_of_insert(table.name, _remedy(table))
-
-
-@functools.lru_cache(1024)
-def _warn_of_insert(table: str, remedy: str) -> None:
-    log.warning(
-        "table %r: insert(once=True) was given an id that the database can also generate; if the table gets rows "
-        "without an id too, a new message can be mistaken for a duplicate; %s",
-        *(table, remedy),
-    )
+        warn_once(
+            f"table {table.name!r}: insert(once=True) was given an id that the database can also generate; if the "
+            f"table gets rows without an id too, a new message can be mistaken for a duplicate; {_remedy(table)}"
+        )
 
 
 def _review_order(table: Table[Any], row_id: Any, previous: Any = None) -> None:
@@ -60,16 +54,10 @@ def _review_order(table: Table[Any], row_id: Any, previous: Any = None) -> None:
     with contextlib.suppress(ValueError):
         never = never or (type(row_id) in (str, UUID) and UUID(str(row_id)).version in (3, 4, 5))
     if never or (type(row_id) is type(previous) and type(row_id) in (int, str, UUID) and row_id < previous):
-        _warn_of_order(table.name, _remedy(table))
-
-
-@functools.lru_cache(1024)
-def _warn_of_order(table: str, remedy: str) -> None:
-    log.warning(
-        "table %r is ordered by id, but a message was inserted with an id that may be lower than earlier ones, so it "
-        "can overtake earlier messages of its key; %s",
-        *(table, remedy),
-    )
+        warn_once(
+            f"table {table.name!r} is ordered by id, but a message was inserted with an id that may be lower than "
+            f"earlier ones, so it can overtake earlier messages of its key; {_remedy(table)}"
+        )
 
 
 def _remember(recent: dict[Any, Any], key: object, value: object) -> None:

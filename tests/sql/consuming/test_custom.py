@@ -53,7 +53,7 @@ def test_custom_statements_are_not_checked_against_foreign_keys() -> None:
     found = review_foreign_keys(
         keys, Table("jobs", id="id"), Policy(max_attempts=1, dead_letter="dead"), {"ack", "drop", "dead_letter"}
     )
-    assert (found.refusal, found.warnings) == (None, [])
+    assert found == (None, [])
 
 
 # --- results

@@ -12,7 +12,7 @@ import trio
 
 from links.errors import PublishNotAccepted
 from links.sql import Table, insert
-from links.sql.writing import explicit_ids
+from links.sql.model.once import warn_once
 from settlement import OutgoingMessage
 from tests.support.own_tables import everywhere, on_servers
 from tests.support.sql_databases import variants
@@ -177,7 +177,7 @@ async def test_many_calls_for_a_key_that_an_open_transaction_holds_delay_no_othe
     ids=["negative", "random", "decreasing", "repeated"],
 )
 async def test_an_id_that_does_not_increase_is_reported_in_an_ordered_table(site, caplog, ids, warns):
-    explicit_ids._warn_of_order.cache_clear()
+    warn_once.cache_clear()
     broker, options = site.broker(), {} if type(ids[0]) is int else {"id_type": "text"}
     jobs = broker.publisher(await site.create(Table.standard("work", ordered=True, **options)))
     async with broker.connect():

@@ -1,0 +1,13 @@
+"""Warnings about a database or a table, which every connection or call would otherwise repeat."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from links.abc import log
+
+
+@lru_cache(1024)
+def warn_once(message: str) -> None:
+    """Log a warning, unless this process has done so."""
+    log.warning("%s", message)
