@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from links.sql.consuming.custom import settle_custom
 from links.sql.consuming.store import QueueStore
-from links.sql.consuming.verdicts import ROW_DELETED, SUPPRESSED
+from links.sql.consuming.verdicts import SUPPRESSED, RowDeleted
 from links.sql.model.codec import Token, load_headers, name_of, with_headers
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, NoRowsAffected, Query, Result, Session, StatementFailed
@@ -62,7 +62,7 @@ def is_refused_dead_letter(action: SettlementAction, error: BaseException | None
     moves = isinstance(action, MoveToTable | MoveToGroup | MarkDead | RecordFailure)
     if not moves and not (isinstance(action, Custom) and action.event == "dead_letter"):
         return False
-    return isinstance(error, StatementFailed) and Failure.BAD_ROW in error.failure and str(error) != ROW_DELETED
+    return isinstance(error, StatementFailed) and Failure.BAD_ROW in error.failure and not isinstance(error, RowDeleted)
 
 
 def _would_change(row_id: Any, column: Column) -> bool:
@@ -109,7 +109,7 @@ class DeadLettering:
     def _held(self, locked: Sequence[Result], found: Collection[Any]) -> Sequence[Token]:
         """Return the rows to dead-letter, given the results of `_lock` and the ids that exist."""
         if any(token.id not in found for token in self._actions):
-            raise NoRowsAffected(ROW_DELETED)
+            raise RowDeleted
         return [*self._actions]
 
     async def _settle(self, session: Session, action: InPlace, tokens: Sequence[Token]) -> None:

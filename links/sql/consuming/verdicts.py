@@ -5,12 +5,18 @@ from __future__ import annotations
 from typing import Final
 
 from links.errors import LeaseLost, SettlementUnknown, TransactionEnded
-from links.sql.model.session import TimedOut, caused_by
+from links.sql.model.session import NoRowsAffected, TimedOut, caused_by
 
 RESULT_UNKNOWN: Final = "the result is unknown and the message may be redelivered"
 
-ROW_DELETED: Final = "the settlement affected no rows: the row was deleted"
 SUPPRESSED: Final = "the settlement affected no rows: a trigger suppressed the statement"
+
+
+class RowDeleted(NoRowsAffected):
+    """A row that was claimed with a lock no longer exists."""
+
+    def __init__(self) -> None:
+        super().__init__("the settlement affected no rows: the row was deleted")
 
 
 def lock_lost(what: str, cause: BaseException) -> LeaseLost:

@@ -13,14 +13,13 @@ from typing import Any, Final, Generic, TypeVar
 from links.errors import LeaseLost, LinkError
 from links.sql.consuming.claims import Candidate, Candidates, ClaimRequest, ClaimResult, ClaimSearch
 from links.sql.consuming.store import QueueStore
-from links.sql.consuming.verdicts import ROW_DELETED, lock_lost
+from links.sql.consuming.verdicts import RowDeleted, lock_lost
 from links.sql.locks.claims import LockClaim, apply_actions, batchable
 from links.sql.locks.progress import Actions, Blocked, DeadLetterRefused, Next, Progress, after_failure
 from links.sql.model.bad_rows import isolate
 from links.sql.model.codec import ClaimedRow
 from links.sql.model.session import (
     Busy,
-    NoRowsAffected,
     Result,
     Session,
     SessionError,
@@ -282,4 +281,4 @@ class AdvisoryClaim(LockClaim):
             self._session.close()
         for row, result in zip(writes, written, strict=True):
             if not result.rowcount:
-                progress.verdicts[row] = lock_lost(_RELEASED, NoRowsAffected(ROW_DELETED))
+                progress.verdicts[row] = lock_lost(_RELEASED, RowDeleted())

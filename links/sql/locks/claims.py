@@ -13,7 +13,7 @@ from links.sql.consuming.claims import ClaimRequest, ClaimResult
 from links.sql.consuming.custom import settle_custom
 from links.sql.consuming.moves import DeadLettering, move_key
 from links.sql.consuming.store import QueueStore
-from links.sql.consuming.verdicts import ROW_DELETED, SUPPRESSED
+from links.sql.consuming.verdicts import SUPPRESSED, RowDeleted
 from links.sql.locks.progress import Actions, Blocked, Progress
 from links.sql.model.codec import ClaimedRow, Token
 from links.sql.model.session import Failure, NoRowsAffected, Result, Session, SessionError, Statement, StatementFailed
@@ -50,7 +50,7 @@ async def apply_actions(session: Session, store: QueueStore[Any], actions: Actio
     if writes := statements.settlements(plain):
         counts = [result.rowcount for result in await session.batch(*writes)]
         if counts != [len(parameters["ids"]) for _, parameters in writes]:
-            raise NoRowsAffected(SUPPRESSED if statements.schema.suppresses_writes else ROW_DELETED)
+            raise NoRowsAffected(SUPPRESSED) if statements.schema.suppresses_writes else RowDeleted()
 
 
 async def _dead_letter(session: Session, store: QueueStore[Any], batch: Mapping[Token, SettlementAction]) -> None:
