@@ -93,6 +93,8 @@ class Statements(ABC, Generic[S]):
 
     keys: Any = None
     """The `KeyStatements` of an ordered table that is consumed, which are built from these."""
+    lock: str
+    """Under a lease, lock the rows that are to be written; see `LeaseStore.lock`."""
 
     def __init__(self, spec: QueueSpec, schema: S) -> None:
         table = self.table = spec.table
