@@ -92,7 +92,7 @@ async def page_counts(database: str, queue: Table[bytes]) -> dict[str, int]:
             tokens = [row.token for row in await store.claim(session, ClaimRequest(CLAIM_LIMIT))]
             for name in ("finish", "extend"):
                 found[name] = pages(database, getattr(statements, name), _token_arrays(tokens) | {"lease": 60.0})
-            await store.refund(session, tokens)
+            await store.settle(session, [Delay(0, refund=True)] * len(tokens), tokens)
     return found
 
 
