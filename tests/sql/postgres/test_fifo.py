@@ -160,7 +160,7 @@ async def test_a_row_with_an_uncommitted_renewal_counts_as_in_flight(fifo: FifoT
             await fifo.until_over()
             assert await two.claim(second, ClaimRequest(1)) == []
         assert await two.claim(second, ClaimRequest(1)) == []
-        assert [*await one.settle(first, [Delay(0, refund=True)], [token])] == [0]
+        assert [*await one.settle(first, [Delay(0, count=False, refund=True)], [token])] == [0]
         assert [row.payload for row in await two.claim(second, ClaimRequest(1))] == [b"urgent"]
 
 
@@ -214,7 +214,7 @@ async def test_a_claim_reads_few_pages_of_a_large_table(fifo: FifoTable, analyze
             fifo.run("INSERT INTO jobs (payload, grp, prio) SELECT '', 'g', -1 FROM generate_series(1, 10000)")
             assert await store.claim(session, ClaimRequest(1)) == []
             assert await pages_read(store, session) < 40
-            assert [*await store.settle(session, [Delay(0, refund=True)], [row.token])] == [0]
+            assert [*await store.settle(session, [Delay(0, count=False, refund=True)], [row.token])] == [0]
 
 
 async def pages_read(store: Any, session: PostgresSession) -> int:

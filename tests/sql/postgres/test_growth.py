@@ -14,6 +14,7 @@ import pytest
 from links.sql import Lease, RowLock, Table
 from links.sql.consuming.claims import ClaimRequest
 from links.sql.postgres.claims import _token_arrays
+from settlement.sql import Delay
 from tests.sql.postgres.internals import open_store
 from tests.support.postgres_tables import PostgresTables
 
@@ -92,7 +93,7 @@ async def page_counts(database: str, queue: Table[bytes]) -> dict[str, int]:
             tokens = [row.token for row in await store.claim(session, ClaimRequest(CLAIM_LIMIT))]
             for name in ("finish", "extend"):
                 found[name] = pages(database, getattr(statements, name), _token_arrays(tokens) | {"lease": 60.0})
-            await store.settle(session, [Delay(0, refund=True)] * len(tokens), tokens)
+            await store.settle(session, [Delay(0, count=False, refund=True)] * len(tokens), tokens)
     return found
 
 
