@@ -107,8 +107,8 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
 
     async def claim(self, session: PostgresSession, request: ClaimRequest, only: Any = None) -> list[ClaimedRow] | None:
         await self._check_plans(session, request)
-        claim = self._claim(request, only)
-        results = await session.pipeline_after(self._update_waits(session), *claim, binary=self.queue.statements.binary)
+        claim, binary = self._claim(request, only), self.queue.statements.binary
+        results = await session.pipeline_after(self._update_waits(session), *claim, binary=binary, reuse=True)
         self._plans.busy = len(results[-1].rows) == (1 if self.queue.table.fifo else request.limit)
         return await self._claimed(session, results)
 
@@ -195,7 +195,8 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         else:
             claim = [] if request is None else self._claim(request)
         setup = () if hurry else self.lock_waits(session)
-        results = (await session.pipeline_after(setup, *first, *writes, *claim, binary=statements.binary))[len(first) :]
+        results = await session.pipeline_after(setup, *first, *writes, *claim, binary=statements.binary, reuse=True)
+        del results[: len(first)]
         changed = [each[i] for each, result in zip(batches.values(), results, strict=False) for i in _changed(result)]
         with contextlib.suppress(StatementFailed):  # the settlement is committed; unverified leases just expire
             return changed, await self._claimed(session, results[len(writes) :]) if claim else None

@@ -101,6 +101,7 @@ _AS_LOGIN: Final = "SET LOCAL ROLE NONE"
 _STATEMENTS: Final = "SELECT wait_event_type, extract(epoch FROM now() - query_start)::float8"
 _WORKING: Final = "wait_event_type IS DISTINCT FROM 'Client'"
 _FATAL_ERROR: Final = int(ExecStatus.FATAL_ERROR)
+_MAX_CURSORS: Final = 32
 _NOTHING: Final = Result([], 0)
 _ERRORS: Final = (psycopg.Error, ValueError, OverflowError)
 """Includes what binding a value can raise."""
@@ -175,7 +176,8 @@ class PostgresSession(Session):
         self._prepared: dict[str, str] = {}
         """Maps statements to their EXECUTE."""
         self._prepared_count = 0
-        self._repeated: tuple[str, bytes, psycopg.AsyncCursor[Any]] | None = None
+        self._cursors: dict[tuple[str, int], tuple[bytes, psycopg.AsyncCursor[Any]]] = {}
+        """Those that are reused, by their statement and its position in a pipeline."""
         self.settings: Sequence[str] = [_UTF8]
         """The statements that follow RESET ALL."""
 
@@ -307,18 +309,22 @@ class PostgresSession(Session):
     ) -> Result:
         """With `reuse`, keep the cursor and its adapters for the next call. That also keeps the parameters."""
         try:
-            if reuse:
-                if self._repeated is None or self._repeated[0] != sql:
-                    self._repeated = sql, sql.encode(), self.connection.cursor()
-                _, query, cursor = self._repeated  # psycopg compares queries by identity
-                return await self._result(await cursor.execute(query, parameters, binary=binary), describe)
-            return await self._result(await self._send(sql, parameters, binary=binary), describe)
+            return await self._result(await self._send(sql, parameters, 0, binary=binary, reuse=reuse), describe)
         except _ERRORS as error:
             raise self._translate(error) from error
 
-    def _send(self, sql: str, parameters: Parameters, *, binary: bool) -> Awaitable[psycopg.AsyncCursor[Any]]:
-        prepare = False if sql.startswith("EXPLAIN") else None
-        return self.connection.execute(sql.encode(), parameters, prepare=prepare, binary=binary)
+    def _send(
+        self, sql: str, parameters: Parameters, position: int, *, binary: bool, reuse: bool
+    ) -> Awaitable[psycopg.AsyncCursor[Any]]:
+        if not reuse:
+            prepare = False if sql.startswith("EXPLAIN") else None
+            return self.connection.execute(sql.encode(), parameters, prepare=prepare, binary=binary)
+        if (kept := self._cursors.get((sql, position))) is None:
+            if len(self._cursors) >= _MAX_CURSORS:
+                self._cursors.clear()
+            kept = self._cursors[sql, position] = sql.encode(), self.connection.cursor()
+        query, cursor = kept  # psycopg compares queries by identity
+        return cursor.execute(query, parameters, binary=binary)
 
     async def execute_custom(self, sql: str, parameters: Parameters) -> Result:
         return await self.execute(sql, parameters, describe=True)
@@ -328,30 +334,35 @@ class PostgresSession(Session):
         if cursor.pgresult is None or cursor.pgresult.status != ExecStatus.TUPLES_OK:
             return Result((), cursor.rowcount)
         columns = [column.name for column in cursor.description or ()] if describe else ()
-        return Result(await cursor.fetchall(), cursor.rowcount, columns)
+        result = Result(await cursor.fetchall(), cursor.rowcount, columns)
+        cursor.pgresult.clear()  # a cursor that is reused would keep a copy of every payload
+        return result
 
-    async def pipeline(self, *statements: tuple[str, Parameters], binary: bool = False) -> list[Result]:
+    async def pipeline(self, *statements: Query, binary: bool = False, reuse: bool = False) -> list[Result]:
         """Run prepared statements in one round trip and one transaction. Cancellation: the connection is closed."""
         if len(statements) <= 1:
-            return [await self.execute(*each, binary=binary) for each in statements]
+            return [await self.execute(*each, binary=binary, reuse=reuse) for each in statements]
         try:
-            return [await self._result(cursor) for cursor in await self._send_all(statements, binary=binary)]
+            return [await self._result(each) for each in await self._send_all(statements, binary=binary, reuse=reuse)]
         except _ERRORS as error:
             uncommitted = statements[0][0] == self.begin and self.in_transaction and not self.statement_running
             if getattr(error, "pgresult", None) is None and not uncommitted:
                 self.close()  # after a client's error, what was already sent may have committed
             raise self._translate(error) from error
 
-    async def pipeline_after(self, setup: Sequence[Query], *statements: Query, binary: bool = False) -> list[Result]:
+    async def pipeline_after(
+        self, setup: Sequence[Query], *statements: Query, binary: bool = False, reuse: bool = False
+    ) -> list[Result]:
         """Like `pipeline`, after any `setup`, whose results are left out.
 
         That gets an explicit COMMIT. If it made a deferred trigger fail without one, psycopg would lose the connection.
         """
+        pipeline = partial(self.pipeline, binary=binary, reuse=reuse)
         if not setup:
-            return await self.pipeline(*statements, binary=binary)
+            return await pipeline(*statements)
         begin, commit = (self.begin, NO_PARAMETERS), ("COMMIT", NO_PARAMETERS)
         try:
-            return (await self.pipeline(begin, *setup, *statements, commit, binary=binary))[1 + len(setup) : -1]
+            return (await pipeline(begin, *setup, *statements, commit))[1 + len(setup) : -1]
         except StatementFailed as error:
             failure = error
         await self.rollback()
@@ -359,7 +370,7 @@ class PostgresSession(Session):
         raise failure
 
     async def _send_all(
-        self, statements: Sequence[tuple[str, Parameters]], *, binary: bool
+        self, statements: Sequence[Query], *, binary: bool, reuse: bool
     ) -> list[psycopg.AsyncCursor[Any]]:
         """Raise a server's error after the pipeline. Within it, psycopg would log that the rest was aborted."""
         cursors: list[psycopg.AsyncCursor[Any]] = []
@@ -367,7 +378,7 @@ class PostgresSession(Session):
         try:
             async with self.connection.pipeline():
                 try:
-                    cursors = [await self._send(sql, parameters, binary=binary) for sql, parameters in statements]
+                    cursors = [await self._send(*x, n, binary=binary, reuse=reuse) for n, x in enumerate(statements)]
                 except psycopg.Error as error:
                     if error.pgresult is None:
                         raise

@@ -11,8 +11,11 @@ import trio
 import links.sql
 from actors import Subscription, open_runtime
 from links.errors import OperationFailed
+from links.sql.model.session import StatementFailed
 from links.sql.model.timing import TIMING
+from links.sql.postgres.session import temporary_session
 from links.sql.postgres.trio_connection import TrioConnection
+from links.sql.postgres.url import parse
 from settlement import Delivery
 from settlement.sql import Finish, MoveToTable, PutBack
 from tests.support.postgres_tables import PostgresTables
@@ -155,3 +158,17 @@ async def test_a_prepared_claim_accepts_special_characters_in_the_group(grouped:
     async with open_runtime(Subscription(queue, handler, name="jobs")) as runtime:
         await until(lambda: runtime.ledger("jobs").acked == 6)
     assert seen == [b"%d" % number for number in range(6)]
+
+
+async def test_a_reused_cursor_gives_each_statement_its_own_result(database: str) -> None:
+    """Also when a statement repeats in a pipeline, after an error, and when a parameter changes its type."""
+    sql = "SELECT 100 / %(n)s::numeric"
+    async with temporary_session(parse(database)) as session:
+        for numbers in ((1, 2), (4, 0), (5, 2**40), (0.5, 10)) * 4:
+            try:
+                results = await session.pipeline(*((sql, {"n": each}) for each in numbers), reuse=True)
+            except StatementFailed:
+                assert 0 in numbers
+                session.forget_prepared()
+            else:
+                assert [float(each.value) for each in results] == pytest.approx([100 / each for each in numbers])
