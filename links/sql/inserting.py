@@ -20,7 +20,7 @@ from links.sql._connection_types import Awaited, Blocking
 from links.sql._jobs import place_of
 from links.sql.connections.runner import BlockScoped, HandlerConnection
 from links.sql.model.codec import dump_headers, load_row, name_of
-from links.sql.model.session import Parameters, ProxyCursor, Result, Session, result_of
+from links.sql.model.session import Parameters, ProxyConnection, Result, Session, result_of
 from links.sql.table import InboxColumns, Table, check_table, dialect_module, split_name
 from links.sql.transaction import SqlConnection
 from links.sql.writing.explicit_ids import review_insert
@@ -116,7 +116,7 @@ class _Target(NamedTuple):
 
     Attributes:
         dialect: The name of the database's dialect.
-        connection: A driver's connection, or a `ProxyCursor`.
+        connection: A driver's connection, or a `ProxyConnection`.
         table: The table's name on that connection.
     """
 
@@ -151,7 +151,7 @@ class _Call(NamedTuple):
             lasting = connection.ops.connection  # the object behind Django's proxy outlives reconnections
             dialect, connection = (
                 connection.vendor,
-                ProxyCursor(connection, partial(_run_in_django, connection), lasting),
+                ProxyConnection(connection, partial(_run_in_django, connection), lasting),
             )
         elif "sqlalchemy" in packages and hasattr(connection, "begin_nested"):  # an engine has no transaction
             return self._on_sqlalchemy(connection() if callable(connection) else connection)  # a scoped session
@@ -161,7 +161,7 @@ class _Call(NamedTuple):
             return self.work(_Target(supported, opened, self.table))
 
         if isinstance(connection, HandlerConnection):
-            return connection.expect_await(partial(connection.with_cursor, work))
+            return connection.expect_await(partial(connection.with_proxy, work))
         return connection.expect_await(work) if isinstance(connection, BlockScoped) else work()
 
     def _supported(self, kind: type, dialect: str | None) -> str:
@@ -180,8 +180,8 @@ class _Call(NamedTuple):
             return target.run_sync(self._on_sqlalchemy)
         connection = target if hasattr(target, "dialect") else _connection_for(target, self.table)
         dialect = self._supported(target.__class__, connection.dialect.name)
-        cursor = ProxyCursor(connection, partial(_run_in_sqlalchemy, connection), connection.engine.pool)
-        return self.work(_Target(dialect, cursor, _translated(connection, self.table)))
+        proxy = ProxyConnection(connection, partial(_run_in_sqlalchemy, connection), connection.engine.pool)
+        return self.work(_Target(dialect, proxy, _translated(connection, self.table)))
 
 
 def insert_row(connection: Any, row: ApplicationRow, required: Inserter | None = None) -> Any:
@@ -225,7 +225,7 @@ def insert_record(connection: Any, table: InboxColumns, consumer: str, message_i
 
 def _commits_at_once(connection: Any, recorder: type[Recorder]) -> bool:
     """Return whether a write would certainly commit at once."""
-    if not isinstance(connection, ProxyCursor):
+    if not isinstance(connection, ProxyConnection):
         return not isinstance(connection, BlockScoped) and recorder.commits_at_once(connection)
     proxied: Any = connection.connection
     if isinstance(proxied, Session):

@@ -299,9 +299,7 @@ class Executor:
         runner, now = cast("Runner", self._pool.take()), trio.current_time()
         batch = _Batch(jobs, runner, now, merged=self._mutex is None and len(jobs) > 1)
         # Others need not wait to learn that the table is still slow.
-        batch.stalled = (
-            self._mutex is None and batch.lane.share == 1 and self._slow.expects_stall(batch.lane.table, now)
-        )
+        batch.stalled = batch.lane.share == 1 and self._slow.expects_stall(batch.lane.table, now)
         work = batch.run_merged if batch.merged else batch.run
         if len(self._running) >= CROWDED:
             work = batch.run_unless_locked

@@ -20,7 +20,7 @@ from links.sql.model.session import (
     Busy,
     Disconnected,
     Parameters,
-    ProxyCursor,
+    ProxyConnection,
     Result,
     Session,
     SessionError,
@@ -362,7 +362,7 @@ class HandlerConnection(BlockScoped):
         """The same as `execute`, under the name that returns rows on PostgreSQL too."""
         return await self.execute(statement, parameters)
 
-    async def with_cursor(self, function: Callable[[ProxyCursor], T]) -> T:
+    async def with_proxy(self, function: Callable[[ProxyConnection], T]) -> T:
         """Call a function in the worker thread. Called by the library. Cancellation: as for `execute`."""
         session = self.runner.session
 
@@ -370,7 +370,7 @@ class HandlerConnection(BlockScoped):
             return run_blocking(session.handler.execute(sql, values))
 
         async def work() -> T:
-            return function(ProxyCursor(session, run, session))
+            return function(ProxyConnection(session, run, session))
 
         return await self._run(work)
 

@@ -131,7 +131,7 @@ def _renamed(sql: str, names: Mapping[str, str]) -> str:
     return PLACEHOLDER.sub(lambda found: f"%({names[found[1]]})s" if found[1] in names else found[0], sql)
 
 
-class ProxyCursor:
+class ProxyConnection:
     """A connection for `Inserter.execute` whose statements go through a framework or a handler's session.
 
     Args:

@@ -18,7 +18,7 @@ from pymysql.cursors import Cursor
 
 from links.errors import PublishNotAccepted
 from links.sql.model.schema import Column, TableSchema
-from links.sql.model.session import Failure, Parameters, ProxyCursor, Query, Result, result_of
+from links.sql.model.session import Failure, Parameters, ProxyConnection, Query, Result, result_of
 from links.sql.model.statements import all_of, key_columns, no_unique_index
 from links.sql.mysql.catalog import MysqlCatalog
 from links.sql.mysql.ddl import DDL
@@ -182,7 +182,7 @@ class MysqlInserter(Inserter):
         return f"INSERT INTO {bind.name(*split_name(table.name))} {source}", bind.values
 
     async def execute(self, connection: Any, sql: str, values: Parameters) -> Result:
-        if isinstance(connection, ProxyCursor):
+        if isinstance(connection, ProxyConnection):
             return connection.run(sql, values)
         with closing(connection.cursor(Cursor)) as cursor:
             cursor.execute(sql, values)
@@ -220,7 +220,7 @@ class MysqlInserter(Inserter):
 
     async def completed(self, connection: Any, rows: Sequence[ApplicationRow]) -> list[ApplicationRow]:
         await self._check_modes(connection, rows)
-        return [await self._completed(connection, row) for row in rows]
+        return await super().completed(connection, rows)
 
     async def max_size(self, connection: Any) -> int:
         """Bytes may be sent in hexadecimal, and text escaped. A statement that is too long ends the connection."""
@@ -238,7 +238,7 @@ class MysqlInserter(Inserter):
         sql = f"INSERT INTO {table} ({', '.join(columns)}) VALUES ({'), ('.join(values)})"
         return (await self.execute(connection, sql, bind.values)).rowcount
 
-    async def insert(self, connection: pymysql.Connection[Any] | ProxyCursor, row: ApplicationRow) -> Any:
+    async def insert(self, connection: pymysql.Connection[Any] | ProxyConnection, row: ApplicationRow) -> Any:
         row = await self._completed(connection, row)
         guarded = next((name for name, value in row.columns.items() if type(value) in (bytes, str, int)), None)
         if guarded is None or row.columns.get(row.table.id) == 0:
@@ -285,7 +285,7 @@ class MysqlRecorder(Recorder):
         return [await self.execute(*query) for query in queries]
 
     async def _run(self, sql: str, parameters: Parameters) -> Result:
-        if isinstance(self.connection, ProxyCursor):
+        if isinstance(self.connection, ProxyConnection):
             return self.connection.run(sql, parameters)
         with closing(self.connection.cursor(Cursor)) as cursor:
             cursor.execute(sql, parameters)

@@ -13,7 +13,7 @@ from psycopg.adapt import PyFormat
 from psycopg.pq import PipelineStatus, TransactionStatus
 from psycopg.rows import tuple_row
 
-from links.sql.model.session import Parameters, ProxyCursor, Query, Result
+from links.sql.model.session import Parameters, ProxyConnection, Query, Result
 from links.sql.postgres.catalog import PostgresCatalog
 from links.sql.postgres.ddl import DDL, canonical
 from links.sql.postgres.notifier import channel_of, notification, payload
@@ -35,7 +35,7 @@ from links.sql.writing.recorder import Recorder
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
-_Connection: TypeAlias = psycopg.Connection[Any] | psycopg.AsyncConnection[Any] | ProxyCursor
+_Connection: TypeAlias = psycopg.Connection[Any] | psycopg.AsyncConnection[Any] | ProxyConnection
 _ARRAYS: Final[Mapping[type, str]] = {
     FromNow: "s::float8[]",
     bool: "s::bool[]",
@@ -174,9 +174,6 @@ class PostgresInserter(Inserter):
     def column_query(self, table: Table[Any], column: str, condition: str, bind: Binding) -> str:
         return f"SELECT {condition} {_attribute(table, column, bind)}"
 
-    async def completed(self, connection: Any, rows: Sequence[ApplicationRow]) -> list[ApplicationRow]:
-        return [await self._completed(connection, row) for row in rows]
-
     async def insert_all(self, connection: Any, rows: Sequence[ApplicationRow]) -> int:
         """Values get the types of their columns as in `statement`. In a subquery, they would otherwise become text."""
         table, bind = rows[0].table, Binding("pyformat", DDL.quote)
@@ -198,7 +195,7 @@ class PostgresInserter(Inserter):
 
     async def execute(self, connection: _Connection, sql: str, values: Parameters) -> Result:
         """With a blocking connection, this does not suspend."""
-        if isinstance(connection, ProxyCursor):
+        if isinstance(connection, ProxyConnection):
             return connection.run(sql, values)
         if isinstance(connection, psycopg.AsyncConnection):
             async with psycopg.AsyncCursor(connection, row_factory=tuple_row) as cursor:
@@ -246,7 +243,7 @@ def _group_of(row: ApplicationRow) -> str | None:
 
 
 def _refuse_pipeline(connection: _Connection, advice: str) -> None:
-    if not isinstance(connection, ProxyCursor) and connection.pgconn.pipeline_status != PipelineStatus.OFF:
+    if not isinstance(connection, ProxyConnection) and connection.pgconn.pipeline_status != PipelineStatus.OFF:
         raise ValueError(
             f"connection must not be in pipeline mode, because the INSERT's result is needed immediately; {advice}"
         )

@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 from links.errors import PublishNotAccepted
 from links.sql.connections.runner import run_blocking
 from links.sql.model.schema import Column, TableSchema
-from links.sql.model.session import PLACEHOLDER, Parameters, ProxyCursor, Result, result_of
+from links.sql.model.session import PLACEHOLDER, Parameters, ProxyConnection, Result, result_of
 from links.sql.sqlite.catalog import SqliteCatalog
 from links.sql.sqlite.session import SqliteSession
 from links.sql.sqlite.statements import CLOCKS, TIMES, SqliteSchema, quote, time_codec
@@ -100,7 +100,7 @@ class SqliteInserter(Inserter):
         return f"INSERT OR ABORT INTO {bind.name(*split_name(table.name))} {source}{conflict}", bind.values
 
     async def execute(self, connection: Any, sql: str, values: Parameters) -> Result:
-        if isinstance(connection, ProxyCursor):
+        if isinstance(connection, ProxyConnection):
             return connection.run(sql, values)
         with contextlib.closing(sqlite3.Cursor(connection)) as cursor:
             return result_of(cursor.execute(sql, values))
@@ -133,9 +133,6 @@ class SqliteInserter(Inserter):
                 )
         return row
 
-    async def completed(self, connection: Any, rows: Sequence[ApplicationRow]) -> list[ApplicationRow]:
-        return [await self._completed(connection, row) for row in rows]
-
     async def insert_all(self, connection: Any, rows: Sequence[ApplicationRow]) -> int:
         first, bind = rows[0], Binding("named", quote)
         table, columns = bind.name(*split_name(first.table.name)), map(bind.name, (*first.columns, *first.times))
@@ -143,7 +140,7 @@ class SqliteInserter(Inserter):
         sql = f"INSERT OR ABORT INTO {table} ({', '.join(columns)}) {source}"
         return (await self.execute(connection, sql, bind.values)).rowcount
 
-    async def insert(self, connection: sqlite3.Connection | ProxyCursor, row: ApplicationRow) -> Any:
+    async def insert(self, connection: sqlite3.Connection | ProxyConnection, row: ApplicationRow) -> Any:
         row, bind = await self._completed(connection, row), Binding("named", quote)
         if (result := await self.execute(connection, *self.statement(row, "named"))).rowcount > 0:
             return (await self._new_id(connection, row, result.last_id),) if row.returning else True

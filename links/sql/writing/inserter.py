@@ -16,7 +16,7 @@ from uuid import UUID
 from links.errors import OperationFailed, PublishNotAccepted
 from links.sql.connections.runner import BlockScoped, run_blocking
 from links.sql.model.schema import Column
-from links.sql.model.session import Parameters, ProxyCursor, Result
+from links.sql.model.session import Parameters, ProxyConnection, Result
 from links.sql.model.statements import no_unique_index
 from links.sql.table import Table, defaults_of, split_name
 from links.sql.times import NOW
@@ -280,15 +280,19 @@ class Inserter(ABC):
 
     @abstractmethod
     async def insert(self, connection: Any, row: ApplicationRow) -> Any:
-        """Run `statement` on the application's connection, whatever its cursor and row factories, or a `ProxyCursor`.
+        """Run `statement` on the application's connection, whatever its cursor and row factories, or a `ProxyConnection`.
 
         Returns False if the row was skipped, and otherwise True or, if `row.returning`, its id in a tuple. It also
         obeys `row.notify`. This suspends only if the connection `is_async`.
         """
 
     @abstractmethod
+    async def _completed(self, connection: Any, row: ApplicationRow) -> ApplicationRow:
+        """Adapt a row to the columns that its table really has. Raises `PublishNotAccepted`."""
+
     async def completed(self, connection: Any, rows: Sequence[ApplicationRow]) -> list[ApplicationRow]:
-        """Adapt rows to the columns that their table really has. Raises `PublishNotAccepted`."""
+        """Adapt each row for `insert_all`."""
+        return [await self._completed(connection, row) for row in rows]
 
     @abstractmethod
     async def insert_all(self, connection: Any, rows: Sequence[ApplicationRow]) -> int:
@@ -314,7 +318,7 @@ class Inserter(ABC):
 
     def owner(self, connection: Any) -> object:
         """Return what lasts between the transactions of the application's connection, and can be referenced weakly."""
-        if isinstance(connection, ProxyCursor):
+        if isinstance(connection, ProxyConnection):
             return connection.owner
         return connection.runner.session if isinstance(connection, BlockScoped) else connection
 
