@@ -57,6 +57,18 @@ async def test_a_resume_does_not_wait_for_a_slow_handler(autojump_clock):
     assert calls.times == [0, 2]
 
 
+@pytest.mark.parametrize(("action", "returned_at_once"), [("pause", 0), ("drain", 1)])
+async def test_only_a_drain_returns_messages_before_a_slow_handler_ends(action, returned_at_once, autojump_clock):
+    source = queue(2)
+    async with open_runtime(Subscription(source, Calls(100), concurrency=2, rate=0.1), grace=200) as runtime:
+        await trio.sleep(1)
+        getattr(runtime, action)()
+        await trio.sleep(50)
+        assert len(source.broker.ready("q")) == returned_at_once
+        await trio.sleep(100)
+        assert (runtime.ledger("q").acked, len(source.broker.ready("q"))) == (1, 1)
+
+
 async def test_one_subscription_can_start_and_drain_paused(autojump_clock):
     source = queue(3)
     runtime = Runtime(Subscription(source, Calls()), Subscription(source, Calls(), name="other"))
