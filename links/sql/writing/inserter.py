@@ -280,7 +280,7 @@ class Inserter(ABC):
 
     @abstractmethod
     async def insert(self, connection: Any, row: ApplicationRow) -> Any:
-        """Run `statement` on the application's connection, whatever its cursor and row factories, or a `ProxyConnection`.
+        """Run `statement` on a `ProxyConnection`, or on a connection with any cursor and row factories.
 
         Returns False if the row was skipped, and otherwise True or, if `row.returning`, its id in a tuple. It also
         obeys `row.notify`. This suspends only if the connection `is_async`.
