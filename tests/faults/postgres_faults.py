@@ -178,7 +178,7 @@ def _finishes(query: bytes) -> bool:
 @contextmanager
 def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, None]:
     """Inject faults into the connections of `links.sql` to the named databases."""
-    execute: Any = TrioConnection.execute
+    execute: Any = psycopg.AsyncCursor.execute
     pipeline: Any = TrioConnection.pipeline
     send: Any = PostgresSession._simple_query
     init_claim, settle_and_claim = LockClaim.__init__, PostgresLeases.settle_and_claim
@@ -200,15 +200,16 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
         if faults and (faults.should_inject("lose_answer") or (finishes and faults.should_inject("lose_verdict"))):
             raise breaks(connection, faults, "the answers were lost")
 
-    async def patched_execute(connection: TrioConnection, query: Any, *arguments: Any, **options: Any) -> Any:
+    async def patched_execute(cursor: Any, query: Any, *arguments: Any, **options: Any) -> Any:
+        connection = cursor.connection
         faults = None if connection.closed else watched.get(connection.info.dbname)
         if faults is None or not _writes(query):
-            return await execute(connection, query, *arguments, **options)
+            return await execute(cursor, query, *arguments, **options)
         if faults.should_inject("sever"):
             raise breaks(connection, faults, "severed")
         if faults.should_inject("deadlock"):
             raise psycopg.errors.DeadlockDetected("deadlock (by the test)")
-        cursor = await execute(connection, query, *arguments, **options)
+        await execute(cursor, query, *arguments, **options)
         if connection.pgconn.pipeline_status != PipelineStatus.OFF:  # results arrive when the pipeline ends
             finishing[connection] = _finishes(query) or finishing.get(connection, False)
             return cursor
@@ -256,6 +257,6 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
         patch.setattr(PostgresSession, "_simple_query", patched_send)
         patch.setattr(LockClaim, "__init__", patched_init_claim)
         patch.setattr(PostgresLeases, "settle_and_claim", patched_settle_and_claim)
-        patch.setattr(TrioConnection, "execute", patched_execute)
+        patch.setattr(psycopg.AsyncCursor, "execute", patched_execute)
         patch.setattr(TrioConnection, "pipeline", patched_pipeline)
         yield
