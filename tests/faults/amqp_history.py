@@ -240,8 +240,8 @@ class _WatchedPeer(ServerConnection):
         for consumer in self.consumers.values():
             limit = max(each.limit for each in history.consumers)
             # Deliveries skipped by a drain already have a final status and return on detach.
-            held = [each for each in consumer.unsettled.values() if history.present[each].status is None]
-            history.check(len(held) <= limit, f"a link holds {len(held)} deliveries, the limit is {limit}")
+            held = [history.present[each] for each in consumer.unsettled.values()]
+            history.check_limit([each for each in held if each.status is None], limit)
 
 
 def _name_of(raw: bytes) -> bytes:

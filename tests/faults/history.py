@@ -17,7 +17,8 @@ are never trusted. The invariants are:
 5. A handler stops when its delivery or the grace period ends. No two handlers have the same message unless a fault
    redelivered it. The limits on deliveries, handlers and copies hold, and a drained link session has freed each slot
    once. At concurrency 1, handlers run in arrival order; if the broker acknowledges settlements, a handler starts only
-   after the previous delivery has a final status or its settlement was not applied.
+   after the previous delivery has a final status or its settlement was not applied. Neither that nor the limit on
+   deliveries applies to one that waits for a publish while the broker is slow to confirm.
 6. The attempt grows with each call, a retry copy carries its original's attempt, and the retry limit holds.
 7. A settlement that was not applied is retried after 1 s, doubling up to 60 s, without calling the handler again.
 8. A delivery is superseded if and only if its lease expired or the peer took it back.
@@ -41,6 +42,7 @@ from actors.events import Event, Recorded
 from actors.session.capacity import Capacity
 from actors.session.link_actor import LinkActor
 from actors.state import Activity
+from actors.supervision.publishing import SLOW
 from links.abc import Received
 from settlement.amqp import Kept
 from settlement.delivery import Delivery, OutgoingMessage
@@ -102,6 +104,7 @@ class DeliveryRecord:
     """The handler's result, after the failure policy was applied."""
     expected: Expectation | None = None
     """The expected plan, set when the runtime makes one."""
+    decided_at: float = math.inf
     notice: object = None
     status: FinalStatus | None = None
     calls: int = 0
@@ -262,8 +265,20 @@ class History(ABC):
                 self.on_ended(record, event.entry.line)
         if self.exact and isinstance(event.entry, Took):
             consumer.holds = [each for each in consumer.holds if each.in_flight]
-            held = len(consumer.holds)
-            self.check(held <= consumer.limit, f"{held} in flight, the limit is {consumer.limit}")
+            self.check_limit(consumer.holds, consumer.limit)
+
+    def check_limit(self, held: Sequence[DeliveryRecord], limit: int) -> None:
+        """Check the number of deliveries that one link holds."""
+        count = len(held) if len(held) <= limit else sum(not self._is_blocked(each) for each in held)
+        self.check(count <= limit, f"{count} in flight, the limit is {limit}")
+
+    def _is_blocked(self, record: DeliveryRecord) -> bool:
+        """Return whether a delivery has waited for a publish while one of its consumer's was slow."""
+        publishing = [each for each in self.records if each.by is record.by and each.expected and each.expected.before]
+        ends = {each: trio.current_time() if each.ended_at is None else each.ended_at for each in publishing}
+        return record in ends and any(
+            max(each.decided_at + SLOW - 1e-6, record.decided_at) <= end for each, end in ends.items()
+        )
 
     def on_received(self, record: DeliveryRecord, delivery: Delivery[Any]) -> None:  # noqa: B027 -- optional hook
         """Check the delivery's attempt number by the transport's rules."""
@@ -281,7 +296,7 @@ class History(ABC):
             self.check(False, f"decided without a handler result: {record}")
             return
         expected = record.expected = rules.expect(record.ending, record.attempt, counted=record.counted)
-        record.notice = plan.notice
+        record.notice, record.decided_at = plan.notice, trio.current_time()
         steps = [type(each) for each in (*plan.before, *plan.after)]
         right = (plan.line, plan.verb) == (expected.status, expected.verb)
         right &= steps == [Wait] * expected.waits + [Publish] * bool(expected.before or expected.after)
@@ -324,6 +339,7 @@ class History(ABC):
             numbers = [each.number for each in (*consumer.last[-1:], *records)]
             self.check(numbers == sorted(numbers), f"out of order: {numbers}, {records}")
             late = [each for each in consumer.last if self.exact and each.status is None and not each.refused]
+            late = [each for each in late if not self._is_blocked(each)]
             self.check(not late, f"handler of {records} started before {late} had a final status")
             consumer.last = records
         for record in records:
@@ -359,7 +375,8 @@ class CheckedCapacity(Capacity):
 
     def take(self, count: int) -> None:
         super().take(count)
-        assert self.taken <= self.limit, f"{self.taken} slots in use, the limit is {self.limit}"
+        used = self.taken - len(self.aside)  # `History.check_limit` checks which deliveries may be set aside
+        assert used <= self.limit, f"{used} slots in use, the limit is {self.limit}"
 
     def free(self, batch: Sequence[Received[Any]], *, released: bool = False) -> None:
         super().free(batch, released=released)
