@@ -123,6 +123,7 @@ class MysqlWorld(ServerWorld):
             time.sleep(seconds)
             if name == "kill_waiting":
                 self.kill("STATE LIKE 'Waiting for table%'", most=None)
+        self.unlocked_at = time.time()
 
     def kill(self, which: str, most: int | None) -> None:
         """Kill the library's connections that match the condition `which`."""

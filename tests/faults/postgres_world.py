@@ -85,6 +85,7 @@ class PostgresWorld(ServerWorld):
             time.sleep(seconds)
             if name == "terminate_waiting":
                 self.terminate("wait_event_type = 'Lock'", most=None)
+        self.unlocked_at = time.time()
 
     def terminate(self, which: str, most: int | None) -> None:
         """Terminate the library's backends that match the condition `which`."""

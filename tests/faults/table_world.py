@@ -361,6 +361,9 @@ class LeasedScenario(Scenario):
 class LeasedWorld(TableWorld):
     """A world whose rows are leased and can be stolen. A trigger logs each claim."""
 
+    unlocked_at = 0.0
+    """The Unix time until which another client has held a lock."""
+
     def __init__(self, scenario: LeasedScenario, seed: int, faults: FaultInjector) -> None:
         super().__init__(scenario, seed, faults)
         self.stolen: Counter[tuple[int, int]] = Counter()
@@ -386,6 +389,9 @@ class LeasedWorld(TableWorld):
         for key, attempt, _, at in claims:
             if at >= since.get((key, attempt - 1), at) + self.scenario.lease:  # the lease expired before delivery
                 excused[key, attempt - 1] += 1
+        for key, attempt, _, at in {claim[0]: claim for claim in claims}.values():
+            # A blocked release is repeated after pauses that double, but only until the lease expires.
+            excused[key, attempt] += at + self.scenario.lease / 2 <= self.unlocked_at
         self.verify_received(Counter((key, attempt) for key, attempt, _, _ in claims), excused, self.unreleased)
 
 
