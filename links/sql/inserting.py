@@ -161,7 +161,7 @@ class _Call(NamedTuple):
             return self.work(_Target(supported, opened, self.table))
 
         if isinstance(connection, HandlerConnection):
-            return connection.expect_await(partial(connection.with_proxy, work))
+            return connection.expect_await(partial(connection.with_cursor, work))
         return connection.expect_await(work) if isinstance(connection, BlockScoped) else work()
 
     def _supported(self, kind: type, dialect: str | None) -> str:

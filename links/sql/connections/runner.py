@@ -362,7 +362,7 @@ class HandlerConnection(BlockScoped):
         """The same as `execute`, under the name that returns rows on PostgreSQL too."""
         return await self.execute(statement, parameters)
 
-    async def with_proxy(self, function: Callable[[ProxyConnection], T]) -> T:
+    async def with_cursor(self, function: Callable[[ProxyConnection], T]) -> T:
         """Call a function in the worker thread. Called by the library. Cancellation: as for `execute`."""
         session = self.runner.session
 
