@@ -18,7 +18,7 @@ are never trusted. The invariants are:
    redelivered it. The limits on deliveries, handlers and copies hold, and a drained link session has freed each slot
    once. At concurrency 1, handlers run in arrival order; if the broker acknowledges settlements, a handler starts only
    after the previous delivery has a final status or its settlement was not applied. Neither that nor the limit on
-   deliveries applies to one that waits for a publish while the broker is slow to confirm.
+   deliveries applies to one that waits for a publish while its own broker is slow to confirm.
 6. The attempt grows with each call, a retry copy carries its original's attempt, and the retry limit holds.
 7. A settlement that was not applied is retried after 1 s, doubling up to 60 s, without calling the handler again.
 8. A delivery is superseded if and only if its lease expired or the peer took it back.
@@ -273,8 +273,9 @@ class History(ABC):
         self.check(count <= limit, f"{count} in flight, the limit is {limit}")
 
     def _is_blocked(self, record: DeliveryRecord) -> bool:
-        """Return whether a delivery has waited for a publish while one of its consumer's was slow."""
-        publishing = [each for each in self.records if each.by is record.by and each.expected and each.expected.before]
+        """Return whether a delivery has waited for a publish to its own broker while one of its consumer's was slow."""
+        own = ("copy",) if record.rules.remote else ("copy", "dead")
+        publishing = [x for x in self.records if x.by is record.by and x.expected and x.expected.before in own]
         ends = {each: trio.current_time() if each.ended_at is None else each.ended_at for each in publishing}
         return record in ends and any(
             max(each.decided_at + SLOW - 1e-6, record.decided_at) <= end for each, end in ends.items()

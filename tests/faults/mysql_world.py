@@ -115,15 +115,16 @@ class MysqlWorld(ServerWorld):
     def lock(self, name: str, seconds: float) -> None:
         """Hold rows, or the table, for a while."""
         self.locked = True
+        parity, since = self.rng.randint(0, 1) if name == "lock" else None, time.time()
         with self.other_client(autocommit=False) as cursor, contextlib.suppress(pymysql.OperationalError):
             if name == "lock":
-                cursor.execute(f"SELECT id FROM jobs WHERE id % 2 = {self.rng.randint(0, 1)} FOR UPDATE")  # noqa: S608
+                cursor.execute(f"SELECT id FROM jobs WHERE id % 2 = {parity} FOR UPDATE")  # noqa: S608
             else:
                 cursor.execute("LOCK TABLES jobs WRITE")
             time.sleep(seconds)
             if name == "kill_waiting":
                 self.kill("STATE LIKE 'Waiting for table%'", most=None)
-        self.unlocked_at = time.time()
+        self.locks.append((parity, since, time.time()))
 
     def kill(self, which: str, most: int | None) -> None:
         """Kill the library's connections that match the condition `which`."""

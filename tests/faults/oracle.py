@@ -77,6 +77,8 @@ class Rules:
 
     max_attempts: int | None = None
     dead: bool = False
+    remote: bool = False
+    """Whether the dead-letter destination is on another broker."""
     delays: str = "native"
     """copies, native, hold or scheduled."""
     at_most_once: bool = False

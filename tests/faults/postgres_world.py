@@ -77,15 +77,16 @@ class PostgresWorld(ServerWorld):
     def lock(self, name: str, seconds: float) -> None:
         """Hold rows, or the table, for a while."""
         self.locked = True
+        parity, since = self.rng.randint(0, 1) if name == "lock" else None, time.time()
         with psycopg.connect(self.tables.url) as other_client:
             if name == "lock":
-                other_client.execute("SELECT FROM jobs WHERE mod(id, 2) = %s FOR UPDATE", (self.rng.randint(0, 1),))
+                other_client.execute("SELECT FROM jobs WHERE mod(id, 2) = %s FOR UPDATE", (parity,))
             else:
                 other_client.execute("LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
             time.sleep(seconds)
             if name == "terminate_waiting":
                 self.terminate("wait_event_type = 'Lock'", most=None)
-        self.unlocked_at = time.time()
+        self.locks.append((parity, since, time.time()))
 
     def terminate(self, which: str, most: int | None) -> None:
         """Terminate the library's backends that match the condition `which`."""

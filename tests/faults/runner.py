@@ -100,6 +100,7 @@ class ScenarioRun:
         rules = self.world.rules(
             max_attempts=scenario.max_attempts,
             dead=dead_letters,
+            remote=scenario.dead == "remote",
             on_error=scenario.on_error,
             failures={ZeroDivisionError: Drop()},
             bad=b"bad" if scenario.decoding else None,

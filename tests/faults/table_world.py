@@ -117,6 +117,8 @@ class TableWorld:
         """Received deliveries, by the row id and attempt of their claim."""
         self.violations: list[str] = []
         """Violations seen by handlers and observers."""
+        self.locks: list[tuple[int | None, float, float]] = []
+        """Other clients' locks: the parity of the ids or None for the table, and the Unix times of start and end."""
         self.severed = 0
         self.closed = False
         """Whether the dead-letter destination was closed at any time."""
@@ -361,9 +363,6 @@ class LeasedScenario(Scenario):
 class LeasedWorld(TableWorld):
     """A world whose rows are leased and can be stolen. A trigger logs each claim."""
 
-    unlocked_at = 0.0
-    """The Unix time until which another client has held a lock."""
-
     def __init__(self, scenario: LeasedScenario, seed: int, faults: FaultInjector) -> None:
         super().__init__(scenario, seed, faults)
         self.stolen: Counter[tuple[int, int]] = Counter()
@@ -373,6 +372,10 @@ class LeasedWorld(TableWorld):
 
     def taken(self) -> Counter[bytes]:
         return self.finished_by_others
+
+    def was_locked(self, key: int, start: float, end: float) -> bool:
+        """Return whether another client held a lock on a row at some time between `start` and `end`."""
+        return any(parity in (None, key % 2) and since <= end and start <= until for parity, since, until in self.locks)
 
     @property
     def unreleased(self) -> int:
@@ -391,7 +394,7 @@ class LeasedWorld(TableWorld):
                 excused[key, attempt - 1] += 1
         for key, attempt, _, at in {claim[0]: claim for claim in claims}.values():
             # A blocked release is repeated after pauses that double, but only until the lease expires.
-            excused[key, attempt] += at + self.scenario.lease / 2 <= self.unlocked_at
+            excused[key, attempt] += self.was_locked(key, at + self.scenario.lease / 2, at + self.scenario.lease)
         self.verify_received(Counter((key, attempt) for key, attempt, _, _ in claims), excused, self.unreleased)
 
 

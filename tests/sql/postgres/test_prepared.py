@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, cast
 
 import attrs
+import psycopg
 import pytest
 import trio
 
@@ -169,6 +170,23 @@ async def test_a_reused_cursor_gives_each_statement_its_own_result(database: str
                 results = await session.pipeline(*((sql, {"n": each}) for each in numbers), reuse=True)
             except StatementFailed:
                 assert 0 in numbers
-                session.forget_prepared()
             else:
                 assert [float(each.value) for each in results] == pytest.approx([100 / each for each in numbers])
+
+
+async def test_a_reused_cursor_does_not_keep_its_rows(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise each connection would hold a copy of the payloads that it claimed last."""
+    cursors: list[Any] = []
+    execute = psycopg.AsyncCursor.execute
+
+    async def noted(cursor: Any, *arguments: Any, **options: Any) -> Any:
+        cursors.append(cursor)
+        return await execute(cursor, *arguments, **options)
+
+    async with temporary_session(parse(database)) as session:
+        monkeypatch.setattr(psycopg.AsyncCursor, "execute", noted)
+        for _ in range(2):
+            assert (await session.execute("SELECT %(n)s::int", {"n": 7}, reuse=True)).value == 7
+        first, second = cursors
+        assert first is second
+        assert first.pgresult.ntuples == 0

@@ -66,7 +66,7 @@ async def test_many_unclaimable_rows_are_skipped_without_a_busy_loop(
         with trio.fail_after(30):
             (good,) = await link.receive(4)
         assert good.delivery.body == b"good"
-        assert statements < 1500
+        assert 0 < statements < 1500
         started, before = trio.current_time(), statements
         with trio.move_on_after(0.5):
             await link.receive(4)
