@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parent.parent
 PACKAGES = {"settlement", "actors", "links"}
-INFO = "trio_settlement-0.2.0.dist-info"
+INFO = "trio_settlement-0.3.0.dist-info"
 
 # Split up, so that the pattern does not match this file.
 REGISTRIES = [r"\.".join(parts) for parts in (
@@ -57,7 +57,7 @@ def test_the_metadata_is_complete(wheel: ZipFile) -> None:
     """The name, versions and licence are declared, and only trio and attrs are required."""
     fields = metadata(wheel)
     required = {each for each in fields.get_all("Requires-Dist", []) if "extra ==" not in each}
-    assert (fields["Name"], fields["Version"], fields["Requires-Python"]) == ("trio-settlement", "0.2.0", ">=3.11")
+    assert (fields["Name"], fields["Version"], fields["Requires-Python"]) == ("trio-settlement", "0.3.0", ">=3.11")
     assert required == {"trio>=0.31", "attrs>=23.2"}
     assert fields["License-Expression"] == "MIT"
     assert f"{INFO}/licenses/LICENSE" in wheel.namelist()
