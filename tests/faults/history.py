@@ -274,6 +274,8 @@ class History(ABC):
 
     def _is_blocked(self, record: DeliveryRecord) -> bool:
         """Return whether a delivery has waited for a publish to its own broker while one of its consumer's was slow."""
+        if record.expected is None:
+            return False
         own = ("copy",) if record.rules.remote else ("copy", "dead")
         publishing = [x for x in self.records if x.by is record.by and x.expected and x.expected.before in own]
         ends = {each: trio.current_time() if each.ended_at is None else each.ended_at for each in publishing}
