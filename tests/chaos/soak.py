@@ -1,6 +1,5 @@
 """Run for a long time with regular reconnects, and check that the processes do not grow."""
 
-import statistics
 import time
 
 import attrs
@@ -8,6 +7,7 @@ import psutil
 
 from tests.chaos.faults import Fault
 from tests.chaos.lab import EVERYONE, WORKERS
+from tests.chaos.messages import MIX
 from tests.chaos.network import Proxy
 
 PERIOD = 20.0
@@ -38,6 +38,8 @@ class Soak:
         lab.inject()
         start = time.monotonic()
         for number in range(1, self.rounds + 1):
+            resting = any(number in (each - 1, each) for each in _compared(self.rounds))
+            lab.publish("use", kinds=() if resting else MIX)
             lab.wait(start + number * PERIOD - time.monotonic())
             for role, child in lab.children.items():
                 process, tasks = psutil.Process(child.process.pid), lab.tasks.get(child.name, 0)
@@ -57,15 +59,19 @@ def _reconnect(lab):
         lab.wait(1)
 
 
-def judge(usage):
-    """Compare the second fifth of one role's samples, which follows the warm-up, with the last fifth.
+def _compared(rounds):
+    """Return the round that ends the warm-up, and the last one, counting from 1.
 
-    Return each figure's two medians, and the reasons for a miss.
+    Nothing is published in these or in the round before each, because connections and threads follow the load. The
+    first of the two rounds finishes the backlog, and its reconnect closes the connections that this needed.
     """
-    fifth = max(len(usage) // 5, 1)
-    windows = usage[fifth : 2 * fifth] or usage, usage[-fifth:]
+    return max(2 * rounds // 5, 1), rounds
+
+
+def judge(usage):
+    """Return each figure of one role after the warm-up and at the end, and the reasons for a miss."""
     figures = {
-        name: [round(statistics.median_low(getattr(each, name) for each in window), 1) for window in windows]
+        name: [round(getattr(usage[number - 1], name), 1) for number in _compared(len(usage))]
         for name in ("descriptors", "threads", "tasks", "megabytes")
     }
     misses = ["The process was replaced."] if len({each.process for each in usage}) > 1 else []

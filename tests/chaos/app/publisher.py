@@ -28,7 +28,7 @@ class Streams:
         self.use(messages.MIX)
 
     def use(self, kinds, padding=0):
-        """Choose from these kinds, and pad half of the messages."""
+        """Choose from these kinds, and pad half of the messages. Without kinds, publish nothing."""
         self._kinds, self._padding = kinds, padding
 
     def finish(self):
@@ -46,7 +46,7 @@ class Streams:
             self._process.journal.write("connected", configuration=configuration.name)
             while True:
                 await trio.sleep(INTERVAL * chance.uniform(0.5, 1.5))
-                if configuration in self._flowing:
+                if configuration in self._flowing and self._kinds:
                     fault, last = self._fault, self._finishing
                     kind = configuration.kind_for(chance.choice(self._kinds))
                     padding = chance.choice([0, self._padding])
