@@ -47,8 +47,6 @@ class MysqlWorld(ServerWorld):
         self.prepare()
         for statement in self.audit(shape):
             self.run(statement)
-        self.locked = False
-        """Whether a fault has locked rows at any time."""
 
     def run(self, statement: str) -> list[tuple[Any, ...]]:
         """Run a statement on a shared connection: connecting is slow, and verification blocks the other worlds."""
@@ -114,7 +112,6 @@ class MysqlWorld(ServerWorld):
 
     def lock(self, name: str, seconds: float) -> None:
         """Hold rows, or the table, for a while."""
-        self.locked = True
         parity, since = self.rng.randint(0, 1) if name == "lock" else None, time.time()
         with self.other_client(autocommit=False) as cursor, contextlib.suppress(pymysql.OperationalError):
             if name == "lock":

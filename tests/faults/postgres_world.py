@@ -33,8 +33,6 @@ class PostgresWorld(ServerWorld):
         self.tables = PostgresTables(url, **shape).create()
         self.tables.run(self.audit())
         self.broker_count = 0
-        self.locked = False
-        """Whether a fault has locked rows at any time."""
         self.tables.add(*self.bodies, group=self.group)
 
     def run(self, statement: str) -> list[tuple[Any, ...]]:
@@ -76,7 +74,6 @@ class PostgresWorld(ServerWorld):
 
     def lock(self, name: str, seconds: float) -> None:
         """Hold rows, or the table, for a while."""
-        self.locked = True
         parity, since = self.rng.randint(0, 1) if name == "lock" else None, time.time()
         with psycopg.connect(self.tables.url) as other_client:
             if name == "lock":

@@ -77,7 +77,7 @@ class World(MysqlWorld, LeasedWorld):
         ours = {row: pid for row, pid in held.items() if pid and pid not in self.faults.broken}
         assert len(ours) <= self.unreleased, f"rows were left leased (id, attempt; connection): {ours}"
         self.verify_leases_delivered(claims, self.faults.broken)
-        late = total["superseded"] + total["unsettled"] * (self.closed or self.locked) + total["unknown"]
+        late = total["superseded"] + total["unsettled"] * bool(self.closed or self.locks) + total["unknown"]
         late += self.unreleased
         # A settlement claims ahead for the slots that it expects to free, then releases any surplus.
         late += sum(" and will be sent again " in line for line in self.log_lines)

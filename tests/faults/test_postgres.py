@@ -95,7 +95,7 @@ class World(PostgresWorld, LeasedWorld):
         assert len(ours) <= self.unreleased, f"rows were left leased (id, broker, backend): {ours}"
         claims = self.run("SELECT id, attempt, pid, extract(epoch FROM at)::float8 FROM claims ORDER BY n")
         self.verify_leases_delivered(claims, self.faults.broken)
-        late = total["superseded"] + total["unsettled"] * (self.closed or self.locked) + total["unknown"]
+        late = total["superseded"] + total["unsettled"] * bool(self.closed or self.locks) + total["unknown"]
         late += self.unreleased
         # A settlement claims ahead for the slots that it expects to free, then releases any surplus.
         late += sum(" and will be sent again " in line for line in self.log_lines)
