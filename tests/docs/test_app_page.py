@@ -48,7 +48,7 @@ def test_the_first_program_is_formatted_and_passes_strict_type_checks(checker, t
         "pyright": ["--pythonpath", sys.executable, "--project", tmp_path],
     }
 
-    result = python(ROOT, "-m", checker, *arguments[checker], first, timeout=600)
+    result = python(ROOT, "-m", checker, *arguments[checker], first)
 
     assert result.returncode == 0, result.stdout + result.stderr
 

@@ -10,7 +10,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 
 
-def python(folder: Path, *arguments: str, timeout: float = 60) -> subprocess.CompletedProcess[str]:
+def python(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Run Python in this folder, with the library on its path."""
     return subprocess.run(
         [sys.executable, *arguments],
@@ -19,5 +19,5 @@ def python(folder: Path, *arguments: str, timeout: float = 60) -> subprocess.Com
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
-        timeout=timeout,
+        timeout=600,  # only ends a hang: beside the load tests, a program can take 15 times as long as alone
     )
