@@ -33,7 +33,10 @@ _KILL_TIMEOUT: Final = 10.0
 
 
 def connect(url: str, **overrides: Any) -> pymysql.Connection[Any]:
-    """Open a PyMySQL connection, in autocommit mode by default."""
+    """Open a PyMySQL connection, in autocommit mode by default.
+
+    Its locks can outlast `close()` and the end of a `with` block. Roll back if the next step needs them released.
+    """
     parts = urlsplit(url)
     # Otherwise PyMySQL loads the system's certificates for each connection, which takes about 0.1 s of CPU.
     plain = not any(name.startswith("ssl") for name in overrides)

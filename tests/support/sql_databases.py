@@ -54,12 +54,17 @@ def dialect_of(backend: Backend) -> str:
     return url_of(backend).partition(":")[0]
 
 
-def application_connection(backend: Backend) -> closing[Any]:
-    """Open a driver connection without autocommit, for a `with` block that closes it without committing."""
+@contextmanager
+def application_connection(backend: Backend) -> Generator[Any, None, None]:
+    """Yield a driver connection without autocommit. The end of the block rolls back what was not committed."""
     if isinstance(backend.tables, Database):
-        return closing(sqlite3.connect(backend.tables.path, timeout=30.0))
-    url = url_of(backend)
-    return closing(psycopg.connect(url) if backend.postgres else connect(url, autocommit=False))
+        connection = sqlite3.connect(backend.tables.path, timeout=30.0)
+    else:
+        url = url_of(backend)
+        connection = psycopg.connect(url) if backend.postgres else connect(url, autocommit=False)
+    with closing(connection):
+        yield connection
+        connection.rollback()  # close() does not wait for the server to release the transaction's locks
 
 
 @contextmanager
@@ -68,7 +73,6 @@ def uncommitted(backend: Backend, statement: str) -> Generator[None, None, None]
     with application_connection(backend) as connection:
         connection.cursor().execute(statement)
         yield
-        connection.rollback()
 
 
 def run_script(backend: Backend, script: str) -> None:

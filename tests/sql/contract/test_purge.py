@@ -397,4 +397,5 @@ class TestMysql:
                 with trio.fail_after(30):
                     assert await broker.purge(backend.tables.table(), older_than=1.0) == 1
                 assert payloads(backend) == [b"a"]
+                other.rollback()
             assert await broker.purge(backend.tables.table(), older_than=1.0) == 1

@@ -141,6 +141,7 @@ async def test_purge_deletes_old_finished_rows_and_skips_locked_ones(mysql_datab
         with connect(mysql_database, autocommit=False) as other, other.cursor() as cursor:
             cursor.execute("SELECT * FROM jobs WHERE id = 3 FOR UPDATE")
             assert await broker.purge(tables.table(), older_than=50.0) == 1
+            other.rollback()
         assert await broker.purge(tables.table(), older_than=1e300) == 0
         assert await broker.purge(tables.table(), older_than=50.0) == 1
     assert [row["id"] for row in tables.rows()] == [1, 4]
