@@ -21,8 +21,8 @@ pytestmark = pytest.mark.servers
 GUIDE = ("index", "tutorial", "concepts", "retries", "testing", "writing-a-transport")
 PAGES = [
     "README.md",
-    "docs/app.md",
-    "docs/applications.md",
+    "docs/jobs-and-apps.md",
+    "docs/without-trio.md",
     *(f"docs/{name}.md" for name in GUIDE),
     "docs/circuit-breakers.md",
 ]

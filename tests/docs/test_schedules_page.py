@@ -1,4 +1,4 @@
-"""The code in docs/jobs.md runs, and does what the page says."""
+"""The code in docs/schedules-keys-priorities.md runs, and does what the page says."""
 
 import re
 import signal
@@ -15,7 +15,7 @@ from links.memory import MemoryBroker
 from tests.support.manual_pages import Page
 from tests.support.programs import ROOT, python
 
-PAGE = Page("jobs")
+PAGE = Page("schedules-keys-priorities")
 
 pytestmark = pytest.mark.sqlite
 

@@ -1,4 +1,4 @@
-"""The claims of docs/app.md and docs/concepts.md about `App`. `test_guide` runs their programs."""
+"""The claims of docs/jobs-and-apps.md and docs/concepts.md about `App`. `test_guide` runs their programs."""
 
 import ast
 import inspect
@@ -21,7 +21,7 @@ from tests.docs.processes import running, succeed, wait_until
 from tests.support.manual_pages import Page
 from tests.support.programs import ROOT, python
 
-PAGE = Page("app")
+PAGE = Page("jobs-and-apps")
 FIRST = PAGE.blocks("python")[0]
 
 
