@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, TypeVar, cast
-
-import trio
 
 from links.errors import Unavailable
 from settlement.groups import leaves
@@ -26,29 +22,28 @@ _WITHOUT_ASYNCIO: Final = (
     "This code needs asyncio, but ran under trio or in a thread. Use App(…, loop='asyncio') with an async handler, or "
     "wrap the handler in actors.portal.in_asyncio."
 )
+_BESIDE_ASYNCIO: Final = (
+    "This code needs asyncio, but ran under trio or in a thread. Middleware always runs on trio, and a plain def in a "
+    "thread. Move the code into an async handler, or into a decorator around one. The handler of a Subscription must "
+    "also be wrapped in actors.portal.in_asyncio."
+)
+"""The remedy for a program that has an asyncio loop already."""
 _WITHOUT_TRIO: Final = (
     "This code needs trio, but ran under asyncio or in a thread. Use an async handler without loop='asyncio' or "
     "in_asyncio, or call it from a thread with trio.from_thread.run."
 )
-_REMEDIES: Final = {
-    "no running event loop": _WITHOUT_ASYNCIO,
-    "There is no current event loop": _WITHOUT_ASYNCIO,
-    "trio.run received unrecognized yield message": _WITHOUT_ASYNCIO,
-    "must be called from async context": _WITHOUT_TRIO,
-    "Task got bad yield": _WITHOUT_TRIO,
-}
+_SIGNS_OF_MISSING_ASYNCIO: Final = (
+    "no running event loop",
+    "There is no current event loop",
+    "trio.run received unrecognized yield message",
+)
+_SIGNS_OF_MISSING_TRIO: Final = ("must be called from async context", "Task got bad yield")
+_OWN_SIGN_OF_MISSING_TRIO: Final = "requires trio, but was called outside a trio task"
+"""The words of this library's own errors, which name their remedies themselves."""
 
 
 class NeverBegan(Unavailable):
     """The handler was not called, so no attempt is used. It is raised in a group with whatever ended the wait."""
-
-
-def current_loop() -> str | None:
-    """Return "trio" or "asyncio", or None if the caller runs under neither."""
-    with suppress(KeyError, RuntimeError):  # first, because trio-asyncio runs asyncio's tasks inside a trio task
-        if sys.modules["asyncio"].current_task() is not None:
-            return "asyncio"
-    return "trio" if trio.lowlevel.in_trio_task() else None
 
 
 def needing_asyncio(handler: F) -> F:
@@ -62,10 +57,34 @@ def needs_asyncio(handler: object) -> bool:
     return needs_asyncio(cast("Any", handler).func) if isinstance(handler, partial) else _MARK in dir(handler)
 
 
+def lacks_asyncio(error: Exception) -> bool:
+    """Return whether an error comes from running asyncio code outside an asyncio loop."""
+    return any(_text_of(leaf).startswith(_SIGNS_OF_MISSING_ASYNCIO) for leaf in leaves(error))
+
+
+def lacks_trio(error: Exception) -> bool:
+    """Return whether an error comes from running trio code outside a trio task."""
+    texts = [_text_of(leaf) for leaf in leaves(error)]
+    return any(text.startswith(_SIGNS_OF_MISSING_TRIO) or _OWN_SIGN_OF_MISSING_TRIO in text for text in texts)
+
+
 def name_remedy(error: Exception) -> None:
     """Add a note to an error that comes from running code on the wrong event loop."""
     for leaf in leaves(error):
-        text = leaf.args[0] if type(leaf) in (RuntimeError, TypeError) and leaf.args else None
-        for sign, remedy in _REMEDIES.items():
-            if isinstance(text, str) and text.startswith(sign) and remedy not in getattr(leaf, "__notes__", ()):
-                leaf.add_note(remedy)
+        if _text_of(leaf).startswith(_SIGNS_OF_MISSING_TRIO):
+            remedy = _WITHOUT_TRIO
+        elif not lacks_asyncio(leaf):
+            continue
+        elif RUN_IN_ASYNCIO.get() is None:
+            remedy = _WITHOUT_ASYNCIO
+        else:
+            remedy = _BESIDE_ASYNCIO
+        if remedy not in getattr(leaf, "__notes__", ()):
+            leaf.add_note(remedy)
+
+
+def _text_of(error: Exception) -> str:
+    """Return the text of an error that an event loop may have raised, and an empty string for any other."""
+    if type(error) in (RuntimeError, TypeError) and error.args and isinstance(error.args[0], str):
+        return error.args[0]
+    return ""

@@ -278,8 +278,20 @@ class RunningSubscription:
             self._cause = cause
             self._dispatch(StateChanged(self.subscription.name, state, cause.value))
 
-    def stop(self) -> None:
-        """Cancel the link session after the grace period and close timeout. Its retry copies get one closing step."""
+    def skip_batch_wait(self) -> None:
+        """Start the batch that is being filled, if there is one, without waiting for more deliveries."""
+        if self._session is not None:
+            self._session.pool.skip_batch_wait()
+
+    async def stop_after_close_timeout(self) -> None:
+        """Cancel the link session if it outlasts the close timeout. Call this when the grace period ends.
+
+        For a job, the timeout begins when its threads have ended, so that their leases are renewed until then. The
+        session's retry copies get one more closing step. Cancellation: the session is left running.
+        """
+        if self._session is not None:
+            await self._session.pool.until_threads_ended()
+        await trio.sleep(self._drain.close_timeout)
         now = trio.current_time()
         self._timer.finish(now if self._session is None else now + self._drain.step_timeout)
         self._loop_scope.cancel()

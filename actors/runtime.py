@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 
 import trio
 
-from actors._event_loops import RUN_IN_ASYNCIO, current_loop, needs_asyncio
+from actors._event_loops import RUN_IN_ASYNCIO, needs_asyncio
 from actors._middleware import with_middleware
 from actors.events import DrainStarted, EventDispatcher, Observer
 from actors.reporting.blocking import BlockingWatch
@@ -30,7 +30,7 @@ from actors.supervision.scheduler import RunningSchedule, Scheduler, schedulers_
 from actors.supervision.startup import StartUp
 from actors.supervision.stored_delay_relay import StoredDelayRelay, relay_subscriptions
 from actors.supervision.supervisor import Supervisor
-from links._runtime import OPEN_BROKER, CleanupLimit, Role, connection_of, resources_of, with_resources
+from links._runtime import OPEN_BROKER, CleanupLimit, Role, connection_of, current_loop, resources_of, with_resources
 from links.abc import Broker, ConnectionState, Publisher, log, require_trio
 from links.errors import LinkError
 from settlement.aliases import keyword_aliases
@@ -500,9 +500,9 @@ class Runtime:
         finally:  # also if the runtime is cancelled
             self._hurry()
         drain.grace_over.set()
-        await trio.sleep(drain.close_timeout)
-        for running in self._subscriptions.values():
-            running.stop()
+        async with trio.open_nursery() as nursery:
+            for running in self._subscriptions.values():
+                nursery.start_soon(running.stop_after_close_timeout)
 
     def _new_connection(self, broker: Broker, dependents: list[str] | None) -> Connection:
         """Create the connection for a declared broker or, without `dependents`, for one that a handler asked for."""
@@ -539,6 +539,12 @@ def uses_asyncio(runtime: Runtime) -> bool:
 def running_schedules(runtime: Runtime) -> Mapping[str, RunningSchedule]:
     """Internal. Return what is known about each schedule, by name."""
     return runtime._schedules  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+
+
+def skip_batch_waits(runtime: Runtime) -> None:
+    """Internal. Start every batch that is being filled, without waiting for more deliveries."""
+    for running in runtime._subscriptions.values():  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        running.skip_batch_wait()
 
 
 def add_instrument(runtime: Runtime, instrument: Instrument) -> None:

@@ -310,6 +310,17 @@ class BatchSubscription(Generic[T]):
 AnySubscription: TypeAlias = Subscription[Any] | BatchSubscription[Any]
 
 
+class OfJob:
+    """Internal. Marks the subscription that an `App` builds for a job. The runtime treats it differently in three ways.
+
+    * A delivery that a drain cancels uses no attempt, wherever the transport can avoid that.
+    * The outcome of a thread counts although it outlasts the grace period. See `actors.session.thread_calls`.
+    * A result that is not an outcome makes a dead letter at once, because a retry would repeat finished work.
+    """
+
+    __slots__ = ()
+
+
 def in_flight_limit(subscription: AnySubscription) -> int:
     """Return the most deliveries that a subscription has in flight. Raises `ValueError` as `Source.limit` does."""
     source, concurrency = subscription.source, subscription.concurrency
@@ -397,8 +408,11 @@ def _check_middleware(name: str, middleware: Iterable[Middleware]) -> tuple[Midd
     return checked
 
 
-def is_async(handler: Callable[..., object]) -> bool:
-    """Return whether a function is async, or is declared to return an awaitable."""
+def is_async(handler: Callable[..., object], *, follow_wrapped: bool = True) -> bool:
+    """Return whether a function is async, or is declared to return an awaitable.
+
+    With `follow_wrapped`, a `def` also counts if `functools.wraps` says that it decorates such a function.
+    """
     while isinstance(handler, functools.partial | MethodType):
         handler = handler.func if isinstance(handler, functools.partial) else handler.__func__
     if not isinstance(handler, FunctionType | BuiltinFunctionType | type):
@@ -408,8 +422,19 @@ def is_async(handler: Callable[..., object]) -> bool:
     if inspect.iscoroutinefunction(handler):
         return True
     wrapped = getattr(handler, "__wrapped__", None)
-    declared = getattr(handler, "__annotations__", {}).get("return") if wrapped is None else None
-    return (wrapped is not None and is_async(wrapped)) or _is_awaitable(declared)
+    if wrapped is not None:
+        return follow_wrapped and is_async(wrapped)
+    return _is_awaitable(_return_annotation(handler))
+
+
+def _return_annotation(function: Callable[..., object]) -> object:
+    """Return a function's return annotation. A name that only a type checker imports is returned as a string."""
+    if not isinstance(function, FunctionType):
+        return None
+    declared = signature_of(function).return_annotation
+    if isinstance(declared, typing.ForwardRef):
+        return declared.__forward_arg__
+    return declared
 
 
 def _is_awaitable(declared: object) -> bool:

@@ -8,6 +8,7 @@ from typing import TypeVar
 
 import trio
 
+from links._runtime import trio_function
 from settlement.callables import sync_call_problem
 
 __all__ = ["in_thread"]
@@ -42,6 +43,7 @@ def in_thread(handler: Callable[[D], R]) -> Callable[[D], Awaitable[R]]:
     if problem := sync_call_problem(handler, "delivery"):
         raise TypeError(f"in_thread() needs a synchronous function of one argument, but {problem}")
 
+    @trio_function
     @wraps(handler, updated=())
     async def threaded(delivery: D) -> R:
         return await trio.to_thread.run_sync(handler, delivery, limiter=trio.CapacityLimiter(1))

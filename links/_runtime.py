@@ -8,6 +8,14 @@ from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any, Final, Protocol, TypeVar, cast
 
+from links._either_loop import SHARED_RUN as SHARED_RUN  # noqa: PLC0414 -- for the runtime
+from links._either_loop import call_under_trio as call_under_trio  # noqa: PLC0414 -- for the runtime
+from links._either_loop import current_loop as current_loop  # noqa: PLC0414 -- for the runtime
+from links._either_loop import on_either_loop as on_either_loop  # noqa: PLC0414 -- for the runtime
+from links._replacing import Replacement as Replacement  # noqa: PLC0414 -- for the runtime
+from links._replacing import check_not_in_memory as check_not_in_memory  # noqa: PLC0414 -- for the transports
+from links._replacing import check_not_replaced as check_not_replaced  # noqa: PLC0414 -- for the transports
+from links._replacing import redirected as redirected  # noqa: PLC0414 -- for the transports
 from links.abc import Broker, Lost, Source
 from links.cleanup import CleanupLimit as CleanupLimit  # noqa: PLC0414 -- for the runtime and the transports
 from links.cleanup import cleaning_up as cleaning_up  # noqa: PLC0414 -- the same
@@ -18,11 +26,17 @@ from settlement.policy import Policy
 
 F = TypeVar("F", bound=Callable[..., Any])
 _RESOURCES: Final = "_settlement_resources"
+_TRIO_FUNCTION: Final = "_settlement_trio_function"
 
 
 def connection_of(broker: Broker) -> SharedConnection:
     """Code that accepts any broker reads its state here, because a subclass may have its own `state`."""
     return broker._shared_connection  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def adopt(broker: Broker, queue: object) -> object:
+    """See `Broker._adopt`."""
+    return broker._adopt(queue)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 def using(
@@ -105,6 +119,17 @@ class Resource(Hashable, Protocol):
 def guarded(source: Source[Any], handler: F) -> F:
     """See `Source._guarded`."""
     return source._guarded(handler)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def trio_function(handler: F) -> F:
+    """Mark a handler that this library has made, so that it runs on trio in an asyncio app too."""
+    setattr(handler, _TRIO_FUNCTION, True)
+    return handler
+
+
+def is_trio_function(handler: object) -> bool:
+    """Return whether `trio_function` has marked a handler. `functools.wraps` preserves the mark."""
+    return _TRIO_FUNCTION in getattr(handler, "__dict__", {})
 
 
 def resources_of(handler: object) -> tuple[Resource, ...]:

@@ -35,6 +35,7 @@ import attrs
 import trio
 
 from links._publishing import Confirmation, publish_in_rounds
+from links._replacing import check_not_replaced
 from links.background import in_background
 from links.errors import NotConnected, RolledBack, SettlementError
 from links.logs import log, log_fields
@@ -122,7 +123,8 @@ class Received(Generic[R]):
         claim: An object shared by deliveries that one commit settles. A batch never mixes claims. After the first such
             delivery, `Link.receive` is called only with room for a whole batch. None if the delivery is settled
             independently.
-        interrupted: Whether a drain's grace period ended during the message's last attempt, or a later one.
+        interrupted: Whether a drain's grace period ended during an attempt that should be given back. That is any
+            attempt of an `App`'s job, and otherwise the message's last attempt or a later one.
         sent_with: Private state of the runtime, for a settlement that the broker has yet to confirm.
         commits: Internal. Whether the handler has a transaction that ends with the settlement.
         rolled_back: Private state of the runtime, for an `Ack` that the link has rolled back.
@@ -1098,6 +1100,7 @@ class Broker(InheritsKeywordAliases, ABC):
             RuntimeError: If the broker is already open, or if called outside trio.
         """
         require_trio("opening a broker")
+        check_not_replaced(self)
         if self.is_open:
             raise RuntimeError(f"{self.name} is already open; use the existing connection, or create a second broker")
         self._opened_in_run = trio.lowlevel.current_trio_token()
@@ -1147,6 +1150,7 @@ class Broker(InheritsKeywordAliases, ABC):
         shared = self._shared_connection
         while shared.state is not ConnectionState.UP or shared.count <= after:
             if not self.is_open:
+                check_not_replaced(self)
                 raise NotConnected(
                     f"{self.name} is {shared.state.value}: use it inside `async with open_runtime(...)` or `async "
                     "with actors.connected(broker)`"
@@ -1160,10 +1164,20 @@ class Broker(InheritsKeywordAliases, ABC):
             RuntimeError: If the caller is in another `trio.run`, or outside trio.
         """
         require_trio("using a broker")
+        check_not_replaced(self)
         if self._opened_in_run is not trio.lowlevel.current_trio_token():
             raise RuntimeError(
-                f"{self.name} is open in another trio.run; call it from other threads with trio.from_thread.run"
+                f"{self.name} is open in another trio.run; call it through the portal that has it open, from that "
+                "run's own threads with trio.from_thread.run, or else create a second broker"
             )
+
+    def _has_same_queues(self, other: Broker) -> bool:
+        """Return whether another broker certainly reaches the same queues, so that a test must replace both."""
+        return other is self
+
+    def _adopt(self, queue: object) -> Source[Any] | Publisher | None:  # noqa: ARG002 -- for overrides
+        """Return this broker's equivalent of another broker's source or publisher, or None if that is unclear."""
+        return None
 
     def _become(self, state: ConnectionState) -> None:
         self._shared_connection.become(state)

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Hashable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager, nullcontext
 from datetime import datetime, tzinfo
@@ -14,23 +13,36 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar, Unpack, cast, overload
 
-from actors._app.building import DeclaredHandler, DeclaredSchedule, Placement, check_message_options
-from actors._app.handlers import Loop, check_annotation
+from actors._app.building import (
+    DeclaredHandler,
+    DeclaredSchedule,
+    check_message_options,
+    placed_schedule,
+    placed_subscription,
+    subscription_without_handler,
+)
+from actors._app.calling import Loop
+from actors._app.handlers import check_annotation
 from actors._app.in_memory import AppTest
+from actors._app.placement import Placement, PlacementForTest
 from actors._app.service import Service
 from actors._app.signatures import BatchDecorator, Decorator, HandlerOptions, RuntimeOptions
-from actors._event_loops import current_loop
+from actors._app.unawaited import mark_as_async, must_be_awaited
 from actors.runtime import Instrument, Runtime
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription, BatchSubscription, Subscription
 from actors.supervision.stored_delay_relay import relay_subscriptions
 from links._job import Job
+from links._runtime import call_under_trio, current_loop
 from links.abc import Broker, Publisher
 from links.errors import NotConnected
 from settlement.callables import sync_call_problem
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage
 from settlement.failures import FailureRecord
 from settlement.outcomes import Duration
+
+if TYPE_CHECKING:
+    from actors.admin import DeadLetters
 
 S = TypeVar("S")
 T = TypeVar("T")
@@ -53,8 +65,9 @@ class App(Generic[S]):
         broker: The broker of every job that names no other.
         lifespan: A function that returns an async context manager, such as `httpx.AsyncClient`. It is entered before
             the first delivery and left after the drain, in the task that opens the app, and can publish throughout. A
-            handler with a second parameter gets its value.
-        loop: The event loop of the lifespan and the async handlers: `"trio"` or `"asyncio"`. Middleware runs on trio.
+            handler with a second parameter gets its value, unless that has a default other than None.
+        loop: The event loop of the lifespan, async handlers, `on_dead_letter` and scheduled functions: `"trio"` or
+            `"asyncio"`. Middleware always runs on trio.
         on_dead_letter: The default for this option of `handle`.
         **options: Those of `Runtime`: `grace`, `close_timeout`, `observers`, `instruments`, `max_restarts` and
             `outage_timeout`.
@@ -115,6 +128,7 @@ class App(Generic[S]):
         self._schedules: dict[str, DeclaredSchedule] = {}
         self._added: list[AnySubscription | Schedule] = []
         self._open: tuple[Service, Placement] | None = None
+        mark_as_async(*_PUBLISHING_METHODS)
 
     def __repr__(self) -> str:
         return f"<App on {self.broker.name}: {', '.join(self._jobs) or 'no jobs'}>"
@@ -143,8 +157,11 @@ class App(Generic[S]):
         """Return a decorator that makes a function the handler of a job, and leaves the function as it is.
 
         The handler takes a `Delivery`, and the value of the lifespan if it has a second parameter. It returns None or
-        an outcome. An `async def` runs on the app's event loop. A `def` runs in a thread, as with `in_thread`, and
-        Django's old connections are closed around it as they are around a request.
+        an outcome. An `async def` runs on the app's event loop. A `def` runs in a thread, and a drain waits for its
+        outcome. Django's connections are closed after each call in a thread or on asyncio.
+
+        Whatever the handler raises fails only its own delivery. The policy gets an exception such as `SystemExit` as
+        the `__cause__` of a `RuntimeError`. A result that is not an outcome makes the message a dead letter at once.
 
         Args:
             job: The job.
@@ -227,8 +244,8 @@ class App(Generic[S]):
         """Add subscriptions and schedules that you have built yourself, or jobs that this app only publishes.
 
         Args:
-            *items: Subscriptions and schedules run as they are, with their own defaults. Adding a job makes `create`
-                cover it, and opens its broker if it has one of its own.
+            *items: Subscriptions and schedules keep their own defaults. A schedule's function runs on the app's event
+                loop. Adding a job makes `create` cover it, and opens its broker if it has one of its own.
 
         Raises:
             TypeError: An item is none of these.
@@ -244,7 +261,7 @@ class App(Generic[S]):
                 self._jobs[item.name] = item
 
     def subscription(self, job: Job[T]) -> AnySubscription:
-        """Build the subscription that the app runs for a job, for `actors.admin.DeadLetters` and `check`.
+        """Build the subscription that the app runs for a job, for the tools in `actors.admin`.
 
         Args:
             job: A job that has a handler in this app.
@@ -258,7 +275,37 @@ class App(Generic[S]):
         _check_is_job(job)
         if job.name not in self._handlers:
             raise KeyError(f"job {job.name!r} has no handler in this app; available: {', '.join(self._handlers)}")
-        return self._built(self._handlers[job.name], Placement(self.broker))
+        return self._built(self._handlers[job.name], self._placement())
+
+    def dead_letters(self, job: Job[Any]) -> DeadLetters:
+        """Return an object that lists, replays and deletes a job's dead letters. This does no I/O.
+
+        Its methods work under trio and under asyncio, whether the app is open or not, and also in a handler. During a
+        test, this returns the dead letters on the test's broker.
+
+        Args:
+            job: The job. If it has no handler in this app, its dead letters must be in their default place.
+
+        Returns:
+            The job's dead letters.
+
+        Raises:
+            ValueError: The transport lacks an option of the job.
+        """
+        from actors.admin import DeadLetters  # noqa: PLC0415 -- importing the tools takes time
+
+        _check_is_job(job)
+        if job.name in self._handlers:
+            return DeadLetters(self.subscription(job))
+        return DeadLetters(subscription_without_handler(job, self._placement()))
+
+    def _placement(self) -> Placement:
+        """Return where the jobs are now, which differs from the app's own brokers during a test."""
+        opened = self._open
+        if opened is None:
+            return Placement(self.broker)
+        _, placement = opened
+        return placement
 
     def _built(
         self, declared: DeclaredHandler, placement: Placement, service: Service | None = None
@@ -291,8 +338,8 @@ class App(Generic[S]):
         """Publish a job and wait for the broker to confirm it. Await the result, while the app is open.
 
         If the broker is reconnecting, the call waits for it, so use `trio.fail_after` or `asyncio.timeout` where that
-        must not take long. A handler in a thread calls this through
-        `trio.from_thread.run`. To publish in a database transaction of your own, use `links.sql.insert`.
+        must not take long. A handler in a thread calls this through `trio.from_thread.run` or `asyncio.run`, and
+        fails if it discards the result. To publish in a database transaction of your own, use `links.sql.insert`.
 
         Args:
             job: The job, which needs no handler in this app.
@@ -313,14 +360,13 @@ class App(Generic[S]):
             NotConnected: The app is not open. Nothing was published.
             PublishNotAccepted: The broker refused the message.
             LinkBroken: The connection was lost, and the message may or may not have been published.
-            RuntimeError: The caller is not in an event loop, and so could not await the result.
 
         Cancellation:
             The message may or may not have been published.
         """
         given = {"delay": delay, "due": due, "priority": priority, "unique_key": unique_key}
         options = {name: value for name, value in given.items() if value is not None}
-        service, publisher = self._publisher("publish", job, [*options])
+        service, publisher = self._publisher(job, [*options])
         body = job.encode(message)
 
         async def send() -> bool:
@@ -330,7 +376,7 @@ class App(Generic[S]):
                 await publisher.publish(body, sent, key=key, **options)
                 return True
 
-        return service.call(send)
+        return _publication("publish", job, partial(service.call, send))
 
     def publish_many(
         self,
@@ -354,12 +400,11 @@ class App(Generic[S]):
         Raises:
             TypeError: A message has the wrong type, or would not arrive unchanged. Nothing was published.
             LinkError: As for `publish`. Its `confirmed` has the indexes of the messages that the broker confirmed.
-            RuntimeError: The caller is not in an event loop, and so could not await the result.
 
         Cancellation:
             Any of the messages may have been published, but none without the earlier ones of its key.
         """
-        service, publisher = self._publisher("publish_many", job, [])
+        service, publisher = self._publisher(job, [])
         if isinstance(messages, str | bytes | Mapping) or not (key is None or callable(key)):
             raise TypeError(
                 f"job {job.name!r}: publish_many() takes a list of messages, and as key= a function of a message; "
@@ -371,29 +416,22 @@ class App(Generic[S]):
             with self._sending(publisher, headers) as sent:
                 await publisher.publish_many([OutgoingMessage(body, sent, its_key) for body, its_key in encoded])
 
-        return service.call(send)
+        return _publication("publish_many", job, partial(service.call, send))
 
-    if not TYPE_CHECKING and sys.version_info >= (3, 12):  # so that `mock.patch` makes an async mock
-        inspect.markcoroutinefunction(publish)
-        inspect.markcoroutinefunction(publish_many)
-
-    def _publisher(self, method: str, job: Job[Any], options: list[str]) -> tuple[Service, Any]:
-        """Return the open service and a job's publisher, or raise why `method` cannot publish with these options."""
+    def _publisher(self, job: Job[Any], options: list[str]) -> tuple[Service, Any]:
+        """Return the open service and a job's publisher, or raise why the job cannot be published with `options`."""
         _check_is_job(job)
         if self._open is None:
             raise NotConnected(f"job {job.name!r} was not published; publish inside `async with app.open():`")
-        if current_loop() is None:
-            raise RuntimeError(
-                f"app.{method}() is async, so job {job.name!r} was not published. In a handler that is a plain def, "
-                f"call trio.from_thread.run(app.{method}, job, message); elsewhere, use links.sql.insert"
-            )
         service, placement = self._open
         publisher = placement.queue(job).publisher
         check_message_options(job, (job.broker or self.broker) if placement.in_memory else publisher.broker, options)
         if not publisher.broker.is_open:
+            remedy = "it is the job's own broker, so call app.add(job) before opening the app"
+            if publisher.broker in service.brokers:
+                remedy = "the app has not started yet, or has stopped; if it has failed, the log says why"
             raise NotConnected(
-                f"job {job.name!r} was not published, because {publisher.broker.name} is not open; if that is the "
-                "job's own broker, call app.add(job) before opening the app"
+                f"job {job.name!r} was not published, because {publisher.broker.name} is not open; {remedy}"
             )
         return service, publisher
 
@@ -432,9 +470,11 @@ class App(Generic[S]):
 
         Args:
             consume: With False, the app only publishes: its lifespan, handlers and schedules do not run. That works
-                under either event loop.
+                under either event loop. Once it has connected, it reconnects for as long as it is open.
             create: Whether to first create the missing tables, queues and topics, as `trio-settlement create` does.
-            broker: A broker to use in place of the app's, such as one on a test's database.
+            broker: A broker to use in place of the app's, such as one on a test's database. If both are SQL
+                brokers, sources, dead letters, schedules, inboxes and `SqlBroker.transaction` move to it too. Any other
+                use of the app's broker raises an error.
             lifespan: A lifespan to use in place of the app's, such as one that yields a test's client.
 
         Returns:
@@ -448,17 +488,20 @@ class App(Generic[S]):
         Cancellation:
             Deliveries in flight are left unsettled. The lifespan is left after the handlers have been cancelled.
         """
-        if broker is not None:
+        placement = Placement(self.broker)
+        if broker is not None and broker is not self.broker:
             _check_broker(broker)
-        return self._opened(Placement(broker or self.broker), lifespan, consume=consume, create=create)
+            placement = PlacementForTest(broker, self.broker, self._jobs.values(), in_memory=False)
+        return self._opened(placement, lifespan, consume=consume, create=create)
 
     @asynccontextmanager
     async def in_memory(self, *, lifespan: Lifespan[S] | None = None) -> AsyncGenerator[AppTest, None]:
         """Run the app's lifespan and handlers on a new `MemoryBroker` during an `async with` block, for a test.
 
         `publish` then reaches that broker, but still refuses what the app's own would. Schedules, added subscriptions,
-        `rate` and `breaker` are left out, and the order of a key is not kept across retries. To test code that uses
-        `links.sql.insert` or `transaction`, pass a SQL broker to `open` instead.
+        `rate` and `breaker` are left out, and the order of a key is not kept across retries. Code that uses the brokers
+        of the app or its jobs, or passes one of its jobs to `links.sql.insert`, gets a `RuntimeError`, and so does the
+        test. For such code, pass a SQL broker to `open` instead.
 
         Args:
             lifespan: A lifespan to use in place of the app's, such as one that yields a test's client.
@@ -469,28 +512,35 @@ class App(Generic[S]):
         Cancellation:
             As for `open`.
         """
-        placement = Placement(import_module("links.memory").MemoryBroker(), in_memory=True)  # only tests need it
-        service = self._service(placement, lifespan)
-        async with service.open():
-            yield AppTest(cast("Runtime", service.runtime), placement.broker, service.call)
+        memory = import_module("links.memory").MemoryBroker()  # only tests need it
+        placement = PlacementForTest(memory, self.broker, self._jobs.values(), in_memory=True)
+        with placement.enforced():
+            service = self._service(placement, lifespan)
+            async with service.open():
+                yield AppTest(cast("Runtime", service.runtime), placement, service.call)
 
     @asynccontextmanager
     async def _opened(
         self, placement: Placement, lifespan: Lifespan[S] | None, *, consume: bool, create: bool
     ) -> AsyncGenerator[Runtime | None]:
-        service = self._service(placement, lifespan, consume=consume)
-        if create and not (self._jobs or self._added):
-            raise ValueError("the app knows no job, so it can create nothing; call app.add(job) for those it publishes")
-        if create:
-            from actors.admin._creating import create_all  # noqa: PLC0415 -- importing the tools takes time
+        with placement.enforced():
+            service = self._service(placement, lifespan, consume=consume)
+            if create:
+                await self._create(placement)
+            async with service.open():
+                yield service.runtime
 
-            await _under_trio(partial(create_all, *everything_of(self, placement)))
-        async with service.open():
-            yield service.runtime
+    async def _create(self, placement: Placement) -> None:
+        from actors.admin._creating import create_all  # noqa: PLC0415 -- importing the tools takes time
+
+        if not (self._jobs or self._added):
+            raise ValueError("the app knows no job, so it can create nothing; call app.add(job) for those it publishes")
+        await call_under_trio(placement.broker, partial(create_all, *everything_of(self, placement)))
 
     @contextmanager
     def _publishing_to(self, placement: Placement, service: Service) -> Generator[None]:
         self._check_closed()
+        mark_as_async(*_PUBLISHING_METHODS)
         self._open = service, placement
         try:
             yield
@@ -501,9 +551,14 @@ class App(Generic[S]):
         subscriptions = [self._built(each, placement, service) for each in self._handlers.values()]
         if placement.in_memory:
             return subscriptions, []
-        subscriptions += [each for each in self._added if not isinstance(each, Schedule)]
+        subscriptions += [
+            placed_subscription(each, placement) for each in self._added if not isinstance(each, Schedule)
+        ]
         schedules = [each.build(placement) for each in self._schedules.values()]
-        return subscriptions, schedules + [each for each in self._added if isinstance(each, Schedule)]
+        schedules += [
+            placed_schedule(each, placement, self._loop) for each in self._added if isinstance(each, Schedule)
+        ]
+        return subscriptions, schedules
 
     def _service(
         self, placement: Placement, lifespan: Lifespan[S] | None = None, *, consume: bool = True, **overrides: Any
@@ -526,6 +581,10 @@ class App(Generic[S]):
         return service
 
 
+_PUBLISHING_METHODS = (App[Any].publish, App[Any].publish_many)
+mark_as_async(*_PUBLISHING_METHODS)
+
+
 def service_of(app: App[Any], **overrides: Any) -> Service:
     """Internal. Build what the app runs, with other options for its runtime. This does no I/O."""
     return app._service(Placement(app.broker), **overrides)
@@ -535,18 +594,21 @@ def everything_of(app: App[Any], placement: Placement | None = None) -> tuple[li
     """Internal. Build what `create` covers: what the app runs, and a subscription for each job that has no handler."""
     placement = placement or Placement(app.broker)
     subscriptions, schedules = app._parts(placement, None)
-    others = [DeclaredHandler(job, id, None, {}) for name, job in app._jobs.items() if name not in app._handlers]
-    subscriptions += [each.build(placement, "trio", None) for each in others]
+    others = [job for name, job in app._jobs.items() if name not in app._handlers]
+    subscriptions += [subscription_without_handler(job, placement) for job in others]
     return [*subscriptions, *relay_subscriptions(subscriptions)], schedules
 
 
-async def _under_trio(function: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    if current_loop() == "trio":
-        await function()
-    else:
-        from actors.portal.asyncio_portal import run_trio  # noqa: PLC0415 -- importing asyncio takes time
-
-        await run_trio(function)
+def _publication(method: str, job: Job[Any], send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
+    """Return the coroutine of `send`, which is watched if the caller cannot await it itself."""
+    if current_loop() is not None:
+        return send()
+    return must_be_awaited(
+        send,
+        f"app.{method}() is async and was never awaited, so job {job.name!r} was not published. In a plain def, call "
+        f"asyncio.run(app.{method}(job, …)), or use links.sql.insert. A handler can also call "
+        f"trio.from_thread.run(app.{method}, job, …)",
+    )
 
 
 def _check_broker(broker: object) -> None:

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+import copy
+from collections.abc import Callable, Mapping
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import attrs
 
-from actors._app.handlers import Loop, adapted
+from actors._app.calling import Loop, scheduled_on_asyncio
+from actors._app.handlers import adapted
+from actors._app.placement import Placement, check_options
 from actors._app.signatures import HandlerOptions
 from actors.schedule import Schedule
-from actors.subscription import AnySubscription, BatchSubscription, Subscription
+from actors.subscription import AnySubscription, BatchSubscription, OfJob, Subscription
 from links._job import Job
-from links.abc import Broker, JobQueue
+from links._runtime import resources_of, with_resources
+from links.abc import Broker, Publisher
 from settlement.backoff import Backoff
 from settlement.policy import Policy
 
@@ -23,38 +27,12 @@ _REAL_WORLD: Final = ("rate", "breaker", "dead_letter")
 """The options that a test in memory leaves out, because they would wait in real time or reach another broker."""
 
 
-def check_options(job: Job[Any], broker: Broker, options: Iterable[str]) -> None:
-    """Raise `ValueError` if the transport lacks one of these options."""
-    if missing := [each for each in options if each not in broker.job_options]:
-        raise ValueError(
-            f"job {job.name!r} uses {' and '.join(missing)}, which {type(broker).__name__} does not support; nothing "
-            "was published or received. Remove the option, or give the job a SQL broker with Job(…, broker=…)"
-        )
+class JobSubscription(Subscription[Any], OfJob):
+    """The subscription of a job whose handler takes one delivery at a time."""
 
 
-@attrs.frozen
-class Placement:
-    """Decides which queue carries each job.
-
-    Attributes:
-        broker: The broker of the jobs that name none.
-        in_memory: Whether it is a test's broker, which carries every job.
-    """
-
-    broker: Broker
-    in_memory: bool = False
-    _queues: dict[Job[Any], JobQueue] = attrs.field(factory=dict[Job[Any], JobQueue], init=False)
-
-    def queue(self, job: Job[Any]) -> JobQueue:
-        """Return a job's queue. Raises `ValueError` for an option that its transport lacks."""
-        if job not in self._queues:
-            if self.in_memory:
-                self._queues[job] = self.broker.job_queue(job.name, None)
-            else:
-                broker = job.broker or self.broker
-                check_options(job, broker, job.options)
-                self._queues[job] = broker.job_queue(job.name, job.source, **job.options)
-        return self._queues[job]
+class JobBatchSubscription(BatchSubscription[Any], OfJob):
+    """The subscription of a job whose handler takes batches."""
 
 
 @attrs.frozen
@@ -75,27 +53,76 @@ class DeclaredHandler:
 
     def build(self, placement: Placement, loop: Loop, value: Callable[[], object] | None) -> AnySubscription:
         """Make the subscription. `value` returns that of the lifespan. Raises `ValueError` and `TypeError`."""
-        job, queue, options = self.job, placement.queue(self.job), dict(self.options)
-        kind: Any = BatchSubscription if "size" in options else Subscription
-        known = {*HandlerOptions.__annotations__, *(field.name for field in attrs.fields(kind))} - {"name", "decode"}
-        if unknown := sorted(options.keys() - known):
-            raise TypeError(
-                f"job {job.name!r}: a {kind.__name__} has no option {', '.join(unknown)}; the usual ones are "
-                "concurrency, within, max_attempts and on_error"
-            )
+        job = self.job
+        queue = placement.queue(job)
+        self._check_option_names()
+        options = dict(self.options)
         options = {**_chosen(options.pop("policy", Policy())), **options}
         if placement.in_memory:
             options = {name: each for name, each in options.items() if name not in _REAL_WORLD}
             if job.options.get("ordered"):
                 options["concurrency"] = 1
-        safe: dict[str, Any] = {"max_attempts": _MAX_ATTEMPTS, "on_error": Backoff(), "dead_letter": queue.dead_letter}
-        safe["record_failure"] = queue.record_failure
-        policy = Policy(**{**safe, **{name: options.pop(name) for name in _POLICY_OPTIONS if name in options}})
+        safe: dict[str, Any] = {
+            "max_attempts": _MAX_ATTEMPTS,
+            "on_error": Backoff(),
+            "dead_letter": queue.dead_letter,
+            "record_failure": queue.record_failure,
+        }
+        chosen = {name: options.pop(name) for name in _POLICY_OPTIONS if name in options}
+        policy = _placed_policy(Policy(**{**safe, **chosen}), job.name, placement)
         if self.on_dead_letter is not None:
-            options["on_dead_letter"] = adapted(self.on_dead_letter, ("delivery", "cause"), loop, value)
-        handler = adapted(self.function, ("delivery",), loop, value)
+            options["on_dead_letter"] = adapted(self.on_dead_letter, loop, value, is_handler=False)
+        # An inbox that a test cannot reach fails when it is used, so that the app's other jobs can still be tested.
+        resources = [each for each in resources_of(self.function) if not placement.replaces(each.broker)]
+        handler = with_resources(adapted(self.function, loop, value, is_handler=True), resources)
+        kind: Any = JobBatchSubscription if "size" in options else JobSubscription
         built: AnySubscription = kind(queue.source, handler, name=job.name, decode=job.decode, policy=policy, **options)
         return built
+
+    def _check_option_names(self) -> None:
+        kind: Any = BatchSubscription if "size" in self.options else Subscription
+        known = {*HandlerOptions.__annotations__, *(field.name for field in attrs.fields(kind))} - {"name", "decode"}
+        if unknown := sorted(self.options.keys() - known):
+            raise TypeError(
+                f"job {self.job.name!r}: a {kind.__name__} has no option {', '.join(unknown)}; the usual ones are "
+                "concurrency, within, max_attempts and on_error"
+            )
+
+
+def subscription_without_handler(job: Job[Any], placement: Placement) -> AnySubscription:
+    """Describe the queue and the dead letters of a job that another app handles. This is for tools, and never runs."""
+    return DeclaredHandler(job, id, None, {}).build(placement, "trio", None)
+
+
+def placed_subscription(subscription: AnySubscription, placement: Placement) -> AnySubscription:
+    """Return a subscription from `App.add`, or a copy of it on a test's broker. Raises `ValueError`."""
+    source = placement.moved(subscription.source, f"the source of subscription {subscription.name!r}")
+    policy = _placed_policy(subscription.policy, subscription.name, placement)
+    if source is subscription.source and policy is subscription.policy:
+        return subscription
+    placed: AnySubscription = attrs.evolve(cast("Any", subscription), source=source, policy=policy)
+    return placed
+
+
+def placed_schedule(schedule: Schedule, placement: Placement, loop: Loop) -> Schedule:
+    """Return a schedule from `App.add`, or a copy of it for a test's broker or for asyncio. Raises `ValueError`."""
+    target = schedule.target
+    if isinstance(target, Publisher):
+        target = placement.moved(target, f"the target of schedule {schedule.name!r}")
+    elif loop == "asyncio":
+        target = scheduled_on_asyncio(schedule.name, target)
+    if target is schedule.target:
+        return schedule
+    placed = copy.copy(schedule)
+    placed.target = target
+    return placed
+
+
+def _placed_policy(policy: Policy, name: str, placement: Placement) -> Policy:
+    dead_letter = placement.moved(policy.dead_letter, f"the dead-letter destination of {name!r}")
+    if dead_letter is policy.dead_letter:
+        return policy
+    return attrs.evolve(policy, dead_letter=dead_letter)
 
 
 def _chosen(policy: Policy) -> dict[str, Any]:

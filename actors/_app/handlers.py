@@ -1,94 +1,76 @@
-"""Adapts an application's functions to the runtime: their event loop or thread, and the value of the lifespan."""
+"""Checks the signatures of an application's functions, and passes them the value of the lifespan."""
 
 from __future__ import annotations
 
 import contextlib
-import sys
+import inspect
 import typing
-from collections.abc import Awaitable, Callable
-from typing import Any, Literal, TypeAlias, cast
+from collections.abc import Callable
+from typing import Any
 
-from actors.subscription import is_async
-from actors.threads import in_thread
+from actors._app.calling import AsyncFunction, Loop, trio_caller
 from links._job import Job
-from links._runtime import resources_of, with_resources
 from settlement.callables import argument_problem, signature_of
 from settlement.delivery import Delivery
 
-Loop: TypeAlias = Literal["trio", "asyncio"]
-
 
 def adapted(
-    function: Callable[..., Any], arguments: tuple[str, ...], loop: Loop, value: Callable[[], object] | None
-) -> Callable[..., Awaitable[Any]]:
-    """Return a trio function of `arguments` that calls `function`, with `value()` if that has one more parameter.
+    function: Callable[..., Any], loop: Loop, value: Callable[[], object] | None, *, is_handler: bool
+) -> AsyncFunction:
+    """Return a trio function that calls a handler, or else an `on_dead_letter` function.
 
-    Raises `TypeError` if it cannot be called in that way.
+    It adds `value()` to the arguments if `function` has a parameter for that. Raises `TypeError` if `function` cannot
+    be called in that way.
     """
+    arguments = ("delivery",) if is_handler else ("delivery", "cause")
     if not callable(function):
         raise TypeError(f"expected a function of ({', '.join(arguments)}), not a {type(function).__name__}")
-    shared = value if _takes_one_more(function, arguments) else None
-    if shared is None and (problem := argument_problem(function, *arguments)):
+    if not _takes_value(function, arguments):
+        value = None
+    if value is None and (problem := argument_problem(function, *arguments)):
         raise TypeError(f"{problem}. One more parameter is allowed if the App has a lifespan, whose value it gets")
-
-    def call(given: tuple[object, ...]) -> Any:
-        return function(*given) if shared is None else function(*given, shared())
-
-    async def awaited(given: tuple[object, ...]) -> object:
-        return await call(given)
-
-    run: Callable[[tuple[object, ...]], Awaitable[object]] | None
-    if not is_async(function):
-        run = in_thread(_with_django_connections(call))
-    elif loop == "asyncio":
-        from actors.portal import in_asyncio  # noqa: PLC0415 -- importing asyncio takes time
-
-        run = in_asyncio(awaited)
-    elif shared is None:
-        return function
-    else:
-        run = None
-
-    async def adapter(*given: object) -> object:
-        return await (function(*given, cast("Any", shared)()) if run is None else run(given))
-
-    adapter.__qualname__ = getattr(function, "__qualname__", type(function).__qualname__)
-    return with_resources(adapter, resources_of(function))
+    call = trio_caller(function, loop, is_handler=is_handler)
+    if value is not None:
+        call = _with_value(call, value)
+    # Instruments can name the handler. `functools.wraps` would also copy its signature, which is not the same.
+    call.__name__ = getattr(function, "__name__", type(function).__name__)
+    call.__qualname__ = getattr(function, "__qualname__", type(function).__qualname__)
+    return call
 
 
-def _takes_one_more(function: Callable[..., object], arguments: tuple[str, ...]) -> bool:
-    """A decorator that passes on any arguments is judged by the function that it wraps."""
-    return not argument_problem(function, *arguments, "value") and len(_parameters(function)) > len(arguments)
+def _with_value(call: AsyncFunction, value: Callable[[], object]) -> AsyncFunction:
+    async def call_with_value(*given: object) -> object:
+        return await call(*given, value())
+
+    return call_with_value
 
 
-def _parameters(function: Callable[..., object]) -> list[str]:
+def _takes_value(function: Callable[..., object], arguments: tuple[str, ...]) -> bool:
+    """Return whether a function has a parameter for the value of the lifespan, after those for `arguments`.
+
+    A decorator that passes on any arguments is judged by the function that it wraps.
+    """
+    further = _parameters(function)[len(arguments) :]
+    if not further or argument_problem(function, *arguments, "value"):
+        return False
+    # A parameter such as `everything=False` is an option of the function. `client=None` only lets a test omit it.
+    default = further[0].default
+    return default is inspect.Parameter.empty or default is None
+
+
+def _parameters(function: Callable[..., object]) -> list[inspect.Parameter]:
+    """Return a function's named positional parameters."""
     try:
-        return [name for name, each in signature_of(function).parameters.items() if each.kind < each.VAR_POSITIONAL]
+        return [each for each in signature_of(function).parameters.values() if each.kind < each.VAR_POSITIONAL]
     except (TypeError, ValueError):  # many built-in functions have no signature
         return []
 
 
-def _with_django_connections(call: Callable[[Any], object]) -> Callable[[Any], object]:
-    """Do what Django does around a request. A thread would otherwise keep a connection that the server has closed."""
-
-    def wrapper(given: object) -> object:
-        database, conf = sys.modules.get("django.db"), sys.modules.get("django.conf")
-        if database is None or conf is None or not conf.settings.configured:
-            return call(given)
-        database.close_old_connections()
-        try:
-            return call(given)
-        finally:
-            database.close_old_connections()
-
-    return wrapper
-
-
 def check_annotation(job: Job[Any], handler: Callable[..., object], *, batches: bool) -> None:
     """Raise `TypeError` if the annotation of the handler's first parameter certainly does not fit the job."""
-    declared: Any = None
+    declared: Any = Any
     with contextlib.suppress(Exception):  # such as a name that only a type checker imports
-        declared = typing.get_type_hints(handler).get(_parameters(handler)[0])
+        declared = typing.get_type_hints(handler).get(_parameters(handler)[0].name, Any)
     name = getattr(job.model, "__qualname__", repr(job.model))
     if (wrong := _misfit(declared, job.model, batches=batches)) is not None:
         raise TypeError(
@@ -98,7 +80,8 @@ def check_annotation(job: Job[Any], handler: Callable[..., object], *, batches: 
 
 
 def _misfit(declared: Any, model: object, *, batches: bool) -> str | None:
-    origin, item = typing.get_origin(declared) or declared, next(iter(typing.get_args(declared)), None)
+    origin = typing.get_origin(declared) or declared
+    item = next(iter(typing.get_args(declared)), Any)
     if declared == model and declared not in (Any, object):
         return "as the message itself; read that from delivery.message"
     if origin is list:

@@ -13,10 +13,11 @@ from contextlib import (
 )
 from typing import Any, TypeVar, cast
 
-from actors._app.handlers import Loop
-from actors._event_loops import current_loop, name_remedy
+from actors._app.calling import Loop
+from actors._event_loops import name_remedy
 from actors.runtime import Runtime, run_during_block
 from actors.supervision.connection import keep_connected
+from links._runtime import call_under_trio, current_loop
 from links.abc import Broker, log
 
 R = TypeVar("R")
@@ -66,16 +67,18 @@ class Service:
                 f"the app's handlers run on {self.loop}, but it was opened under {loop}; create it with App(…, "
                 f"loop={loop!r}), or pass consume=False if this program only publishes"
             )
+        # An app that only publishes has no runtime whose health could tell the program that it has given up.
+        options: dict[str, Any] = {**self._options, "limits_only_start_up": self.runtime is None}
         async with AsyncExitStack() as stack:
             stack.enter_context(self._while_open(self))
             if loop == "trio":
                 run = run_during_block
                 for broker in self.brokers:
-                    await stack.enter_async_context(keep_connected(broker, **self._options))
+                    await stack.enter_async_context(keep_connected(broker, **options))
             else:
                 from actors.portal.asyncio_portal import BarePortal  # noqa: PLC0415 -- importing asyncio takes time
 
-                self._portal = BarePortal(brokers=self.brokers, **self._options)
+                self._portal = BarePortal(brokers=self.brokers, **options)
                 run = self._portal.running_during_block
                 await stack.enter_async_context(self._portal)
             if self.runtime is not None:
@@ -95,5 +98,5 @@ class Service:
     async def call(self, function: Callable[[], Awaitable[R]]) -> R:
         """Call a trio function where the brokers are open. Cancellation: it is cancelled too."""
         if self._portal is None or current_loop() == "trio":
-            return await function()
+            return await call_under_trio(self.brokers[0], function)
         return cast("R", await self._portal.call(function))

@@ -18,7 +18,7 @@ from actors.session.traits import attach
 from actors.subscription import AnySubscription, BatchSubscription, in_flight_limit
 from actors.supervision.scheduler import RunningSchedule, Scheduler, schedulers_of
 from actors.supervision.stored_delay_relay import relay_subscriptions
-from links._runtime import CHECKING, resources_of, using
+from links._runtime import CHECKING, call_under_trio, resources_of, using
 from links.abc import Broker, Publisher, SchedulingPublisher, Source, log
 from links.errors import LinkBroken, LinkError, LinkRefused
 from settlement.groups import leaves
@@ -71,6 +71,11 @@ async def check(*subscriptions: AnySubscription | Schedule) -> list[Finding]:
     Cancellation:
         Has no effect on any message.
     """
+    brokers = (each.source.broker for each in subscriptions if not isinstance(each, Schedule))
+    return await call_under_trio(next(brokers, None), partial(_check_all, *subscriptions))
+
+
+async def _check_all(*subscriptions: AnySubscription | Schedule) -> list[Finding]:
     findings: list[Finding] = []
     name = ""
 

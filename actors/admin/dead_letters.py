@@ -13,7 +13,8 @@ from actors.admin.passes import Pass, Report
 from actors.admin.queues import reaching, responding
 from actors.admin.selection import DeadMessage, Filter
 from actors.subscription import AnySubscription, in_flight_limit
-from links.abc import QueueAdmin, Source, log, log_fields
+from links._runtime import on_either_loop
+from links.abc import Broker, QueueAdmin, Source, log, log_fields
 from settlement.outcomes import Duration, seconds
 from settlement.policy import positive
 
@@ -30,11 +31,16 @@ async def _warnings(dead: QueueAdmin, target: QueueAdmin, *, replay: bool, origi
     return [*filter(None, found)]
 
 
+def _broker_of(dead_letters: DeadLetters) -> Broker:
+    return dead_letters._subscription.source.broker  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
 class DeadLetters:
     """The dead letters of a subscription, which may be running. Creating this object does no I/O.
 
     Every method raises `ValueError` if the dead letters cannot be located, and `LinkError` if a broker fails. An error
-    or cancellation loses no message, and the call can be repeated.
+    or cancellation loses no message, and the call can be repeated. The methods work under trio and under asyncio. Under
+    asyncio, `visit` and `progress` are called in another thread.
 
     A dead letter's origin comes from its failure record, or from what RabbitMQ, Artemis or Pub/Sub added when it moved
     the message. The latest failure decides. A queue in which a message only expired or overflowed is its origin only if
@@ -77,11 +83,13 @@ class DeadLetters:
                 raise ValueError(f"{error}; name the queue of the dead letters with source= (--from)") from None
             yield dead, target
 
+    @on_either_loop(_broker_of)
     async def location(self) -> str:
         """Return the names of the queue and the broker that hold the dead letters."""
         async with self._located() as (dead, _):
             return f"{dead.name} on {dead.queue.broker.name}"
 
+    @on_either_loop(_broker_of)
     async def count(self) -> int | None:
         """Return the number of messages at the destination, of any origin, or None if the broker does not tell."""
         async with self._located() as (dead, _):
@@ -89,6 +97,7 @@ class DeadLetters:
                 depth = await dead.depth()
         return None if depth.ready is None else depth.ready + (depth.delayed or 0)
 
+    @on_either_loop(_broker_of)
     async def warnings(self, *, replay: bool = False, origins: bool = True) -> Sequence[str]:
         """Describe the side effects of reading, and with `replay` of replaying, without doing either.
 
@@ -183,6 +192,7 @@ class DeadLetters:
     def _warn(self, text: str) -> None:
         log.warning("%s: %s", self._subscription.name, text, extra=log_fields(self._subscription.name))
 
+    @on_either_loop(_broker_of)
     async def _run(
         self,
         action: Literal["read", "rehearse", "replay", "delete"],

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Generator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from functools import partial
 from typing import Any, Final
 
 import trio
 
-from links._runtime import using
+from links._runtime import call_under_trio, using
 from links.abc import Broker, Depth, Publisher, Source, require_trio
 from links.errors import LinkBroken
 
@@ -55,6 +56,10 @@ async def depth(source: Source[Any]) -> Depth:
     Cancellation:
         Has no effect on the queue.
     """
+    return await call_under_trio(source.broker, partial(_depth, source))
+
+
+async def _depth(source: Source[Any]) -> Depth:
     async with reaching(source):
         with responding(source.broker):
             return await source.broker.admin(source).depth()

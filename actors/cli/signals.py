@@ -55,9 +55,13 @@ def escalating(
             writer.send(bytes([number]))
 
     def forget() -> None:
-        """Keep the signals of a forked worker from counting as ours."""
+        """Give a forked child the default actions, and keep its signals from counting as the command's."""
         if writer.fileno() >= 0:
             signal.set_wakeup_fd(-1)
+        if signal.getsignal(signal.SIGTERM) is reclaim:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        if signal.getsignal(signal.SIGINT) is reclaim:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
 
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(after_in_child=forget)

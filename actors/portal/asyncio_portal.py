@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import math
+import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
 from concurrent.futures import Future
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext, suppress
 from functools import partial, wraps
 from typing import Any, Final, ParamSpec, Self, TypeVar, cast, overload
+from weakref import WeakSet
 
 import trio
 
 from actors._event_loops import RUN_IN_ASYNCIO, NeverBegan, needing_asyncio
+from actors._exits import IN_ASYNCIO_JOB, raise_as_error
 from actors.portal.base import BasePortal, publish_within
 from actors.portal.start_limit import POLL_INTERVAL, StartLimit
 from actors.runtime import Runtime, run_during_block
 from actors.subscription import check_handler
-from links._runtime import PROBLEMS
+from links._runtime import PROBLEMS, trio_function
 from links.abc import Publisher, in_background, log
 from settlement.delivery import NO_HEADERS
 from settlement.outcomes import Duration
@@ -69,7 +72,8 @@ class AsyncioPortal(BasePortal):
         return self
 
     async def _briefly_await_stop(self) -> None:
-        await asyncio.wait([asyncio.wrap_future(self._stopped)], timeout=self._stop_timeout)
+        with _shielded_from_anyio():
+            await asyncio.wait([asyncio.wrap_future(self._stopped)], timeout=self._stop_timeout)
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         try:
@@ -81,7 +85,8 @@ class AsyncioPortal(BasePortal):
 
     async def _stop(self) -> None:
         self._cancel()
-        await self.finished()
+        with _shielded_from_anyio():
+            await self.finished()
         self._raise_failure()
 
     async def finished(self) -> None:
@@ -173,6 +178,13 @@ class BarePortal(AsyncioPortal):
 
     _may_be_empty = True
 
+    def __init__(self, *, limits_only_start_up: bool, **options: Any) -> None:
+        super().__init__(**options)
+        self._limits["limits_only_start_up"] = limits_only_start_up
+
+    def _uses_shared_run(self) -> bool:
+        return True
+
     @asynccontextmanager
     async def running_during_block(self, runtime: Runtime) -> AsyncGenerator[None, None]:
         """Run a runtime in this portal's thread during a block. Leaving the block normally drains it.
@@ -203,12 +215,32 @@ class BarePortal(AsyncioPortal):
                 await asyncio.wait([ended])
         finally:
             self._notify(scope.cancel)
-            await ended  # noqa: ASYNC102 -- asyncio cancels only once
+            with _shielded_from_anyio():
+                await ended  # noqa: ASYNC102 -- asyncio cancels only once
 
 
-async def run_trio(function: Callable[[], Awaitable[R]]) -> R:
-    """Internal. From asyncio, run a trio function in a thread. Cancellation: it is not interrupted."""
-    return await asyncio.to_thread(trio.run, function)
+def _shielded_from_anyio() -> AbstractContextManager[object]:
+    """Let a cancelled task wait for the portal to stop. AnyIO would cancel every await, and not only the first.
+
+    The portal has been cancelled by then, so its own limits end the wait. So does a second `Task.cancel`.
+    """
+    anyio = sys.modules.get("anyio")
+    if anyio is None:
+        return nullcontext()
+    return cast("AbstractContextManager[object]", anyio.CancelScope(shield=True))
+
+
+async def await_as_job(call: Awaitable[R]) -> R:
+    """Internal. Await a call of an app's function, so that an exit from it cannot end the asyncio loop.
+
+    Cancellation: the call is cancelled.
+    """
+    IN_ASYNCIO_JOB.set(True)
+    try:
+        return await call
+    except BaseException as raised:
+        raise_as_error(raised, asyncio.CancelledError)
+        raise
 
 
 async def run_asyncio(function: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -230,7 +262,35 @@ async def run_asyncio(function: Callable[[], Coroutine[Any, Any, None]]) -> None
             cancelled.set_result(None)
 
     async with in_background(hold):
-        await trio.to_thread.run_sync(lambda: asyncio.run(main()))
+        await trio.to_thread.run_sync(_run_despite_exits_of_jobs, main)
+
+
+def _run_despite_exits_of_jobs(main: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    """Do what `asyncio.run` does, but go on if a task that a job has started raises an exit.
+
+    asyncio stores a task's `SystemExit` or `KeyboardInterrupt` as its result, and also raises it out of the loop. Once
+    the loop is resumed, the handler that awaits the task gets the exception, and fails alone.
+    """
+    tasks_of_jobs = WeakSet[asyncio.Task[Any]]()
+
+    def create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+        task: asyncio.Task[Any] = asyncio.Task(coroutine, loop=loop, **options)
+        if IN_ASYNCIO_JOB.get():
+            tasks_of_jobs.add(task)
+        return task
+
+    with asyncio.Runner() as runner:
+        loop = runner.get_loop()
+        loop.set_task_factory(create_task)
+        main_task = loop.create_task(main())
+        while not main_task.done():
+            try:
+                loop.run_until_complete(main_task)
+            except (SystemExit, KeyboardInterrupt) as raised:
+                ended = [task for task in tasks_of_jobs if task.done() and not task.cancelled()]
+                if not any(task.exception() is raised for task in ended):
+                    raise
+        main_task.result()
 
 
 async def _wait_and_report(done: trio.Event, call: Future[None]) -> None:
@@ -280,6 +340,7 @@ def in_asyncio(handler: Callable[[D], Awaitable[R]]) -> Callable[[D], Awaitable[
     """
     check_handler("in_asyncio()", handler)
 
+    @trio_function
     @needing_asyncio
     @wraps(handler, updated=())
     async def bridged(delivery: D) -> R:

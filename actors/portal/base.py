@@ -23,7 +23,7 @@ from actors.portal.start_limit import StartLimit
 from actors.runtime import Runtime
 from actors.subscription import AnySubscription
 from actors.supervision.connection import keep_connected
-from links._runtime import connection_of
+from links._runtime import SHARED_RUN, connection_of
 from links.abc import Broker, ConnectionState, Publisher, log
 from links.errors import NotConnected
 from settlement.groups import alone, raise_bare
@@ -63,7 +63,9 @@ class BasePortal:
         self._start_timeout = math.inf if start_timeout is None else seconds("start_timeout", start_timeout, zero=False)
         self._stop_timeout = 2 * self._close_timeout
         """How long a cancelled start-up is waited for. The thread may be stuck in a call that blocks."""
-        self._limits = {name: options.pop(name) for name in ("max_restarts", "outage_timeout") if name in options}
+        self._limits: dict[str, Any] = {
+            name: options.pop(name) for name in ("max_restarts", "outage_timeout") if name in options
+        }
         """The options that apply to `brokers` too."""
         self._runtime: Runtime | None = None
         if has_runtime:
@@ -109,9 +111,13 @@ class BasePortal:
         _refuse_gevent()
         self._pid = os.getpid()
 
+    def _all_brokers(self) -> list[Broker]:
+        of_runtime = self._runtime.brokers if self._runtime else ()
+        return [*dict.fromkeys(self._brokers + of_runtime)]
+
     def _abandon_start(self, limit: StartLimit) -> Exception:
         """Cancel a start-up whose limit has expired, and return the error to raise."""
-        brokers = dict.fromkeys(self._brokers + (self._runtime.brokers if self._runtime else ()))
+        brokers = self._all_brokers()
         waiting = [
             f"a connection to {each.name}" for each in brokers if connection_of(each).state is ConnectionState.DOWN
         ]
@@ -148,7 +154,7 @@ class BasePortal:
             raise PortalClosed("the portal was started before a fork; create the portal and its brokers in each worker")
         if waits_for_handlers and CURRENT.get() is self and not self._stopped.done():
             raise RuntimeError("a handler cannot wait for its own portal to stop; call portal.drain() instead")
-        if threading.current_thread() is self._thread:
+        if trio.lowlevel.in_trio_run() and trio.lowlevel.current_trio_token() is self._token:
             raise RuntimeError("a portal cannot be called from its own thread; await the function directly")
 
     def _submit(self, function: Callable[[], object]) -> Future[Any]:
@@ -181,7 +187,11 @@ class BasePortal:
     def _host(self) -> None:
         CURRENT.set(self)
         try:
-            trio.run(self._main)
+            if self._uses_shared_run():
+                with SHARED_RUN.kept_running() as token:
+                    trio.from_thread.run(self._main, trio_token=token)
+            else:
+                trio.run(self._main)
         except BaseException as error:  # noqa: BLE001, ASYNC103 -- raised in the thread that closes the portal
             self._failure = error
             if self._started.done():
@@ -194,6 +204,10 @@ class BasePortal:
             self._stopped.set_result(None)
             if not self._started.done():
                 self._started.set_result(False)
+
+    def _uses_shared_run(self) -> bool:
+        """Return whether to join the `trio.run` of the process's asyncio apps, where alone their brokers work."""
+        return any(SHARED_RUN.has_open(broker) for broker in self._all_brokers())
 
     async def _main(self) -> None:
         self._token = trio.lowlevel.current_trio_token()

@@ -7,14 +7,12 @@ from typing import Any, cast
 
 from actors.session.collector import BatchCollector
 from actors.session.outcomes import COMMITTING, Handled, describe, missing_connections
-from actors.session.task_context import TaskContext
 from actors.session.worker import ACK, Worker, WorkerContext
-from actors.subscription import BatchSubscription
+from actors.subscription import BatchSubscription, OfJob
 from links.abc import Received, Settlement, log, log_fields
 from links.errors import RolledBack
 from settlement.delivery import Delivery
-from settlement.outcomes import SKIPPED, UNDONE, WAITED, Ack, Retry, is_ack, is_outcome, no_outcome, per_delivery
-from settlement.policy import Ending
+from settlement.outcomes import SKIPPED, UNDONE, WAITED, Ack, Retry, is_ack, is_outcome, per_delivery
 
 __all__ = ["BatchWorker"]
 
@@ -26,12 +24,12 @@ class BatchWorker(Worker):
 
     def __init__(self, context: WorkerContext, collector: BatchCollector) -> None:
         super().__init__(context)
-        self._collector = collector
+        self.collector = collector
 
     async def run(self) -> None:
         """See `Worker.run`."""
-        self._context = TaskContext()
-        while batch := await self._collector.next_batch():
+        self._set_up_context()
+        while batch := await self.collector.next_batch():
             if self._drain.requested.is_set():
                 await self._release(batch)
             else:
@@ -129,7 +127,7 @@ class BatchWorker(Worker):
             extra=log_fields(name),
         )
         self._in_flight.restart(batch)
-        self._collector.split(batch)
+        self.collector.split(batch)
 
     def _acked(self, batch: Sequence[Received[Any]], result: object) -> Sequence[Received[Any]]:
         if not isinstance(result, Sequence):
@@ -140,19 +138,24 @@ class BatchWorker(Worker):
     def _of_result(self, held: list[Received[Any]], result: object) -> list[Handled]:
         """Return an outcome per delivery, asking the policy about invalid results. Raises `HandlerFailed`."""
         results = self._per_delivery(result, len(held))
-        outcomes = [
-            Handled(received, cast("Ending", each or ACK), spared=each is WAITED)
-            for received, each in zip(held, results, strict=True)
-        ]
-        if invalid := [n for n, each in enumerate(results) if not (each is None or is_outcome(each))]:
-            error = no_outcome(results[invalid[0]], self._subscription.name)
-            for n, handled in zip(invalid, self._outcomes.failed([held[n] for n in invalid], error, {}), strict=True):
-                outcomes[n] = handled
-        return outcomes
+        outcomes: dict[Received[Any], Handled] = {}
+        invalid: dict[Received[Any], object] = {}
+        for received, each in zip(held, results, strict=True):
+            if each is None or is_outcome(each):
+                outcomes[received] = Handled(received, each or ACK, spared=each is WAITED)
+            else:
+                invalid[received] = each
+        if invalid:
+            example = next(iter(invalid.values()))
+            for handled in self._outcomes.invalid_result([*invalid], example):
+                outcomes[handled.received] = handled
+        return [outcomes[received] for received in held]
 
     def _per_delivery(self, result: object, count: int) -> Sequence[object]:
         if len(results := per_delivery(result, count)) == count:
             return results
+        if isinstance(self._subscription, OfJob) and not all(each is None or is_outcome(each) for each in results):
+            return [result] * count  # It is the result of the whole batch's work, and not a short list of outcomes.
         name = self._subscription.name
         log.error(
             "%s: the handler returned %d outcome(s) for a batch of %d. Deliveries without an outcome are retried and "

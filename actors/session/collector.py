@@ -30,6 +30,12 @@ class BatchCollector:
         """When the batch that is being filled starts even if it is not full."""
         self._alone = WeakSet[Received[Any]]()
 
+    def skip_wait(self) -> None:
+        """Start the batch that is being filled, if there is one, without waiting for more deliveries."""
+        if self._due < math.inf:
+            self._due = -math.inf
+            self._backlog.wake()
+
     def split(self, batch: Sequence[Received[Any]]) -> None:
         """Hand out these deliveries again, before all others, and each in a batch of its own."""
         self._alone.update(batch)

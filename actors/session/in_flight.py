@@ -41,7 +41,11 @@ class Holder(Protocol):
 
 
 class InFlight:
-    """The in-flight table. `default_status` is the final status of a delivery that is never settled."""
+    """The in-flight table.
+
+    `default_status` is the final status of a delivery that is never settled. `spared_from` is the first attempt that a
+    drain gives back if it interrupts the delivery, or None if it gives back none.
+    """
 
     def __init__(
         self,
@@ -49,13 +53,13 @@ class InFlight:
         capacity: Capacity,
         recorder: LedgerRecorder,
         default_status: FinalStatus,
-        max_attempts: int | None = None,
+        spared_from: int | None = None,
     ) -> None:
         self.capacity = capacity
         self.default_status = default_status
         self.needs_confirmation = link.proves
         self._link, self._recorder = link, recorder
-        self._last_attempt = max_attempts or math.inf
+        self._spared_from = spared_from or math.inf
         self._states: dict[Received[Any], Holder | Settlement | None] = {}
         """The state of each delivery: None in the backlog, then its holder, then the settlement that was sent."""
         self.open: KeysView[Received[Any]] = self._states.keys()
@@ -91,9 +95,9 @@ class InFlight:
         self.capacity.wake()  # a pause may be waiting for them
 
     def interrupt(self) -> None:
-        """Note that a drain's grace period is over. That costs no message its last attempt, even in its settlement."""
+        """Note that a drain's grace period is over, and mark the deliveries whose attempts are to be given back."""
         for received in self._states:
-            received.interrupted = received.delivery.attempt >= self._last_attempt
+            received.interrupted = received.delivery.attempt >= self._spared_from
 
     def hand_over(self, received: Received[Any], holder: Holder) -> bool:
         """Give a delivery to another holder. Return False if it has been revoked."""

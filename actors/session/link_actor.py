@@ -47,7 +47,7 @@ from actors.session.traits import Traits, attach
 from actors.session.worker import WorkerContext
 from actors.session.worker_pool import WorkerPool
 from actors.state import Decision, SessionEnd, SessionFacts
-from actors.subscription import BatchSubscription, in_flight_limit
+from actors.subscription import BatchSubscription, OfJob, in_flight_limit
 from actors.supervision.isolation import WIND_DOWN
 from actors.supervision.supervisor import TRANSIENT
 from links.abc import Link, Received, SettlementMode, log, log_fields
@@ -112,6 +112,11 @@ class LinkActor:
         """During a drain, whether a delivery still has to be published before it is settled."""
         return self._pre_settlement is not None and self._pre_settlement.busy
 
+    @property
+    def pool(self) -> WorkerPool:
+        """The session's workers."""
+        return self._pool
+
     def was_busy_since(self, time: float) -> bool:
         """Return whether a delivery has been in flight since then."""
         capacity = None if self._in_flight is None else self._in_flight.capacity
@@ -170,7 +175,8 @@ class LinkActor:
         services.throttle.needs_consumer = traits.needs_consumer
         capacity = Capacity(self._limit, services.timer, traits.held)
         status = FinalStatus.REFUSED if source.at_most_once else FinalStatus.UNSETTLED
-        self._in_flight = InFlight(link, capacity, services.recorder, status, subscription.policy.max_attempts)
+        spared_from = 1 if isinstance(subscription, OfJob) else subscription.policy.max_attempts
+        self._in_flight = InFlight(link, capacity, services.recorder, status, spared_from)
         keeper = None
         if source.lease is not None:
             keeper = LeaseKeeper(

@@ -13,7 +13,7 @@ import attrs
 from actors._event_loops import name_remedy
 from actors.errors import HandlerCrashed, HandlerFailed
 from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder
-from actors.subscription import AnySubscription
+from actors.subscription import AnySubscription, OfJob
 from links.abc import Received, log, log_fields
 from links.errors import Unavailable
 from settlement.circuit import Charge
@@ -21,7 +21,7 @@ from settlement.delivery import Delivery
 from settlement.failures import FailureRecord, failure_of
 from settlement.groups import leaves
 from settlement.ledger import FinalStatus
-from settlement.outcomes import WAITED, DeadLetter, Retry, RetryAfter
+from settlement.outcomes import WAITED, DeadLetter, Retry, RetryAfter, no_outcome
 from settlement.plans import DelayIgnored, Plan, counted_anyway
 from settlement.policy import DEFAULT_FAIL_FAST, DEFAULT_RETRY, Answer, Ending, FailFast
 
@@ -131,6 +131,14 @@ class Outcomes:
         if missing_connections(error):
             return self._postponed(batch, WAITED.delay, leaves(error)[0])
         return self.apply_policy(self._policy.failed, batch, error, charges=charges)
+
+    def invalid_result(self, batch: Sequence[Received[Any]], result: object) -> list[Handled]:
+        """Return the outcomes for a handler's result that is not an outcome. Raises `HandlerFailed`."""
+        error = no_outcome(result, self._subscription.name)
+        if isinstance(self._subscription, OfJob) and self._policy.dead_letter is not None:
+            answer = DeadLetter("the handler ran to its end, so it was not called again")
+            return self.apply_policy(lambda _delivery, _error: answer, batch, error)
+        return self.apply_policy(self._policy.failed, batch, error)
 
     def after_rollback(self, received: Received[Any]) -> list[Handled]:
         """Return the outcome that replaces an `Ack` that the link has rolled back. Raises `HandlerFailed`."""

@@ -27,7 +27,8 @@ from actors.session.postponer import Postponer
 from actors.session.pre_settlement import PreSettlement
 from actors.session.settler import Settler
 from actors.session.task_context import TaskContext
-from actors.subscription import AnySubscription, Subscription
+from actors.session.thread_calls import THREAD_CALLS, ThreadCalls
+from actors.subscription import AnySubscription, OfJob, Subscription
 from actors.supervision.breaker import BreakerMember
 from actors.supervision.drain import Drain
 from links.abc import Received, Settlement, log
@@ -35,9 +36,8 @@ from settlement.circuit import Charge
 from settlement.delivery import Delivery
 from settlement.groups import raise_bare
 from settlement.ledger import FinalStatus
-from settlement.outcomes import SKIPPED, WAITED, Ack, Drop, Retry, RetryAfter, is_outcome, no_outcome
+from settlement.outcomes import SKIPPED, WAITED, Ack, Drop, Retry, RetryAfter, is_outcome
 from settlement.plans import Plan, Wait
-from settlement.policy import Ending
 
 __all__ = ["SingleWorker", "Worker", "WorkerContext"]
 
@@ -118,10 +118,17 @@ class Worker:
         """Those of a batch as a set, once it is needed: `cancel` may be called for each of thousands."""
         self._cancelled = False
         """Whether that scope was cancelled."""
+        self.thread_calls = ThreadCalls(self._cancel_scope)
 
     async def run(self) -> None:
         """Run until the backlog ends. Raises `HandlerFailed`, and the link's errors."""
         raise NotImplementedError
+
+    def _set_up_context(self) -> None:
+        """Fix the context variables with which each handler call starts. Call this in the worker's own task."""
+        if isinstance(self._subscription, OfJob):
+            THREAD_CALLS.set(self.thread_calls)
+        self._context = TaskContext()
 
     def cancel(self, received: Received[Any]) -> bool:
         """See `Holder.cancel`."""
@@ -134,6 +141,16 @@ class Worker:
 
     def stop(self) -> None:
         """Cancel the current handler call, with a warning, because the grace period is over."""
+        if self.thread_calls.running and not self._cancelled:
+            log.warning(
+                "%s: the grace period of %g s ended, but the handler for %s runs in a thread, so the drain waits for "
+                "it and its outcome counts. Killing the process now uses an attempt. To stop sooner, call "
+                "trio.from_thread.check_cancelled() between the handler's steps",
+                *(self._subscription.name, self._drain.grace, describe(self._current)),
+                extra=fields_of(self._subscription.name, self._current),
+            )
+            self.thread_calls.ask_to_stop()
+            return
         if self._current and not self._cancelled:
             log.warning(
                 "%s: the grace period of %g s ended, so the processing of %s is cancelled; %s. "
@@ -151,7 +168,8 @@ class Worker:
 
     def _new_scope(self) -> trio.CancelScope:
         self._scope = scope = trio.CancelScope()
-        self._cancelled = self._drain.grace_over.is_set()
+        # The outcome of a thread that has outlasted the grace period is carried out within the close timeout.
+        self._cancelled = self._drain.grace_over.is_set() and not self.thread_calls.asked_to_stop
         if self._cancelled:
             scope.cancel()
         return scope
@@ -388,7 +406,8 @@ class SingleWorker(Worker):
 
     async def run(self) -> None:
         """See `Worker.run`."""
-        self._context, backlog = TaskContext(), self._backlog
+        self._set_up_context()
+        backlog = self._backlog
         received = await backlog.receive()
         while received is not None:
             following: Received[Any] | None = None
@@ -464,12 +483,12 @@ class SingleWorker(Worker):
             await self._end_cancelled(received)
             return
         result, failure = called
-        if failure is None and result is not None and not is_outcome(result):
-            failure = no_outcome(result, self._subscription.name)
-        if failure is None:
-            handled = Handled(received, cast("Ending", result or ACK), None, plan, spared=result is WAITED)
-        else:
+        if failure is not None:
             (handled,) = self._outcomes.failed([received], failure, self._charges)
+        elif result is None or is_outcome(result):
+            handled = Handled(received, result or ACK, None, plan, spared=result is WAITED)
+        else:
+            (handled,) = self._outcomes.invalid_result([received], result)
         await self._apply_outcomes([handled])
         if received.rolled_back is not None:
             await self._apply_outcomes(self._outcomes.after_rollback(received))

@@ -57,6 +57,17 @@ class WorkerPool:
                     postpone=context.postponer.postpone,
                 )
 
+    async def until_threads_ended(self) -> None:
+        """Wait for a job's running `def` handlers, during a drain. Cancellation: only the wait is cancelled."""
+        for worker in self.workers:
+            await worker.thread_calls.until_ended()
+
+    def skip_batch_wait(self) -> None:
+        """Start the batch that is being filled, if there is one, without waiting for more deliveries."""
+        for worker in self.workers:
+            if isinstance(worker, BatchWorker):
+                worker.collector.skip_wait()
+
     def _new_workers(self, context: WorkerContext, count: int, batch_size: int) -> list[Worker]:
         if not isinstance(self._subscription, BatchSubscription):
             return [SingleWorker(context) for _ in range(count)]

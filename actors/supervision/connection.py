@@ -183,11 +183,18 @@ async def keep_connected(
     close_timeout: Duration = 5.0,
     max_restarts: int | None = 5,
     outage_timeout: Duration | None = 600.0,
+    *,
+    limits_only_start_up: bool = False,
 ) -> AsyncGenerator[None, None]:
-    """Internal. Implement `connected`. By default it defers to a runtime, with any limits. Cancellation: the same."""
+    """Internal. Implement `connected`. By default it defers to a runtime, with any limits.
+
+    With `limits_only_start_up`, it never gives up once it has connected. Cancellation: as for `connected`.
+    """
     drain = Drain(0.0, close_timeout)
     supervisor = Supervisor(broker.name, EventDispatcher(()), RestartLimits.of(max_restarts, outage_timeout))
-    connection = Connection(broker, drain.close_timeout, drain, supervisor, role=role)
+    connection = Connection(
+        broker, drain.close_timeout, drain, supervisor, role=role, paused=lambda: limits_only_start_up
+    )
     startup = StartUp([broker])
     try:
         async with trio.open_nursery() as nursery:

@@ -12,6 +12,7 @@ from typing import Final
 
 import trio
 
+from actors._event_loops import name_remedy
 from actors.schedule import Schedule, ticks_by_name
 from actors.supervision.tick_plans import MOST_COUNTED, TickPlan, TickPlanner, aligned, ticks_between
 from links.abc import SchedulingPublisher, log
@@ -216,6 +217,7 @@ class Caller:
         try:
             await self._function()
         except Exception as error:  # noqa: BLE001 -- reported
+            name_remedy(error)
             self._running.problem = None  # each failure is logged
             self._running.failed(_CALLING, error, "it is called again at the next tick")
         else:

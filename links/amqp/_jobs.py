@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import attrs
 
@@ -111,6 +111,7 @@ class JobSource(AmqpSource):
             if connection.peer.is_rabbitmq and not self._examined:
                 await self._require_dead_letter_queue(connection, subscription, policy)
             self._examined = True
+            cast("AmqpLink", link).releases_interrupted = True
             yield link
 
     async def _require_dead_letter_queue(self, connection: AmqpConnection, subscription: str, policy: Policy) -> None:

@@ -79,6 +79,8 @@ class AmqpLink(Link[bytes]):
         """Called when a delivery is rejected in order to remove it."""
         self.max_attempts = math.inf
         """The subscription's retry limit."""
+        self.releases_interrupted = False
+        """Whether every delivery that a drain interrupts is released, so that the broker counts no attempt."""
         self.limit = math.inf
         """The most deliveries that the subscription takes, apart from those that it has set aside."""
         self._kept = kept or KeptMessages(receiver, None)
@@ -356,8 +358,11 @@ class AmqpLink(Link[bytes]):
         self._receiver.driver.write_now()
 
     def _is_released(self, held: Received[bytes]) -> bool:
-        """Nothing is sent for a cancelled handler, unless one more attempt would make its message look like a crash."""
-        return not held.started or (held.interrupted and held.delivery.attempt > self.max_attempts)
+        """Return whether to give an unsettled delivery back as released, which uses no attempt."""
+        if not held.started:
+            return True
+        # A plain subscription sends nothing for a cancelled handler, unless one more attempt would look like a crash.
+        return held.interrupted and (self.releases_interrupted or held.delivery.attempt > self.max_attempts)
 
     def _release(self, arrival: Arrival, outcome: Disposition = RELEASED) -> None:
         self._in_flight.pop(arrival, None)

@@ -11,7 +11,7 @@ from decimal import Context
 from functools import partial, wraps
 from typing import Any, TypeVar, cast
 
-from links._runtime import keep_open
+from links._runtime import keep_open, trio_function
 from links.abc import Broker, Publisher, SchedulingPublisher
 from links.errors import LinkBroken, LinkRefused, OperationFailed, PublishNotAccepted
 from links.sql.connections.jobs import Job
@@ -502,6 +502,7 @@ def forward(publisher: Publisher, *, id_header: str | None = None) -> Callable[[
             "because brokers that deduplicate by that would discard retries"
         )
 
+    @trio_function
     async def forwarded(delivery: Delivery[Any]) -> Outcome:
         if isinstance(delivery, list):
             raise TypeError("forward(…) takes one delivery, so nothing was published; use a Subscription, not batches")

@@ -241,7 +241,7 @@ async def own_transaction(database: Database, isolation: str | None) -> AsyncGen
     """See `SqlBroker.transaction`."""
     _require_trio(
         "broker.transaction()",
-        "run it under trio.run(), or use a transaction of your own driver, which insert(…) accepts too",
+        "under asyncio or in a thread, use a transaction of your own driver, which insert(…) accepts too",
     )
     current, name = PooledTransaction(database.pool, isolation), database.dialect.name
     keep_open(database.broker)

@@ -466,6 +466,7 @@ def test_opening_an_app_under_the_other_loop_names_the_option(loop):
                 pass
 
 
+@pytest.mark.filterwarnings("ignore:coroutine .*publish. was never awaited")
 def test_a_handler_that_uses_the_wrong_loop_is_told_the_remedy(loop, caplog):
     reasons = []
     app = App(unreachable(), loop=loop.name, on_dead_letter=lambda _, cause: reasons.append(cause.reason))
@@ -478,7 +479,8 @@ def test_a_handler_that_uses_the_wrong_loop_is_told_the_remedy(loop, caplog):
     def digest(delivery):
         if delivery.attempt == 1:
             app.publish(EMAILS, ADA)
-        trio.from_thread.run(app.publish, EMAILS, BOB)
+        else:
+            trio.from_thread.run(app.publish, EMAILS, BOB)
         return Ack()
 
     @loop.run

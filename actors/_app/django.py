@@ -1,0 +1,67 @@
+"""Closes Django's database connections after each call of an application's function, if the program uses Django.
+
+Django keeps a connection for each thread, and closes it only at the end of a request. Without requests, a connection
+that the server has closed would fail every later job. `CONN_MAX_AGE` cannot be honored here: idle threads end, and
+would leave their connections open until a full garbage collection.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from importlib import import_module
+from typing import Any, TypeVar
+
+R = TypeVar("R")
+
+
+def call_with_django(function: Callable[[], R]) -> R:
+    """Call a blocking function in the current worker thread, and then close the thread's connections."""
+    django_db = _django_db()
+    if django_db is None:
+        return function()
+    django_db.close_old_connections()  # Other users of trio's threads may have left one here.
+    try:
+        return function()
+    except (django_db.OperationalError, django_db.InterfaceError):
+        # A function that runs the async ORM with `asyncio.run` uses a thread that the whole process shares.
+        close = import_module("asgiref.sync").sync_to_async(django_db.close_old_connections)
+        import_module("asyncio").run(close())
+        raise
+    finally:
+        for connection in django_db.connections.all():
+            with suppress(django_db.Error):  # The job's outcome must not depend on this.
+                connection.close()
+
+
+async def await_with_django(function: Callable[[], Awaitable[R]]) -> R:
+    """Await an asyncio function, with a thread and connections of its own for the ORM, as an ASGI request has.
+
+    Cancellation: the connections are closed when the ORM's running call has ended.
+    """
+    django_db = _django_db()
+    if django_db is None:
+        return await function()
+
+    def close_connections() -> None:
+        for connection in django_db.connections.all():
+            # Django's TestCase runs the ORM in the test's own thread, inside a transaction that has to stay open.
+            if not connection.in_atomic_block:
+                with suppress(django_db.Error):
+                    connection.close()
+
+    asgiref = import_module("asgiref.sync")
+    async with asgiref.ThreadSensitiveContext():
+        try:
+            return await function()
+        finally:
+            await asgiref.sync_to_async(close_connections)()  # noqa: ASYNC102 -- asyncio cancels only once
+
+
+def _django_db() -> Any:
+    """Return the module `django.db`, or None unless the program has imported it and configured Django."""
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    if settings is None or not settings.configured:
+        return None
+    return sys.modules.get("django.db")

@@ -1,0 +1,67 @@
+"""Lets the outcome of a job's `def` handler count although the handler outlasts the grace period of a drain.
+
+A thread cannot be interrupted, so the drain has to wait for it in any case. If the worker were cancelled meanwhile, it
+would discard the thread's outcome, and finished work would be repeated. So the end of the grace period cancels only
+the wait for the thread, and the thread decides what follows:
+
+* If it returns or raises an error, the worker goes on as usual. The lease has been renewed in the meantime.
+* If it calls into trio, as `trio.from_thread.check_cancelled` does, it gets `trio.Cancelled`. When that ends the
+  thread, the worker is cancelled after all, and the delivery is released.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from typing import Final, TypeVar
+
+import trio
+
+__all__ = ["THREAD_CALLS", "ThreadCalls"]
+
+R = TypeVar("R")
+
+
+class ThreadCalls:
+    """The handler calls of one worker that are running in threads. Only middleware can start several at once."""
+
+    def __init__(self, cancel_worker: Callable[[], None]) -> None:
+        self.asked_to_stop = False
+        """Whether the grace period ended while a thread was running."""
+        self._cancel_worker = cancel_worker
+        self._scopes: set[trio.CancelScope] = set()
+        self._waiters = trio.lowlevel.ParkingLot()
+
+    @property
+    def running(self) -> bool:
+        """Whether a thread is running."""
+        return bool(self._scopes)
+
+    async def run(self, wait_for_thread: Callable[[], Awaitable[R]]) -> R:
+        """Call a function that runs the handler in a thread. Cancellation: it is deferred until the thread ends."""
+        if not self.asked_to_stop:
+            with trio.CancelScope() as scope:
+                self._scopes.add(scope)
+                try:
+                    return await wait_for_thread()
+                finally:
+                    self._scopes.remove(scope)
+                    self._waiters.unpark_all()
+        self._cancel_worker()
+        await trio.lowlevel.checkpoint()
+        raise RuntimeError("the grace period has ended, but middleware has shielded the handler from its cancellation")
+
+    def ask_to_stop(self) -> None:
+        """Make the running threads get `trio.Cancelled` at their next call into trio, and start no others."""
+        self.asked_to_stop = True
+        for scope in self._scopes:
+            scope.cancel()
+
+    async def until_ended(self) -> None:
+        """Wait until no thread is running. Cancellation: only the wait is cancelled."""
+        while self._scopes:
+            await self._waiters.park()
+
+
+THREAD_CALLS: Final[ContextVar[ThreadCalls | None]] = ContextVar("trio_settlement.thread_calls", default=None)
+"""In the handler of a job, the thread calls of its worker."""

@@ -1,0 +1,166 @@
+"""Lets asyncio code await a trio function that uses a broker.
+
+A broker can be open in only one `trio.run` at a time, so the call is made in the run that has it open. A closed broker
+is opened in the *shared run*, a background thread that exists while it has a user. Apps that are opened under asyncio
+use that run too. So an operator's calls can overlap each other, and also the start or the end of an app.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from concurrent.futures import Future, InvalidStateError
+from contextlib import contextmanager, suppress
+from contextvars import Context, copy_context
+from functools import partial, wraps
+from typing import Any, Final, ParamSpec, TypeVar, cast
+
+import trio
+
+from links.abc import Broker
+from links.errors import LinkBroken
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+def current_loop() -> str | None:
+    """Return "trio" or "asyncio", or None if the caller runs under neither."""
+    with suppress(KeyError, RuntimeError):  # first, because trio-asyncio runs asyncio's tasks inside a trio task
+        if sys.modules["asyncio"].current_task() is not None:
+            return "asyncio"
+    return "trio" if trio.lowlevel.in_trio_task() else None
+
+
+class _SharedRun:
+    """A `trio.run` in a background thread, which the first user starts and the last user ends."""
+
+    _thread: threading.Thread
+    _unused: trio.Event
+
+    def __init__(self) -> None:
+        self._forget()
+        if hasattr(os, "register_at_fork"):
+            os.register_at_fork(after_in_child=self._forget)  # A child process does not inherit the thread.
+
+    def _forget(self) -> None:
+        self._lock = threading.Lock()
+        self._users = 0
+        self._token: trio.lowlevel.TrioToken | None = None
+
+    def has_open(self, broker: Broker) -> bool:
+        """Return whether a broker is open in this run."""
+        return self._token is not None and _run_of(broker) is self._token
+
+    @contextmanager
+    def kept_running(self) -> Generator[trio.lowlevel.TrioToken, None, None]:
+        """Use the run during a block, and yield its token. This blocks, so do not call it on an event loop."""
+        with self._lock:
+            if self._token is None:
+                self._token = self._start()
+            token = self._token
+            self._users += 1
+        try:
+            yield token
+        finally:
+            with self._lock:
+                self._users -= 1
+                if self._users == 0:
+                    self._token = None
+                    with suppress(trio.RunFinishedError):
+                        token.run_sync_soon(self._unused.set)
+                    # A connection may still be closing, and no other run can open its broker until then.
+                    self._thread.join()
+
+    def _start(self) -> trio.lowlevel.TrioToken:
+        started = Future[trio.lowlevel.TrioToken]()
+        self._unused = trio.Event()
+
+        async def main() -> None:
+            started.set_result(trio.lowlevel.current_trio_token())
+            await self._unused.wait()
+
+        def host() -> None:
+            try:
+                trio.run(main)
+            except Exception as error:
+                if started.done():
+                    raise
+                started.set_exception(error)
+
+        # The context is empty, because the first user's may refer to its own event loop.
+        self._thread = threading.Thread(target=Context().run, args=[host], name="trio-settlement", daemon=True)
+        self._thread.start()
+        return started.result()
+
+
+SHARED_RUN: Final = _SharedRun()
+
+
+def _run_of(broker: Broker | None) -> trio.lowlevel.TrioToken | None:
+    """Return the token of the `trio.run` that has a broker open, or None if the broker is closed."""
+    if broker is None or not broker.is_open:
+        return None
+    return broker._opened_in_run  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+async def call_under_trio(broker: Broker | None, function: Callable[[], Awaitable[R]]) -> R:
+    """Await a trio function that uses `broker`, from trio or from asyncio.
+
+    From asyncio, a thread waits for each call, so this does not suit a hot path. Cancellation: the function is
+    cancelled too. Under asyncio it is not waited for.
+    """
+    if current_loop() != "asyncio":
+        return await function()
+    future = Future[R]()
+
+    def wait_for_call() -> None:
+        with suppress(InvalidStateError):  # The caller has cancelled the future.
+            try:
+                future.set_result(_call_from_thread(broker, function, future))
+            except BaseException as error:  # noqa: BLE001, ASYNC103 -- raised in the caller
+                future.set_exception(error)
+
+    threading.Thread(target=copy_context().run, args=[wait_for_call], name="trio-settlement call", daemon=True).start()
+    return cast("R", await sys.modules["asyncio"].wrap_future(future))
+
+
+def _call_from_thread(broker: Broker | None, function: Callable[[], Awaitable[R]], future: Future[R]) -> R:
+    """Call a trio function and wait for its result. Cancelling `future` cancels the function."""
+    scope = trio.CancelScope()
+
+    async def call() -> Any:
+        with scope:
+            return await function()
+
+    def cancel(_future: object) -> None:
+        with suppress(trio.RunFinishedError):
+            token.run_sync_soon(scope.cancel)
+
+    with SHARED_RUN.kept_running() as shared:
+        token = _run_of(broker) or shared
+        future.add_done_callback(cancel)
+        try:
+            return cast("R", trio.from_thread.run(call, trio_token=token))
+        except (trio.RunFinishedError, trio.Cancelled) as error:  # noqa: ASYNC103 -- it belongs to the other thread
+            raise LinkBroken(  # noqa: ASYNC104
+                "the trio.run that had the broker open ended during this call, which may or may not have taken "
+                "effect; finish such calls before closing the app or the portal"
+            ) from error
+
+
+def on_either_loop(
+    broker_of: Callable[[Any], Broker],
+) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
+    """Decorate a trio method so that asyncio code can await it too. `broker_of` returns the broker of `self`."""
+
+    def decorate(method: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
+        @wraps(method)
+        async def call(*args: P.args, **kwargs: P.kwargs) -> R:
+            return await call_under_trio(broker_of(args[0]), partial(method, *args, **kwargs))
+
+        return call
+
+    return decorate

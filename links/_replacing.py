@@ -1,0 +1,119 @@
+"""Keeps a test from reaching the brokers that it has replaced through `App.in_memory` or `App.open(broker=…)`.
+
+An application's code holds references to its real broker: in hooks, inboxes, outboxes and publishers. An app cannot
+find them all, so each broker asks here before it is opened or used. Where the meaning is clear, as for a transaction
+when the test has a database too, the call goes to the test's broker. Any other use raises an error.
+
+A replacement applies to the whole process, because fixtures and test clients run in tasks and threads of their own.
+The exception is a broker that was open before the test began. Those who had it open keep it, and only the test's
+context is refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Generator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, Final, NoReturn, Protocol, TypeVar
+
+import attrs
+
+
+class _Broker(Protocol):
+    name: str
+
+    @property
+    def is_open(self) -> bool: ...
+    def _has_same_queues(self, other: Any) -> bool: ...
+
+
+B = TypeVar("B", bound=_Broker)
+
+
+@attrs.frozen(eq=False)
+class Replacement:
+    """The brokers that one test replaces.
+
+    Attributes:
+        replaced: The application's brokers.
+        stand_in: The test's broker.
+        jobs_in_memory: The jobs whose tables the test does not read, because their queues are in memory.
+        on_refusal: Is called with each error before that is raised.
+    """
+
+    replaced: Sequence[_Broker]
+    stand_in: _Broker
+    jobs_in_memory: Collection[object]
+    on_refusal: Callable[[RuntimeError], None]
+
+    def covers(self, broker: _Broker) -> bool:
+        """Return whether a broker is one of the replaced ones, or a second object for the same database."""
+        if broker is self.stand_in:
+            return False
+        if any(broker is each for each in self.replaced):
+            return True
+        has_same_queues = broker._has_same_queues  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        return any(has_same_queues(each) for each in self.replaced) and not has_same_queues(self.stand_in)
+
+    @contextmanager
+    def applied(self) -> Generator[None, None, None]:
+        """Enforce the replacement during a block."""
+        outer = _ENCLOSING.get()
+        _ENCLOSING.set((*outer, self))
+        _ACTIVE.append(self)
+        try:
+            yield
+        finally:
+            _ACTIVE.remove(self)
+            _ENCLOSING.set(outer)  # `reset` would fail if a fixture is torn down in another context.
+
+    def refuse(self, text: str) -> NoReturn:
+        """Report and raise a `RuntimeError`."""
+        error = RuntimeError(text)
+        self.on_refusal(error)
+        raise error
+
+
+_ACTIVE: Final[list[Replacement]] = []
+_ENCLOSING: Final[ContextVar[tuple[Replacement, ...]]] = ContextVar("trio_settlement.replacements", default=())
+"""The replacements whose blocks enclose the current task, or the task that started it."""
+
+
+def _replacement_of(broker: _Broker) -> Replacement | None:
+    if not _ACTIVE:
+        return None
+    # Tests may overlap, so the caller's own replacement comes first.
+    candidates = [each for each in reversed(_ENCLOSING.get()) if each in _ACTIVE]
+    if not broker.is_open:
+        candidates += _ACTIVE
+    return next((each for each in candidates if each.covers(broker)), None)
+
+
+def redirected(broker: B, kind: type[B]) -> B:
+    """Return the broker with which a test has replaced `broker`, if that is of this kind. Otherwise return `broker`."""
+    replacement = _replacement_of(broker)
+    if replacement is not None and isinstance(replacement.stand_in, kind):
+        return replacement.stand_in
+    return broker
+
+
+def check_not_replaced(broker: _Broker) -> None:
+    """Raise `RuntimeError` if a test has replaced this broker."""
+    replacement = _replacement_of(broker)
+    if replacement is not None:
+        replacement.refuse(
+            f"this test has replaced {broker.name}, so nothing was read or written there. To test a transaction or an "
+            "inbox, pass a SqlBroker to app.open(broker=…). Calls of app.publish and app.dead_letters during the test "
+            "reach its broker too. For anything else, such as an outbox or a publisher, give the application the URL "
+            "of a test server, and use app.open() without broker="
+        )
+
+
+def check_not_in_memory(job: Any) -> None:
+    """Raise `RuntimeError` if a test has this job's queue in memory, and so would miss a write to its table."""
+    for replacement in _ACTIVE:
+        if job in replacement.jobs_in_memory:
+            replacement.refuse(
+                f"nothing was written to the table of job {job.name!r}, because app.in_memory() would never see it; "
+                "test this code with app.open(broker=…, create=True), on the database of this connection"
+            )

@@ -1,0 +1,190 @@
+"""The app of `test_endings`. It has a job for each kind of handler, and each message names an ending.
+
+It runs in the current folder, on the event loop that `LOOP` names. As a script, it is opened under the given host.
+"""
+
+import asyncio
+import functools
+import multiprocessing
+import os
+import signal
+import sys
+import time
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+import anyio
+import trio
+
+from actors import App, Job
+from links.sql import SqlBroker
+from settlement import DeadLetter, RetryAfter
+
+POLL = 0.05
+RAISED = {
+    "error": lambda: KeyError("missing"),
+    "SystemExit": lambda: SystemExit(2),
+    "KeyboardInterrupt": KeyboardInterrupt,
+    "CancelledError": asyncio.CancelledError,
+    "exit in a group": lambda: BaseExceptionGroup("tasks", [SystemExit(2), KeyError("missing")]),
+}
+RETURNED = {"None": None, "DeadLetter": DeadLetter("unwanted"), "result": {"pages": 3}, "list": [1, 2], "zero": 0}
+
+
+def record(*fields):
+    with Path("calls").open("a") as calls:
+        calls.write("\t".join(map(str, fields)) + "\n")
+
+
+def begin(delivery):
+    record(delivery.source, delivery.message, delivery.attempt)
+    return delivery.message
+
+
+def end(ending):
+    if ending in RAISED:
+        error = RAISED[ending]()
+        raise error
+    return RETURNED[ending]
+
+
+def use_a_child(ending):
+    """The child signals itself. Only a child with the default actions is ended by that."""
+    context = multiprocessing.get_context("fork")
+    if ending == "interrupted pool":
+        with ProcessPoolExecutor(1, mp_context=context) as pool:
+            return pool.submit(signal.raise_signal, signal.SIGINT).exception()
+    child = os.fork()
+    if child == 0:
+        signal.raise_signal(signal.SIGTERM)
+        os._exit(0)
+    return None if os.WIFSIGNALED(os.waitpid(child, 0)[1]) else AssertionError("the child ignored SIGTERM")
+
+
+def until_cancelled():
+    while True:
+        trio.from_thread.check_cancelled()
+        time.sleep(POLL)
+
+
+def blocking(delivery):
+    ending = begin(delivery)
+    if ending == "drained":
+        until_cancelled()
+    if ending.startswith("late "):
+        with suppress(trio.Cancelled):  # This is how the thread learns that the grace period is over.
+            until_cancelled()
+    if ending in ("interrupted pool", "terminated child"):
+        if error := use_a_child(ending):
+            raise error
+        return None
+    return end(ending.removeprefix("late "))
+
+
+async def exit_now():
+    sys.exit(2)
+
+
+async def asynchronous(delivery):
+    ending = begin(delivery)
+    await anyio.sleep(0)
+    if ending == "drained":
+        await anyio.sleep_forever()
+    if ending.startswith("late "):
+        with suppress(anyio.get_cancelled_exc_class()):
+            await anyio.sleep_forever()
+    if ending in ("interrupted pool", "terminated child"):
+        if error := await anyio.to_thread.run_sync(use_a_child, ending):
+            raise error
+        return None
+    if ending == "exit in a task" and os.environ["LOOP"] == "asyncio":
+        await asyncio.gather(exit_now())
+    elif ending == "exit in a task":
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(exit_now)
+    return end(ending.removeprefix("late "))
+
+
+@functools.wraps(asynchronous)
+def passes_the_coroutine_on(delivery):
+    return asynchronous(delivery)
+
+
+async def written_for_asyncio(delivery):
+    await asyncio.sleep(0)
+    return blocking(delivery)
+
+
+@functools.wraps(written_for_asyncio)
+def runs_asyncio_itself(delivery):
+    return asyncio.run(written_for_asyncio(delivery))
+
+
+async def asynchronous_batch(batch):
+    return await asynchronous(*batch)
+
+
+async def awaits_afterwards(call_next, delivery):
+    outcome = await call_next(delivery)
+    await trio.lowlevel.checkpoint()
+    return outcome
+
+
+def on_dead_letter(delivery, _cause):
+    record(delivery.source, delivery.message, "hook")
+    sys.exit("a hook's exit stops nothing either")
+
+
+def make_app():
+    app = App(
+        SqlBroker("sqlite:///jobs.db"),
+        loop=os.environ["LOOP"],
+        grace=0,
+        close_timeout=60,
+        on_dead_letter=on_dead_letter,
+    )
+
+    def handle(kind, handler, **options):
+        app.handle(Job(kind, str), concurrency=8, max_attempts=2, on_error=RetryAfter(0), **options)(handler)
+
+    handle("async_plain", asynchronous)
+    handle("async_decorated", passes_the_coroutine_on)
+    handle("async_batch", asynchronous_batch, size=1)
+    handle("def_plain", blocking)
+    handle("def_decorated", runs_asyncio_itself)
+    handle("def_batch", lambda batch: blocking(*batch), size=1)
+    handle("def_middleware", blocking, middleware=[awaits_afterwards])
+
+    @app.handle(Job("neighbor", str))
+    async def neighbor(delivery):
+        begin(delivery)
+        await until_exists("others ended")
+
+    return app
+
+
+async def until_exists(name):
+    while not Path(name).exists():
+        await anyio.sleep(POLL)
+
+
+async def serve():
+    async with make_app().open():
+        await until_exists("drain")
+
+
+async def serve_in_a_task_group():
+    async with anyio.create_task_group() as group:
+        group.start_soon(serve)
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # A shell's background job inherits SIG_IGN.
+    match sys.argv[1]:
+        case "trio":
+            trio.run(serve)
+        case "asyncio":
+            asyncio.run(serve())
+        case "anyio":
+            anyio.run(serve_in_a_task_group)
