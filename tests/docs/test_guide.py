@@ -81,19 +81,19 @@ def follow_the_tutorial(folder, connection):
     )
 
     def dead():
-        return connection.execute("SELECT body FROM dead_orders").fetchall()
+        return connection.execute("SELECT body FROM dead_ship_order").fetchall()
 
     assert [(succeed(folder, *main), "")] == blocks("docs/tutorial.md", "text")
     succeed(folder, *check)
     with running(folder, *run) as service:
-        assert "orders" in succeed(folder, *stats)
+        assert "ship_order" in succeed(folder, *stats)
         assert "LookupError" in succeed(folder, *show)
         succeed(folder, *replay)
         wait_until(dead, service)
         service.send_signal(signal.SIGTERM)
         assert re.search(r" 1 dead-lettered\b", service.stdout.read())
         assert service.wait() == 0
-    assert connection.execute("SELECT body FROM orders").fetchall() == []
+    assert connection.execute("SELECT body FROM ship_order").fetchall() == []
     assert dead() == [(b'{"item":"unicorn"}',)]
 
 

@@ -40,8 +40,8 @@ async def test_the_orm_books_once(tmp_path, monkeypatch):
     await migrate(names, tmp_path / "shop.db")
     async with names["app"].open() as runtime:
         for _ in range(2):
-            await names["app"].publish(names["PAYMENTS"], names["Payment"]("p-1", 250))
-        await runtime.wait_for("payments", acked=2, within=30)
+            await names["app"].publish(names["BOOK_PAYMENT"], names["Payment"]("p-1", 250))
+        await runtime.wait_for("book_payment", acked=2, within=30)
     names["sessions"].kw["bind"].dispose()
     with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
         assert connection.execute("SELECT cents FROM credits").fetchall() == [(250,)]
@@ -56,7 +56,7 @@ async def test_the_breaker_keeps_an_outage_of_the_orm_from_using_attempts(tmp_pa
     options = {
         "decode": from_json(names["Payment"]),
         "policy": Policy(max_attempts=1, dead_letter="dead", on_error=Retry()),
-        "breaker": attrs.evolve(names["app"].subscription(names["PAYMENTS"]).breaker, wait=0.05),
+        "breaker": attrs.evolve(names["app"].subscription(names["BOOK_PAYMENT"]).breaker, wait=0.05),
     }
     (tmp_path / "shop.db").mkdir()  # so that connecting fails
     async with open_runtime(Subscription(broker.queue("payments"), in_thread(names["book"]), **options)) as runtime:

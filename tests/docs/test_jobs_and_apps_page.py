@@ -66,7 +66,7 @@ def test_the_commands_test_create_and_run_the_first_program(tmp_path, monkeypatc
     assert "1 passed" in succeed(tmp_path, *test)
     succeed(tmp_path, *create)
     with closing(sqlite3.connect(tmp_path / "jobs.db")) as connection, running(tmp_path, *run) as service:
-        wait_until(lambda: connection.execute("SELECT body FROM reports").fetchall() == [(b'"sales"',)], service)
+        wait_until(lambda: connection.execute("SELECT body FROM build_report").fetchall() == [(b'"sales"',)], service)
         service.send_signal(signal.SIGTERM)
         assert service.wait(30) == 0
 
@@ -97,7 +97,7 @@ async def test_a_process_that_only_publishes(tmp_path, monkeypatch):
     await names["publish"]()
 
     with closing(sqlite3.connect("jobs.db")) as connection:
-        assert connection.execute("SELECT body FROM emails").fetchall() == [(b'"ada@example.com"',)]
+        assert connection.execute("SELECT body FROM send_email").fetchall() == [(b'"ada@example.com"',)]
 
 
 @pytest.mark.parametrize(
