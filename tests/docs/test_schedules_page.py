@@ -11,7 +11,9 @@ from datetime import UTC, datetime
 import pytest
 import trio
 
+from actors import App, Job
 from links.memory import MemoryBroker
+from links.sql import SqlBroker
 from tests.support.manual_pages import Page
 from tests.support.programs import ROOT, python
 
@@ -58,3 +60,22 @@ async def test_a_waiting_tick_is_cancelled_by_the_key_on_the_page(autojump_clock
 
 async def test_the_test(autojump_clock):
     await PAGE.load()["test_a_report_is_requested_each_night"](autojump_clock)
+
+
+async def test_a_message_of_your_own_runs_beside_a_tick_despite_overlap_false(tmp_path):
+    job = Job("build_report", str, unique_key=True)
+    app = App(SqlBroker(tmp_path / "jobs.db"))
+    app.schedule(job, 1, "tick", overlap=False)
+    started = []
+    finish = trio.Event()
+
+    @app.handle(job, concurrency=2)
+    async def build_report(delivery):
+        started.append(delivery.message)
+        await finish.wait()
+
+    async with app.open(consume=False, create=True):
+        await app.publish(job, "manual")
+    async with app.open():
+        await _until(lambda: sorted(started) == ["manual", "tick"])
+        finish.set()

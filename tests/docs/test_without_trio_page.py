@@ -1,8 +1,13 @@
-"""The fragment in docs/without-trio.md. `test_guide` runs the page's program."""
+"""The claims about JSON in docs/without-trio.md. `test_guide` runs the page's program."""
 
 from dataclasses import dataclass
+from datetime import datetime, timedelta
+from zoneinfo import ZoneInfo
 
-from actors import Subscription, from_json, open_runtime, to_json
+import pydantic
+import pytest
+
+from actors import App, Job, Subscription, from_json, open_runtime, to_json
 from links.memory import MemoryBroker
 from tests.support.manual_pages import Page
 
@@ -33,3 +38,35 @@ async def test_a_header_chooses_the_decoder():
         await runtime.wait_for("events", acked=2, within=30)
 
     assert handled == [Order("lamp"), Refund(250)]
+
+
+@dataclass
+class Reminder:
+    at: datetime
+
+
+class PydanticReminder(pydantic.BaseModel):
+    at: datetime
+
+
+@pytest.mark.parametrize("model", [Reminder, PydanticReminder])
+async def test_a_datetime_keeps_its_instant_and_offset_but_not_its_zone(model):
+    berlin = ZoneInfo("Europe/Berlin")
+    sent = datetime(2027, 3, 27, 9, tzinfo=berlin)  # the clocks change during the next night
+    job = Job("remind", model)
+    app = App(MemoryBroker())
+    received = []
+
+    @app.handle(job)
+    async def remind(delivery):
+        received.append(delivery.message.at)
+
+    async with app.in_memory() as test:
+        await app.publish(job, model(at=sent))
+        await test.finished()
+
+    (arrived,) = received
+    day = timedelta(days=1)
+    assert arrived.isoformat() == sent.isoformat()
+    assert arrived + day != sent + day
+    assert arrived.astimezone(berlin) + day == sent + day
