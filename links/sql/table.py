@@ -494,8 +494,7 @@ def check_table(table: object) -> None:
     if not isinstance(table, Table):
         raise TypeError(
             f"table must be a links.sql.Table, not {type(table).__name__}; describe the table and its columns, "
-            "for example Table('jobs', id='id', payload='body', locked_until='locked_until'), or where that is "
-            "accepted, pass a Job"
+            "for example Table('jobs', id='id', payload='body', locked_until='locked_until')"
         )
 
 
@@ -544,6 +543,21 @@ class OutboxTable:
     def roles(self) -> Mapping[str, str]:
         """A mapping from each configured role to its column name."""
         return {role: column for role in _OUTBOX_ROLES if (column := getattr(self, role)) is not None}
+
+    def to_sqlalchemy(self, metadata: Any) -> Any:
+        """Add the table and index of `Outbox.ddl` to a `sqlalchemy.MetaData`, as `Table.to_sqlalchemy` does.
+
+        Args:
+            metadata: The metadata that Alembic compares with the database.
+
+        Returns:
+            The table, as a `sqlalchemy.Table`.
+
+        Raises:
+            TypeError: `metadata` is not a `sqlalchemy.MetaData`.
+            ValueError: The metadata has another definition of the table.
+        """
+        return declare(metadata, {each: [dialect_module(each, "ddl").DDL.outbox_layout(self)] for each in DIALECTS})
 
     @property
     def queue_table(self) -> Table[bytes]:

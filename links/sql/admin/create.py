@@ -25,7 +25,7 @@ async def create_tables(
     """See `SqlBroker.create`. Without `unique`, a queue table accepts repeated unique keys."""
     ddl, name = dialect.catalog.ddl, table.table if isinstance(table, OutboxTable) else table.name
     if isinstance(table, OutboxTable):
-        script = ddl.outbox(split_name(name), table.roles)
+        script = ddl.outbox(table)
     elif isinstance(table, InboxColumns):
         script = ddl.inbox(table)
     elif table.payload is None:

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
 from links.sql._layout import ColumnLayout, IndexLayout, Layout
 from links.sql.model.schema import Column, TableSchema
-from links.sql.table import InboxColumns, Table, split_name
+from links.sql.table import InboxColumns, OutboxTable, Table, split_name
 
 Name: TypeAlias = Sequence[str]
 """The schema, if any, and the table."""
@@ -179,12 +179,16 @@ class Ddl(ABC):
         """Cut an identifier to the longest that the database allows."""
         return name
 
-    def outbox(self, name: Name, roles: Mapping[str, str]) -> list[str]:
+    def outbox(self, table: OutboxTable) -> list[str]:
         """Return the statements for an outbox table and its index."""
+        return self._statements(self.outbox_layout(table))
+
+    def outbox_layout(self, table: OutboxTable) -> Layout:
+        """Describe an outbox table."""
         comment = "index for finding the records to republish"
-        index = IndexSpec("waiting", comment, (), _end_marks(roles), [roles["id"]])
-        columns = self._columns(roles, self.types)
-        return self._statements(self._layout("outbox table", name, columns, [index] if index.tested else []))
+        index = IndexSpec("waiting", comment, (), _end_marks(table.roles), [table.id])
+        columns = self._columns(table.roles, self.types)
+        return self._layout("outbox table", split_name(table.table), columns, [index] if index.tested else [])
 
     def inbox(self, table: InboxColumns) -> list[str]:
         """Return the statements for `inbox_layout`."""

@@ -27,7 +27,7 @@ from links.sql.outbox.republish_backoff import RepublishBackoff
 from links.sql.outbox.store import RECEIPTS, OutboxStore, Record, RecordContent, fingerprint_header
 from links.sql.outbox.tracking import Tracking
 from links.sql.publisher import check_inserted
-from links.sql.table import OutboxTable, script, split_name
+from links.sql.table import OutboxTable, script
 from links.sql.transaction import SqlConnection
 from links.sql.writing.inserter import ApplicationRow, Style
 from links.sql.writing.publish import Insert, NewMessage
@@ -116,7 +116,18 @@ class Outbox:
         Returns:
             The statements, in order.
         """
-        return self._dialect.catalog.ddl.outbox(split_name(self.table.table), self.table.roles)
+        return self._dialect.catalog.ddl.outbox(self.table)
+
+    def to_sqlalchemy(self, metadata: Any) -> Any:
+        """Add the outbox table to a `sqlalchemy.MetaData`; see `OutboxTable.to_sqlalchemy`.
+
+        Args:
+            metadata: The metadata that Alembic compares with the database.
+
+        Returns:
+            The table, as a `sqlalchemy.Table`.
+        """
+        return self.table.to_sqlalchemy(metadata)
 
     # --- registering
 

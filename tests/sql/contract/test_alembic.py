@@ -10,9 +10,9 @@ from alembic.config import Config
 
 from actors import Job, Subscription, open_runtime
 from actors.admin import check
-from links.sql import Inbox, InboxTable, Table
+from links.sql import Inbox, InboxTable, Outbox, OutboxTable, SqlBroker, Table
 from settlement import DeadLetter, Policy
-from tests.support.outbox_fixtures import BOTH, made
+from tests.support.outbox_fixtures import BOTH, RECORDS, made
 
 pytestmark = pytest.mark.slow
 
@@ -28,6 +28,8 @@ SEEN = InboxTable.standard("seen")
 ROLES = ("payload", "headers", "retry_after", "attempt", "locked_until", "processed_at", "unique_key")
 DEFINITIONS = [
     SEEN,
+    RECORDS,
+    OutboxTable("bare_outbox", id="id", name="name", payload="payload", sent_at="sent_at"),
     Table.standard("plain"),
     Table.standard("keyed", unique_key=True, priority=True, id_type="uuid"),
     Table.standard("in-order", ordered=True, id_type="text"),
@@ -161,3 +163,10 @@ def test_the_metadata_keeps_what_the_application_has_declared():
     assert {*metadata.tables} == {"jobs.dead_mail", "plain", "dead_plain"}
     with pytest.raises(TypeError, match=r"Base\.metadata"):
         SEEN.to_sqlalchemy(object)
+
+
+@pytest.mark.sqlite
+def test_an_outbox_declares_its_table(tmp_path):
+    metadata = sqlalchemy.MetaData()
+    outbox = Outbox(RECORDS, SqlBroker(tmp_path / "unused.db"))
+    assert outbox.to_sqlalchemy(metadata) is RECORDS.to_sqlalchemy(metadata)
