@@ -7,15 +7,16 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from types import MappingProxyType
-from typing import Any, TypeVar
+from typing import Any, TypeVar, overload
 
 import trio
 
+from links._job import Job
 from links._runtime import keep_open
 from links.abc import Broker, Creation, JobQueue, Publisher, QueueAdmin, Source, require_trio
 from links.errors import LinkRefused
 from links.sql._inbox_table import InboxTable
-from links.sql._jobs import choose_table
+from links.sql._jobs import choose_table, dead_letter_group, table_and_group
 from links.sql.admin.create import create_tables
 from links.sql.admin.creations import creations
 from links.sql.admin.purge import InboxPurge, Purge
@@ -26,7 +27,7 @@ from links.sql.consuming.polling import AUTOMATIC
 from links.sql.database import Database
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue
-from links.sql.table import OutboxTable, Table, check_table
+from links.sql.table import OutboxTable, Table
 from links.sql.transaction import SqlConnection, check_isolation, own_transaction
 from links.sql.urls import Url, dialect_for, url_text
 from settlement.aliases import ShadowableAlias
@@ -162,14 +163,14 @@ class SqlBroker(Broker):
             )
         await self._database.run(as_seconds(close_timeout), task_status.started)
 
-    async def create(self, table: Table[Any] | OutboxTable | InboxTable) -> None:
+    async def create(self, table: Table[Any] | Job[Any] | OutboxTable | InboxTable) -> None:
         """Create the missing tables of `Table.ddl`, `Outbox.ddl` or `InboxTable.ddl`, and a missing SQLite file.
 
         Several processes can call this at once. An existing table is neither changed nor checked. The call uses a
         connection of its own, so the broker need not be open.
 
         Args:
-            table: The definition of a queue table, an outbox table or an inbox table.
+            table: A `Job`, or the definition of a queue table, an outbox table or an inbox table.
 
         Raises:
             TypeError: `table` is none of these.
@@ -182,7 +183,7 @@ class SqlBroker(Broker):
         """
         require_trio("broker.create()")
         if not isinstance(table, OutboxTable | InboxTable):
-            check_table(table)
+            table, _ = table_and_group(table)
         await create_tables(self._database.dialect, table)
 
     def transaction(self, *, isolation: str | None = None) -> AbstractAsyncContextManager[SqlConnection]:
@@ -220,16 +221,37 @@ class SqlBroker(Broker):
         check_isolation(self._database.dialect, isolation)
         return own_transaction(self._database, isolation)
 
+    @overload
     def queue(
         self,
         table: Table[R],
+        *,
+        group: str | None = ...,
+        claim: ClaimStrategy | None = ...,
+        limit: int | None = ...,
+        poll_interval: Duration | None = ...,
+        custom: Mapping[str, str] = ...,
+    ) -> SqlQueue[R]: ...
+    @overload
+    def queue(
+        self,
+        table: Job[Any],
+        *,
+        claim: ClaimStrategy | None = ...,
+        limit: int | None = ...,
+        poll_interval: Duration | None = ...,
+        custom: Mapping[str, str] = ...,
+    ) -> SqlQueue[bytes]: ...
+    def queue(
+        self,
+        table: Table[Any] | Job[Any],
         *,
         group: str | None = None,
         claim: ClaimStrategy | None = None,
         limit: int | None = None,
         poll_interval: Duration | None = None,
         custom: Mapping[str, str] = MappingProxyType({}),
-    ) -> SqlQueue[R]:
+    ) -> SqlQueue[Any]:
         """Return a source that consumes a table, or one group in it. Does no I/O.
 
         `custom` replaces built-in statements with your SQL (see docs/custom-sql.md). Its keys are:
@@ -250,7 +272,8 @@ class SqlBroker(Broker):
           PostgreSQL.
 
         Args:
-            table: The table's definition.
+            table: The table's definition, or a `Job` without a source, which stands for its table and group. To get
+                the job's messages instead of their bodies, give the subscription `decode=job.decode`.
             group: The group to consume. Required if the table has a group column, and not allowed otherwise.
             claim: The claim strategy: `Lease`, `AdvisoryLock` or, except on SQLite, `RowLock`. Defaults to
                 `Lease(30.0)` if the table has a `locked_until` column, and to `RowLock()` otherwise.
@@ -263,32 +286,35 @@ class SqlBroker(Broker):
             A source to pass to `Subscription` or `BatchSubscription`.
 
         Raises:
-            TypeError: `table` is not a `Table`.
+            TypeError: `table` is neither a `Table` nor a job that has one.
             ValueError: An argument is out of range, or the group, claim strategy or a custom statement does not fit the
                 table or the database.
         """
+        if isinstance(table, Job) and table.source is not None:  # a second source could claim its rows in another way
+            raise ValueError(f"job {table.name!r} already has a source; use job.source")
+        table, group = table_and_group(table, group)
         interval = self.poll_interval if poll_interval is None else seconds("poll_interval", poll_interval, zero=False)
         queue = SqlQueue(self._database, table, group, claim=claim, limit=limit, poll_interval=interval, custom=custom)
         self._route(queue.name, table, group)
         return queue
 
-    def table(self, table: Table[Any]) -> None:
+    def table(self, table: Table[Any] | Job[Any]) -> None:
         """Register a table, so that `publisher` can find it by name.
 
         Args:
-            table: A table without a group column.
+            table: A table without a group column, or a `Job`. A job in a shared table is found by its group.
 
         Raises:
-            TypeError: `table` is not a `Table`.
+            TypeError: `table` is neither a `Table` nor a job that has one.
             ValueError: The table has a group column.
         """
-        check_table(table)
-        if table.group is not None:
+        table, group = table_and_group(table)
+        if table.group is not None and group is None:
             raise ValueError(
                 f"table {table.name!r} has a group column, so it cannot be registered by name; use publisher(table, "
                 "group=…)"
             )
-        self._route(table.name, table, None)
+        self._route(group or table.name, table, group)
 
     def _route(self, name: str, table: Table[Any], group: str | None) -> None:
         routes = self._routes.setdefault(name, [])
@@ -316,7 +342,7 @@ class SqlBroker(Broker):
         queue: SqlQueue[Any] = source
         table = queue.table
         beside = self._database.dialect.catalog.ddl.dead_letter_name(table)
-        dead_letter = ".".join(beside) if beside else table.dead_at or f"{queue.group}.dead"
+        dead_letter = ".".join(beside) if beside else table.dead_at or dead_letter_group(queue.group)
         has_headers = table.headers is not None and table.headers not in table.generated
         return JobQueue(queue, SqlPublisher(self._database, table, queue.group), dead_letter, has_headers)
 
@@ -325,11 +351,12 @@ class SqlBroker(Broker):
         known = [table for routes in self._routes.values() for table, _ in routes]
         return creations(self._database, known, queue, policy)
 
-    def publisher(self, to: str | Table[Any], *, group: str | None = None) -> SqlPublisher:
+    def publisher(self, to: str | Table[Any] | Job[Any], *, group: str | None = None) -> SqlPublisher:
         """Return a publisher that inserts rows into a table. Does no I/O.
 
         Args:
-            to: A `Table`, or the name of a table or group that was passed to this broker's `queue` or `table` method.
+            to: A `Job`, a `Table`, or the name of a table or group that was passed to this broker's `queue` or `table`
+                method. A job's publisher takes the bodies that `job.encode` returns.
             group: The group to publish to. Required if `to` is a `Table` with a group column, and not allowed
                 otherwise.
 
@@ -339,9 +366,10 @@ class SqlBroker(Broker):
         Raises:
             ValueError: The name is unknown or ambiguous, or `group` is missing or not allowed.
         """
-        if isinstance(to, Table):
-            to.check_group(group)
-            return SqlPublisher(self._database, to, group)
+        if isinstance(to, Table | Job):
+            table, group = table_and_group(to, group)
+            table.check_group(group)
+            return SqlPublisher(self._database, table, group)
         if group is not None:
             raise ValueError(
                 f"group must be None if the destination is a name, not {group!r}; pass the group's name alone, or a "
@@ -359,7 +387,7 @@ class SqlBroker(Broker):
 
     async def purge(
         self,
-        table: Table[Any] | OutboxTable | InboxTable,
+        table: Table[Any] | Job[Any] | OutboxTable | InboxTable,
         *,
         older_than: Duration,
         group: str | None = None,
@@ -373,7 +401,8 @@ class SqlBroker(Broker):
 
         Args:
             table: The table to purge. In an `OutboxTable`, each record name counts as a group, and in an
-                `InboxTable` each consumer.
+                `InboxTable` each consumer. A `Job` stands for its table and group or, with `dead_since`, for the
+                default place of its dead letters.
             older_than: The minimum age by the database's clock, as non-negative seconds or a `timedelta`. It counts
                 from `processed_at` unless `dead_since` is given.
             group: The group to purge. Defaults to all groups, but is required with `dead_since` if the table has a
@@ -387,7 +416,7 @@ class SqlBroker(Broker):
             The number of rows deleted.
 
         Raises:
-            TypeError: `table` is not a `Table`, `OutboxTable` or `InboxTable`.
+            TypeError: `table` is not a `Job`, `Table`, `OutboxTable` or `InboxTable`.
             ValueError: An argument is invalid, or there is neither a `processed_at` column nor `dead_since`.
             LinkRefused: The table or a column is missing, or a column has the wrong type.
             OperationFailed: The database rejected a deletion.
@@ -398,13 +427,15 @@ class SqlBroker(Broker):
             Batches that were already committed stay deleted.
         """
         require_trio("broker.purge()")
+        if isinstance(table, Job) and dead_since is not None:
+            table, group = self._dead_letters_of(table, group, dead_since)
         table = table.queue_table if isinstance(table, OutboxTable) else table
         catalog, age = self._database.dialect.catalog, seconds("older_than", older_than)
         purge: Purge | InboxPurge
         if isinstance(table, InboxTable):
             purge = InboxPurge(catalog, table, age, group, dead_since)
         else:
-            check_table(table)
+            table, group = table_and_group(table, group)
             purge = Purge(catalog, table, age, group, dead_since)
         if not self.is_open:
             keep_open(self)
@@ -418,11 +449,28 @@ class SqlBroker(Broker):
             if after is None:
                 return total
 
-    def wake(self, table: str, group: str | None) -> None:
+    def _dead_letters_of(self, job: Job[Any], group: str | None, dead_since: str) -> tuple[Table[Any], str | None]:
+        """Return the table and group in which a purge finds a job's dead letters, and none of its waiting messages."""
+        table, group = table_and_group(job, group)
+        if beside := self._database.dialect.catalog.ddl.dead_letter_name(table):
+            return table.renamed(".".join(beside)), None
+        if table.dead_at is None:
+            return table, dead_letter_group(group)
+        if dead_since != table.dead_at:
+            raise ValueError(
+                f"job {job.name!r} keeps its dead letters among its waiting messages, so nothing was deleted; pass "
+                f"dead_since={table.dead_at!r}"
+            )
+        return table, group
+
+    def wake(self, table: str | Job[Any], group: str | None = None) -> None:
         """Make this broker's consumers of a table poll immediately, for example after you commit an `insert`.
 
         Args:
-            table: The table's name.
+            table: The table's name, or a `Job`, which stands for its table and group.
             group: The group to wake, or None for all groups.
         """
+        if isinstance(table, Job):
+            definition, group = table_and_group(table, group)
+            table = definition.name
         self._database.wake(table, group)

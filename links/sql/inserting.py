@@ -17,11 +17,11 @@ import attrs
 from links._job import Job
 from links.errors import TransactionUsageError
 from links.sql._connection_types import Awaited, Blocking
-from links.sql._jobs import place_of
+from links.sql._jobs import table_and_group
 from links.sql.connections.runner import BlockScoped, HandlerConnection
 from links.sql.model.codec import dump_headers, load_row, name_of
 from links.sql.model.session import Parameters, ProxyConnection, Result, Session, result_of
-from links.sql.table import InboxColumns, Table, check_table, dialect_module, split_name
+from links.sql.table import InboxColumns, Table, dialect_module, split_name
 from links.sql.transaction import SqlConnection
 from links.sql.writing.explicit_ids import review_insert
 from links.sql.writing.inbox_ids import MessageId, Unstorable, as_text, text_problem
@@ -52,7 +52,6 @@ def application_row(
     action: KeyAction | None = None,
 ) -> ApplicationRow:
     """Build a row. Raises `ValueError` for invalid arguments, and `PublishNotAccepted` if a column is missing."""
-    check_table(table)
     table.check_group(group)
     if action := action or (None if unique_key is None else KeyAction.KEEP):
         check_unique_key(unique_key)
@@ -193,6 +192,8 @@ def insert_row(connection: Any, row: ApplicationRow, required: Inserter | None =
         return inserter.apply(target.connection, row._replace(table=table))
 
     advice = "record_statement(…)" if required else "insert_statement(…)"
+    if row.keyed not in (None, KeyAction.KEEP):  # no single statement replaces or cancels a message
+        advice = "SQLAlchemy"
     return _Call(row.table.name, work, advice, required.driver if required else None).on(connection)
 
 
@@ -330,6 +331,17 @@ class _InsertOptions(_JobInsertOptions, total=False):
     group: str | None
 
 
+class _StatementOptions(TypedDict, total=False):
+    key: str | None
+    delay: Duration | None
+    due: datetime | None
+    id: Any
+    once: bool
+    style: Style
+    priority: int | None
+    unique_key: str | None
+
+
 class _Destination(NamedTuple):
     """The table and group that a call writes to, and the job that has named them, if any."""
 
@@ -352,13 +364,10 @@ class _Destination(NamedTuple):
 
 def _destination(to: Table[Any] | Job[Any], group: str | None, **used: bool) -> _Destination:
     """Find the table of a job, and check that the job has the options that a call uses."""
+    table, group = table_and_group(to, group)
     if not isinstance(to, Job):
-        check_table(to)
-        to.check_group(group)
-        return _Destination(to, group)
-    if group is not None:
-        raise ValueError(f"job {to.name!r} decides its own group, so nothing was written; remove group={group!r}")
-    found = _Destination(*place_of(to), to)
+        table.check_group(group)
+        return _Destination(table, group)
     if to.source is None and "table" not in to.options:  # otherwise, it is the table that lacks a column
         for option, is_used in used.items():
             if is_used and option not in to.options:
@@ -366,7 +375,7 @@ def _destination(to: Table[Any] | Job[Any], group: str | None, **used: bool) -> 
                     f"job {to.name!r} has no {option}, so nothing was written; declare it with Job(…, {option}=True), "
                     "and add that column to its tables if they exist"
                 )
-    return found
+    return _Destination(table, group, to)
 
 
 def _named(result: Any, function: str) -> Any:
@@ -788,10 +797,28 @@ def cancel(connection: Any, table: Table[Any] | Job[Any], unique_key: str, *, gr
     return _named(insert_row(connection, row), "cancel")
 
 
+@overload
+def insert_statement(
+    dialect: str,
+    table: Job[T],
+    body: T,
+    headers: Mapping[str, bytes] = ...,
+    **options: Unpack[_StatementOptions],
+) -> tuple[str, dict[str, Any]]: ...
+@overload
 def insert_statement(
     dialect: str,
     table: Table[Any],
     body: Message,
+    headers: Mapping[str, bytes] = ...,
+    *,
+    group: str | None = ...,
+    **options: Unpack[_StatementOptions],
+) -> tuple[str, dict[str, Any]]: ...
+def insert_statement(
+    dialect: str,
+    table: Table[Any] | Job[Any],
+    body: Any,
     headers: Mapping[str, bytes] = NO_HEADERS,
     *,
     key: str | None = None,
@@ -813,12 +840,14 @@ def insert_statement(
 
     The driver's row count is 0 if a trigger suppressed the insert or `once` or `unique_key` skipped it. On MySQL
     and MariaDB, a duplicate raises the driver's error 1062 instead, and you must make sure that `sql_mode` is strict.
+    The statement sends no notification, so consumers find the row at their next poll.
 
     Args:
         dialect: `"postgresql"`, `"mysql"`, `"mariadb"` or `"sqlite"`.
-        table: The table's definition.
-        body: The payload or, in row mode, a mapping from column names to values. The statement does not know the
-            column's type, so give `bytes` for a binary column and `str` for a text or JSON column.
+        table: A `Job`, or the table's definition.
+        body: As for `insert`, but the statement does not know the column's type. Give `bytes` for a binary column and
+            `str` for a text or JSON column. A job's message becomes `bytes`, so if the job has a `Table` of your own
+            with a text or JSON column, pass that table and `job.encode(message).decode()`.
         headers: The message's headers.
         key: The message's partition key.
         group: The group to publish to. Required if the table has a group column, and not allowed otherwise.
@@ -835,18 +864,19 @@ def insert_statement(
         The statement and a dictionary of its parameters.
 
     Raises:
-        TypeError: `table` is not a `Table`.
+        TypeError: `table` is neither a `Table` nor a job that has one, or the message does not fit the job's model.
         ValueError: The dialect or style is unknown, or other arguments are invalid or conflict.
         PublishNotAccepted: The table has no column for a given value.
     """
     inserter: Inserter = dialect_module(dialect, "inserting").INSERTER
     check_style(style)
+    to = _destination(table, group, unique_key=unique_key is not None, priority=priority is not None)
     row = application_row(
-        table,
-        body,
+        to.table,
+        to.body(body),
         headers,
         key=key,
-        group=group,
+        group=to.group,
         when=due_time(delay, due),
         row_id=id,
         once=once,

@@ -33,6 +33,7 @@ from links.sql import (
     forward,
     insert,
     insert_many,
+    insert_statement,
     replace,
 )
 from settlement import (
@@ -261,6 +262,7 @@ async def in_your_own_transaction(session: Session, awaited: AsyncSession, lite:
 async def jobs_in_a_transaction(session: Session, awaited: AsyncSession, job: Job[Order], message: Order) -> None:
     assert_type(insert(session, job, message, unique_key="a"), bool)
     assert_type(await insert(awaited, job, message, return_id=True), str | None)
+    assert_type(insert_statement("sqlite", job, message, style="named")[0], str)
     assert_type(insert_many(session, job, [message], delay=1), None)
     assert_type(await insert_many(awaited, Table.standard("jobs"), [b""]), None)
     assert_type(await replace(awaited, job, "a", message), None)

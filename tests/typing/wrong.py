@@ -28,6 +28,7 @@ from links.sql import (
     forward,
     insert,
     insert_many,
+    insert_statement,
     replace,
 )
 from settlement import Ack, Delivery, Drop, FailFast, Outcome, Policy, Retry, RetryAfter, Stored
@@ -227,6 +228,7 @@ async def jobs_in_a_transaction(session: Session, awaited: AsyncSession, job: Jo
     insert(session, Table.standard("orders"), Order(1))  # wrong
     insert_many(session, job, [Order(1), Invoice(1)])  # wrong
     insert_many(session, job, Order(1))  # wrong
+    insert_statement("sqlite", job, Invoice(1))  # wrong
     replace(session, job, "a", Invoice(1))  # wrong
     await insert(awaited, job, Invoice(1))  # wrong
     insert(awaited, job, Order(1))  # wrong

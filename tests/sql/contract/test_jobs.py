@@ -1,12 +1,12 @@
-"""A `Job` on a queue table: where it is stored, and `insert`, `replace` and `cancel` with one."""
+"""A `Job` on a queue table: where it is stored, and the calls that take one in place of its table."""
 
 import attrs
 import psycopg
 import pytest
 
-from actors import Job, Subscription, open_runtime
+from actors import App, Job, Subscription, open_runtime
 from links.memory import MemoryBroker
-from links.sql import SqlBroker, Table, cancel, insert, insert_many, replace
+from links.sql import SqlBroker, Table, cancel, insert, insert_many, insert_statement, replace
 from settlement import DeadLetter, Policy
 from tests.support.outbox_fixtures import BOTH, made
 
@@ -74,10 +74,13 @@ async def test_inserted_messages_reach_the_handler_of_the_job(tables, kind):
         replace(connection, job, "b", Email("B"))
         assert [cancel(connection, job, "c") for _ in range(2)] == [True, False]
         insert_many(connection, job, map(Email, "dé"))
+        dialect = tables.url.partition(":")[0]
+        style = "named" if tables.lite else "pyformat"
+        connection.cursor().execute(*insert_statement(dialect, job, Email("e"), unique_key="e", style=style))
     source = broker.job_queue(job.name, job.source, **job.options).source
     async with open_runtime(Subscription(source, handle, name="mail", decode=job.decode)) as runtime:
-        await runtime.wait_for("mail", acked=4, within=60)
-    assert (sorted(seen), tables.run(f"SELECT id FROM {table.name}")) == (["B", "a", "d", "é"], [])  # noqa: S608
+        await runtime.wait_for("mail", acked=5, within=60)
+    assert (sorted(seen), tables.run(f"SELECT id FROM {table.name}")) == (["B", "a", "d", "e", "é"], [])  # noqa: S608
 
 
 @pytest.mark.sqlite
@@ -93,6 +96,7 @@ ADA = Email("ada")
 @pytest.mark.parametrize("tables", BOTH[:1], indirect=True)
 async def test_a_mistake_is_refused_before_anything_is_written(tables):
     await tables.broker().create(Table.standard("mail", unique_key=True, priority=True))
+    broker = tables.broker()
     elsewhere = Job("mail", Email, broker=MemoryBroker())
     with tables.connection() as connection:
         for error, text, call in [
@@ -108,6 +112,12 @@ async def test_a_mistake_is_refused_before_anything_is_written(tables):
             (ValueError, "Job.…, unique_key=True", lambda: cancel(connection, MAIL, "a")),
             (ValueError, "Job.…, priority=True", lambda: insert(connection, KEYED, ADA, priority=0)),
             (ValueError, "Job.…, priority=True", lambda: insert_many(connection, MAIL, [ADA], priority=1)),
+            (ValueError, "Job.…, priority=True", lambda: insert_statement("sqlite", MAIL, ADA, priority=1)),
+            (TypeError, "Email", lambda: insert_statement("sqlite", MAIL, "ada")),
+            (TypeError, "pass a Job", lambda: insert(connection, "mail", ADA)),
+            (TypeError, "not str(?!.*pass a Job)", lambda: insert(connection, Job("mail", Email, table="mail"), ADA)),
+            (TypeError, "use SQLAlchemy", lambda: cancel(object(), KEYED, "a")),
+            (ValueError, "job.source", lambda: broker.queue(Job("mail", Email, source=broker.queue(MAIL)))),
         ]:
             with pytest.raises(error, match=text):
                 call()
@@ -128,3 +138,52 @@ def test_a_job_notifies_by_default_and_a_table_does_not(tables):
                 replace(connection, to, "a", body, **options)
                 insert_many(connection, to, [body, body], **options)
                 assert len(heard) == 3 * options.get("notify", default)
+
+
+@pytest.mark.parametrize("table", [None, own(group="queue")], ids=["standard", "shared"])
+async def test_a_broker_takes_a_job_for_its_table(tables, table):
+    async def handle(delivery):
+        assert delivery.message == ADA
+
+    job = Job("mail", Email, table=table)
+    broker = tables.broker()
+    await broker.create(job)
+    broker.table(job)
+    publishers = [broker.publisher("mail"), broker.publisher(job)]
+    queue = broker.queue(job, poll_interval=3600)
+    async with open_runtime(Subscription(queue, handle, decode=job.decode)) as runtime:
+        for publisher in publishers:
+            await publisher.publish(job.encode(ADA))
+        await runtime.wait_for("mail", acked=2, within=60)
+        with tables.connection() as connection:
+            insert(connection, job, ADA, notify=False)
+        broker.wake(job)
+        await runtime.wait_for("mail", acked=3, within=60)
+
+
+@pytest.mark.parametrize("roles", [{}, {"group": "queue"}, {"group": "queue", "dead_at": "died"}], ids=str)
+async def test_purging_a_job_spares_its_waiting_messages(tables, roles):
+    table = own(retry_after="due", processed_at="done", **roles)
+    job = Job("mail", str, table=table)
+    broker = tables.broker()
+    await broker.create(job)
+    kind = "datetime(6)" if tables.mysql else "timestamptz"
+    long_ago = "REAL DEFAULT 1000000000" if tables.lite else f"{kind} DEFAULT '2001-01-01'"
+    for name in ["own"] if roles else ["own", "dead_own"]:
+        tables.run(f"ALTER TABLE {name} ADD since {long_ago}")
+    app = App(broker)
+
+    @app.handle(job)
+    async def handle(delivery):
+        return DeadLetter("no") if delivery.message == "dead" else None
+
+    async with app.open() as runtime:
+        await app.publish(job, "waiting", delay=3600)
+        await app.publish_many(job, ["finished", "dead"])
+        await runtime.wait_for("mail", acked=1, dead_lettered=1, within=60)
+        if table.dead_at:
+            with pytest.raises(ValueError, match="dead_since='died'"):
+                await broker.purge(job, older_than=0, dead_since="since")
+        assert await broker.purge(job, older_than=0, dead_since=table.dead_at or "since") == 1
+        assert await broker.purge(job, older_than=0) == 1
+    assert tables.run("SELECT body FROM own") == [(b'"waiting"',)]
