@@ -19,7 +19,7 @@ from links.errors import LinkError
 def create(terminal: Terminal, application: Application, *, dry_run: bool) -> int:
     """Create missing tables, queues, topics and subscriptions.
 
-    Those that exist are neither changed nor checked.
+    Those that exist are not changed.
     """
     if isinstance(application, App):
         needed = creations_of(*everything_of(application))

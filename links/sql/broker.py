@@ -166,8 +166,8 @@ class SqlBroker(Broker):
     async def create(self, table: Table[Any] | Job[Any] | OutboxTable | InboxTable) -> None:
         """Create the missing tables of `Table.ddl`, `Outbox.ddl` or `InboxTable.ddl`, and a missing SQLite file.
 
-        Several processes can call this at once. An existing table is neither changed nor checked. The call uses a
-        connection of its own, so the broker need not be open.
+        Several processes can call this at once. An existing table is not changed. The call uses a connection of its
+        own, so the broker need not be open.
 
         Args:
             table: A `Job`, or the definition of a queue table, an outbox table or an inbox table.
@@ -176,6 +176,7 @@ class SqlBroker(Broker):
             TypeError: `table` is none of these.
             ValueError: The table is in row mode, so its definition lacks the message's columns.
             LinkRefused: The database refused the connection or a statement, for example for lack of a privilege.
+                Or the name of a standard table is taken by a table that is not a queue.
             ConnectionBroken: The database is unreachable or stayed locked. It is safe to call again.
 
         Cancellation:

@@ -15,6 +15,7 @@ from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Session, SessionError, StatementFailed
 from links.sql.model.timing import TIMING
 from links.sql.table import InboxColumns, OutboxTable, Table, split_name
+from links.sql.tables.validate import taken_name_problem
 
 _CREATE: Final = "\nCREATE TABLE IF NOT EXISTS "
 
@@ -81,6 +82,8 @@ async def _run(dialect: Dialect, steps: Mapping[str, Callable[[Session], Corouti
 async def _create_dead_letters(dialect: Dialect, name: str, table: Table[Any], session: Session) -> None:
     """Give the dead-letter table the columns that the queue really has, if another tool created that."""
     ddl, queue = dialect.catalog.ddl, await dialect.catalog.describe(session, table.name)
+    if queue is not None and (problem := taken_name_problem(table, queue)):
+        raise LinkRefused(f"{dialect.name}: cannot create table {table.name!r}: {problem}")
     if queue is None or _is_as_generated(dialect, table, queue):
         script = ddl.dead_letters(table, split_name(name))
     else:

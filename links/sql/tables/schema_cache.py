@@ -17,7 +17,7 @@ from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Session, StatementFailed
 from links.sql.table import Table
 from links.sql.tables.catalog import Catalog
-from links.sql.tables.validate import CREATE_TABLE
+from links.sql.tables.validate import CREATE_TABLE, taken_name_problem
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -79,4 +79,6 @@ async def _describe(
 ) -> TableSchema[Column]:
     if (found := await catalog.describe(session, table.name)) is None:
         raise missing(f"there is no table {table.name!r}; {CREATE_TABLE}")
+    if problem := taken_name_problem(table, found):
+        raise missing(problem)
     return found.with_times(table)

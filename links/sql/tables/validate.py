@@ -24,6 +24,7 @@ from settlement.policy import Policy
 from settlement.sql import AdvisoryLock
 
 CREATE_TABLE: Final = "create it first, for example with broker.create(table), `trio-settlement create` or ddl()"
+RENAME_JOB: Final = "give the job or its table another name"
 _MOVE: Final = "the statement that moves dead letters"
 _TIME_ROLES: Final = ("locked_until", "retry_after", "processed_at", "dead_at", "sent_at")
 _IN_PLACE: Final = (
@@ -39,6 +40,26 @@ def times_hint(column: Column) -> str:
     options = " or ".join(f"times={name!r}" for name in names if column.time_in(parse_format(name)))
     options = options.replace("'UTC'", "'UTC' (or another zone)")
     return options and f"; to use the column as it is, state what it holds in the table definition: {options}"
+
+
+def taken_name_problem(table: Table[Any], schema: TableSchema[Column]) -> str | None:
+    """Check that a standard definition has not met an unrelated table of the same name.
+
+    An application's table can happen to have a column such as `body` or `due`. So a table counts as a queue that only
+    needs a migration if it has most of the standard columns, or no other columns.
+    """
+    standard = Table.standard(table.name).roles
+    if not standard.items() <= table.roles.items():  # the application has described this table itself
+        return None
+    expected = [name for role, name in standard.items() if role != "id"]
+    missing = [name for name in expected if name not in schema]
+    other_columns = schema.columns.keys() - {schema.fold(name) for name in table.roles.values()}
+    if len(missing) < len(expected) / 2 or not other_columns:
+        return None
+    return (
+        f"the name {schema.name!r} is taken by a table that is not a queue ({schema.listing}), which was left as it "
+        f"is; {RENAME_JOB}"
+    )
 
 
 def label_problem(column: Column | None, group: object) -> str | None:
@@ -111,6 +132,7 @@ class Validator:
         """Check the columns of a queue table."""
         table, strategy = spec.table, spec.strategy
         schema = (await self.describe(table.name, table.roles.values())).with_times(table)
+        self._refuse([taken_name_problem(table, schema)])
         problems = await self._role_problems(schema, table, table.roles, "Table")
         if table.row is not None:
             problems += [
@@ -376,6 +398,7 @@ class Validator:
         """Check that rows can move to a dead-letter table. Returns its schema and the warnings."""
         source: TableSchema[Column] = statements.schema
         dead = await self.describe(name, remedy=f"create it with the columns of {source.name!r}")
+        self._refuse([taken_name_problem(statements.table, dead)])
         lease = statements.locked_until
         problems = [
             f"there is no writable column {column.name!r}, but dead letters are moved with all their columns; declare "
