@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
@@ -15,9 +16,11 @@ from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Session, SessionError, StatementFailed
 from links.sql.model.timing import TIMING
 from links.sql.table import InboxColumns, OutboxTable, Table, split_name
-from links.sql.tables.validate import taken_name_problem
+from links.sql.tables.validate import RENAME_JOB, taken_name_problem
 
 _CREATE: Final = "\nCREATE TABLE IF NOT EXISTS "
+_NAME_CLASH: Final = re.compile(r"already exists|there is already an? \w+ named")
+"""How the databases say that a name is in use. It decides only whether an error gets advice."""
 
 
 async def create_tables(
@@ -74,6 +77,11 @@ async def _run(dialect: Dialect, steps: Mapping[str, Callable[[Session], Corouti
     except (SessionError, trio.TooSlowError) as error:
         permanent = isinstance(error, StatementFailed) and Failure.TRANSIENT not in error.failure
         message = f"{dialect.name}: cannot create table {name!r}: {str(error) or 'timed out'}"
+        if permanent and _NAME_CLASH.search(str(error)):
+            message += (
+                "; its name, or that of one of its indexes, is taken by something else in the database (a queue's "
+                f"indexes have names such as <table>_due); {RENAME_JOB}"
+            )
         raise (LinkRefused if permanent else ConnectionBroken)(message) from error.__cause__
     finally:
         await runner.aclose()

@@ -87,3 +87,25 @@ async def test_an_incomplete_queue_is_told_to_add_its_columns(tables, columns):
     tables.run(f"CREATE TABLE orders (id integer PRIMARY KEY, {columns})")
     with pytest.raises(LinkRefused, match="add the column"):
         await start(app_of(tables, ORDERS))
+
+
+@pytest.mark.parametrize("names", [("invoices", "invoices_due"), ("invoices_due", "invoices")], ids="+".join)
+async def test_a_job_that_is_named_like_the_index_of_another(tables, names, caplog):
+    app = app_of(tables, *(Job(name, int) for name in names))
+    first = names[0]
+    if tables.mysql:  # the name of an index belongs to its table
+        await start(app, create=True)
+    elif tables.lite or first == "invoices":
+        with pytest.raises(LinkRefused, match=r"invoices_due.*indexes.*another name"):
+            await start(app, create=True)
+        assert table_names(tables) == [f"dead_{first}", first]
+    else:  # PostgreSQL skips the index, so start-up advises one with a free name
+        await start(app, create=True)
+        assert "invoices_due2" in caplog.text
+
+
+async def test_the_name_of_a_view_is_refused(tables):
+    tables.run("CREATE VIEW orders AS SELECT 1 AS id")
+    with pytest.raises(LinkRefused, match="another name"):
+        await start(app_of(tables, ORDERS), create=True)
+    assert table_names(tables) == []
