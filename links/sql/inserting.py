@@ -497,9 +497,6 @@ def insert(
 
     With SQLAlchemy, the table is found through the session's `binds` and the connection's `schema_translate_map`.
 
-    On PostgreSQL, qualify the table name with its schema if a built-in type has the same name, such as `date` or
-    `path`.
-
     On MySQL and MariaDB, `sql_mode` must be strict, so that values are not silently truncated, and an id of 0 needs
     `NO_AUTO_VALUE_ON_ZERO`. DATETIME values are written in UTC regardless of the session's time zone. A TIMESTAMP in
     the hour that repeats when daylight saving time ends may become due up to an hour late, but never early.

@@ -114,6 +114,23 @@ def _time(table: Table[Any], column: str, when: When, bind: Binding) -> str:
     return f"(SELECT {moment} {_attribute(table, column, bind)})"
 
 
+def _typed_null(table: Table[Any], column: str, bind: Binding) -> str:
+    """Return an expression for a NULL of a column's type.
+
+    A cast to the table's row type would find the built-in type if the table has a name such as `xml`. The planner
+    discards this subquery, so it needs no SELECT privilege.
+    """
+    return f"CASE WHEN false THEN (SELECT {bind.name(column)} FROM {bind.name(*split_name(table.name))}) END"
+
+
+def _text_guard(table: Table[Any], column: str, bind: Binding) -> str:
+    """Return a WITH clause that is valid for a text or JSON column, but not for a bytea.
+
+    Its name has a dot, so it cannot hide a queue table.
+    """
+    return f'WITH "is.text" AS (SELECT CAST({_typed_null(table, column, bind)} AS json)) '
+
+
 class PostgresInserter(Inserter):
     """PostgreSQL's inserts."""
 
@@ -139,16 +156,15 @@ class PostgresInserter(Inserter):
         """Make a value of the wrong type a parse error. With `notify`, the statement announces the row that it writes.
 
         PostgreSQL would store bytes in a text column as hex digits, and interpret the backslashes of text for a bytea.
-        The column's type is taken from the table's row type, which needs no privilege.
         """
         table, bind = row.table, Binding(style, DDL.quote)
         name, columns, guard = bind.name(*split_name(table.name)), dict[str, str](), ""
         for column, value in row.columns.items():
-            placeholder, typed = bind.value(value), f"(CAST(NULL AS {name})).{bind.name(column)}"
+            placeholder = bind.value(value)
             if isinstance(value, bytes | bytearray | memoryview):
-                placeholder = f"COALESCE({placeholder}, {typed})"
-            elif column == table.payload:  # text and JSON allow this cast, and bytea does not
-                guard = f"WITH a_text AS (SELECT CAST({typed} AS json)) "
+                placeholder = f"COALESCE({placeholder}, {_typed_null(table, column, bind)})"
+            elif column == table.payload:
+                guard = _text_guard(table, column, bind)
             columns[bind.name(column)] = placeholder
         columns |= {bind.name(column): _time(table, column, when, bind) for column, when in row.times.items()}
         source = f"({', '.join(columns)}) OVERRIDING SYSTEM VALUE VALUES ({', '.join(columns.values())})"
@@ -178,14 +194,14 @@ class PostgresInserter(Inserter):
         """Values get the types of their columns as in `statement`. In a subquery, they would otherwise become text."""
         table, bind = rows[0].table, Binding("pyformat", DDL.quote)
         name, guard = bind.name(*split_name(table.name)), ""
-        typed = {column: f"(CAST(NULL AS {name})).{bind.name(column)}" for column in rows[0].columns}
+        typed = {column: _typed_null(table, column, bind) for column in rows[0].columns}
 
         def value(column: str, given: Any) -> str:
             untyped = isinstance(given, bytes | bytearray | memoryview | str | list | None)
             return f"COALESCE({bind.value(given)}, {typed[column]})" if untyped else bind.value(given)
 
         if table.payload and any(isinstance(row.columns[table.payload], str) for row in rows):
-            guard = f"WITH a_text AS (SELECT CAST({typed[table.payload]} AS json)) "
+            guard = _text_guard(table, table.payload, bind)
         columns = ", ".join(map(bind.name, (*rows[0].columns, *rows[0].times)))
         sql = f"{guard}INSERT INTO {name} ({columns}) OVERRIDING SYSTEM VALUE {self.selecting(rows, bind, value)}"
         return (await self.execute(connection, sql, bind.values)).rowcount

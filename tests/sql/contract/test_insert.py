@@ -25,7 +25,7 @@ from psycopg.types.json import Jsonb
 
 from actors import Subscription, open_runtime, to_json
 from links.errors import PublishNotAccepted
-from links.sql import RowLock, Table, insert, insert_statement, transaction
+from links.sql import RowLock, Table, insert, insert_many, insert_statement, transaction
 from settlement import Ack, Delivery, Outcome
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sql_databases import application_connection, backends, dialect_of, url_of
@@ -113,7 +113,7 @@ def test_unsupported_dialects_styles_and_connections_are_rejected() -> None:
 
 
 def test_only_columns_with_a_given_value_are_written() -> None:
-    guard = 'WITH a_text AS (SELECT CAST((CAST(NULL AS "orders"))."body" AS json)) '
+    guard = 'WITH "is.text" AS (SELECT CAST(CASE WHEN false THEN (SELECT "body" FROM "orders") END AS json)) '
     assert insert_statement("postgresql", ORDERS, "x") == (
         f'{guard}INSERT INTO "orders" ("body") OVERRIDING SYSTEM VALUE VALUES (:v0)',
         {"v0": "x"},
@@ -459,26 +459,24 @@ class TestApplicationTransactions:
         assert {name: one[name] for name in row} == {**row, "what": {"a": 1}}
         assert (two["id"], two["raw"]) == (9, None)
 
-    def test_a_table_named_like_a_type_must_be_schema_qualified(self, database: str) -> None:
-        tables = PostgresTables(database)
-        tables.run("CREATE TABLE path (id serial PRIMARY KEY, body bytea)")
-        with psycopg.connect(database, autocommit=True) as connection:
-            with pytest.raises(psycopg.errors.WrongObjectType, match="type path"):
-                insert(connection, Table("path", id="id", payload="body"), b"x")
-            assert insert(connection, Table("public.path", id="id", payload="body"), b"y")
-        assert [row["body"] for row in tables.rows("path")] == [b"y"]
-
     async def test_the_insert_privilege_is_sufficient(self, database: str) -> None:
         """The statement's check of the payload type needs no SELECT privilege."""
         tables = PostgresTables(database).create()
         tables.run("CREATE ROLE producer_of_tests LOGIN")
         try:
-            tables.run("GRANT INSERT ON jobs TO producer_of_tests")
+            tables.run("ALTER TABLE jobs ADD note text; GRANT INSERT ON jobs TO producer_of_tests")
             with psycopg.connect(database, user="producer_of_tests") as connection:
-                assert insert(connection, tables.table(), b"x", {"a": b"b"}, key="k", delay=1.0)
+                connection.prepare_threshold = 0
+                for mode in ("force_custom_plan", "force_generic_plan"):
+                    connection.execute("SELECT set_config('plan_cache_mode', %s, false)", [mode])
+                    assert insert(connection, tables.table(), b"x", {"a": b"b"}, key="k", delay=1.0)
+                    insert_many(connection, tables.table(), [b"y", b"z"], key="k", delay=1.0)
+                    insert_many(
+                        connection, Table("jobs", id="id", payload="note", defaults={"payload": b""}), ["y", "z"]
+                    )
         finally:
             tables.run("DROP OWNED BY producer_of_tests; DROP ROLE producer_of_tests")
-        assert len(tables.rows()) == 1
+        assert len(tables.rows()) == 10
 
     async def test_an_insert_in_a_handler_transaction_commits_with_the_ack(self, database: str) -> None:
         tables = PostgresTables(database, leased=False).create()

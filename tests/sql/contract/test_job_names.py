@@ -6,6 +6,7 @@ import sqlalchemy
 from actors import App, Job
 from actors.admin import check
 from links.errors import LinkRefused, PublishNotAccepted
+from links.sql import cancel, insert, insert_many, insert_statement, replace
 from tests.support.outbox_fixtures import BOTH, made
 from tests.support.programs import python
 
@@ -109,3 +110,22 @@ async def test_the_name_of_a_view_is_refused(tables):
     with pytest.raises(LinkRefused, match="another name"):
         await start(app_of(tables, ORDERS), create=True)
     assert table_names(tables) == []
+
+
+@pytest.mark.parametrize("name", ["xml", "json", "date"])
+async def test_a_job_can_be_named_like_a_type(tables, name):
+    job = Job(name, int, unique_key=True)
+    dialect = tables.url.partition(":")[0]
+    style = "named" if tables.lite else "pyformat"
+    app = app_of(tables, job)
+    await app.broker.create(job)
+    with tables.connection() as connection:
+        insert(connection, job, 0, unique_key="cancelled", delay=60)
+        assert cancel(connection, job, "cancelled")
+        insert(connection, job, 0, unique_key="replaced")
+        replace(connection, job, "replaced", 1)
+        insert_many(connection, job, [2, 3])
+        connection.cursor().execute(*insert_statement(dialect, job, 4, style=style))
+    async with app.open() as runtime:
+        await app.publish(job, 5)
+        await runtime.wait_for(name, acked=5, within=60)
