@@ -46,6 +46,7 @@ _ARRAYS: Final[Mapping[type, str]] = {
     type(None): "s::text[]",
 }
 """The placeholder's format and cast for an array of each type. For integers, psycopg chooses by their size."""
+_BINARY: Final = (bytes, bytearray, memoryview)
 _REQUIRED: Final = "attnotnull AND NOT atthasdef AND typdefault IS NULL"
 _TEXTUAL: Final = "typcategory = 'S' OR COALESCE(NULLIF(typbasetype, 0), t.oid) IN ('json'::regtype, 'jsonb'::regtype)"
 _DEFAULT: Final = (
@@ -131,6 +132,46 @@ def _text_guard(table: Table[Any], column: str, bind: Binding) -> str:
     return f'WITH "is.text" AS (SELECT CAST({_typed_null(table, column, bind)} AS json)) '
 
 
+def _bound(table: Table[Any], column: str, value: Any, bind: Binding) -> str:
+    """Bind a value that is assigned directly to a column. Bytes are a parse error unless the column is binary."""
+    if isinstance(value, _BINARY):
+        return f"COALESCE({bind.value(value)}, {_typed_null(table, column, bind)})"
+    return bind.value(value)
+
+
+def _varying_columns(rows: Sequence[ApplicationRow]) -> dict[str, list[Any]]:
+    """Return the values of each column in which rows differ, and always of the first, which gives their number."""
+    varying: dict[str, list[Any]] = {}
+    for column, first in rows[0].columns.items():
+        values = [row.columns[column] for row in rows]
+        if not varying or any(value is not first for value in values):
+            varying[column] = values
+    return varying
+
+
+def _sends_types(connection: Any) -> bool:
+    """Return whether the driver tells the server the types of numbers and times. asyncpg and pg8000 do not."""
+    if not isinstance(connection, ProxyConnection):
+        return True
+    dialect = getattr(connection.connection, "dialect", None)  # only SQLAlchemy has other drivers than psycopg
+    return "psycopg" in getattr(dialect, "driver", "psycopg")
+
+
+def _values_list(table: Table[Any], columns: Mapping[str, list[Any]], bind: Binding, *, typed_by_driver: bool) -> str:
+    """Return a VALUES list for a subquery, in which values without a type would become text.
+
+    The first row gives such values the type of their column. A value that has a type keeps it, so that the server can
+    convert it as in a single insert.
+    """
+    expressions: list[list[str]] = []
+    for column, values in columns.items():
+        placeholders = [bind.value(value) for value in values]
+        if not typed_by_driver or any(value is None or isinstance(value, (*_BINARY, str, list)) for value in values):
+            placeholders[0] = f"COALESCE({placeholders[0]}, {_typed_null(table, column, bind)})"
+        expressions.append(placeholders)
+    return "VALUES " + ", ".join(f"({', '.join(row)})" for row in zip(*expressions, strict=True))
+
+
 class PostgresInserter(Inserter):
     """PostgreSQL's inserts."""
 
@@ -160,12 +201,9 @@ class PostgresInserter(Inserter):
         table, bind = row.table, Binding(style, DDL.quote)
         name, columns, guard = bind.name(*split_name(table.name)), dict[str, str](), ""
         for column, value in row.columns.items():
-            placeholder = bind.value(value)
-            if isinstance(value, bytes | bytearray | memoryview):
-                placeholder = f"COALESCE({placeholder}, {_typed_null(table, column, bind)})"
-            elif column == table.payload:
+            columns[bind.name(column)] = _bound(table, column, value, bind)
+            if column == table.payload and not isinstance(value, _BINARY):
                 guard = _text_guard(table, column, bind)
-            columns[bind.name(column)] = placeholder
         columns |= {bind.name(column): _time(table, column, when, bind) for column, when in row.times.items()}
         source = f"({', '.join(columns)}) OVERRIDING SYSTEM VALUE VALUES ({', '.join(columns.values())})"
         conflict = f" ON CONFLICT ({bind.name(table.id)}) DO NOTHING" if row.once else self.on_conflict(row, style)
@@ -191,19 +229,26 @@ class PostgresInserter(Inserter):
         return f"SELECT {condition} {_attribute(table, column, bind)}"
 
     async def insert_all(self, connection: Any, rows: Sequence[ApplicationRow]) -> int:
-        """Values get the types of their columns as in `statement`. In a subquery, they would otherwise become text."""
-        table, bind = rows[0].table, Binding("pyformat", DDL.quote)
-        name, guard = bind.name(*split_name(table.name)), ""
-        typed = {column: _typed_null(table, column, bind) for column in rows[0].columns}
-
-        def value(column: str, given: Any) -> str:
-            untyped = isinstance(given, bytes | bytearray | memoryview | str | list | None)
-            return f"COALESCE({bind.value(given)}, {typed[column]})" if untyped else bind.value(given)
-
+        """Send a value that all rows share only once. Like those of `statement`, it gets the type of its column."""
+        first = rows[0]
+        table = first.table
+        bind = Binding("pyformat", DDL.quote)
+        varying = _varying_columns(rows)
+        source = _values_list(table, varying, bind, typed_by_driver=_sends_types(connection))
+        expressions = {column: f"given.{bind.name(column)}" for column in varying}
+        for column, value in first.columns.items():
+            if column not in varying:
+                expressions[column] = _bound(table, column, value, bind)
+        for column, when in first.times.items():
+            expressions[column] = _time(table, column, when, bind)
+        guard = ""
         if table.payload and any(isinstance(row.columns[table.payload], str) for row in rows):
             guard = _text_guard(table, table.payload, bind)
-        columns = ", ".join(map(bind.name, (*rows[0].columns, *rows[0].times)))
-        sql = f"{guard}INSERT INTO {name} ({columns}) OVERRIDING SYSTEM VALUE {self.selecting(rows, bind, value)}"
+        sql = (
+            f"{guard}INSERT INTO {bind.name(*split_name(table.name))} ({', '.join(map(bind.name, expressions))}) "
+            f"OVERRIDING SYSTEM VALUE SELECT {', '.join(expressions.values())} "
+            f"FROM ({source}) AS given ({', '.join(map(bind.name, varying))})"
+        )
         return (await self.execute(connection, sql, bind.values)).rowcount
 
     def is_async(self, connection: Any) -> bool:

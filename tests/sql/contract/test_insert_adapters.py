@@ -325,3 +325,19 @@ async def test_a_forgotten_await_fails_the_handler(tables, outbox, caplog):
     assert ["never awaited" in str(error) for error in errors] == [True, False, True]
     assert "never awaited" in caplog.text
     assert tables.run("SELECT id FROM mails") == tables.rows() == []
+
+
+@pytest.mark.parametrize("tables", BOTH[1:2], indirect=True)
+def test_insert_many_with_a_driver_that_sends_no_types(tables):
+    class Untyped(psycopg.adapt.Dumper):
+        def dump(self, obj):
+            return str(obj).encode()
+
+    table = Table.standard("ranked", priority=True)
+    tables.run(table.ddl("postgresql"))
+    with engine_for(tables).begin() as connection:
+        connection.connection.driver_connection.adapters.register_dumper(int, Untyped)
+        connection.dialect.driver = "pg8000"
+        insert_many(connection, table, [b"a", b"b"], priority=5)
+        insert_many(connection, attrs.evolve(table, payload=None), [{"body": b"", "priority": each} for each in (6, 7)])
+    assert tables.run("SELECT priority FROM ranked ORDER BY id") == [(5,), (5,), (6,), (7,)]
