@@ -35,6 +35,8 @@ T = TypeVar("T")
 Message: TypeAlias = bytes | str | Mapping[str, Any]
 """The payload or, in row mode, the values of the columns."""
 _DIALECTS: Final = {"psycopg": "postgresql", "pymysql": "mysql", "sqlite3": "sqlite"}
+_MAX_CACHED_VALUES: Final = 50
+"""SQLAlchemy keeps hundreds of compiled statements of any size, and `insert_many` can make one for each length."""
 
 
 def application_row(
@@ -252,7 +254,8 @@ def _run_in_sqlalchemy(connection: Any, sql: str, values: Parameters) -> Result:
         result = connection.exec_driver_sql(sql, values)
     else:
         named = sql.replace(":", "\\:") % {name: f":{name}" for name in values}
-        result = connection.execute(import_module("sqlalchemy").text(named), values)
+        options = {"compiled_cache": None} if len(values) > _MAX_CACHED_VALUES else {}
+        result = connection.execute(import_module("sqlalchemy").text(named), values, execution_options=options)
     if result.returns_rows:
         return Result(rows := result.all(), len(rows), [*result.keys()])
     return Result((), result.rowcount, (), None if dialect == "postgresql" else result.lastrowid)

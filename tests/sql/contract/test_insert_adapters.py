@@ -341,3 +341,15 @@ def test_insert_many_with_a_driver_that_sends_no_types(tables):
         insert_many(connection, table, [b"a", b"b"], priority=5)
         insert_many(connection, attrs.evolve(table, payload=None), [{"body": b"", "priority": each} for each in (6, 7)])
     assert tables.run("SELECT priority FROM ranked ORDER BY id") == [(5,), (5,), (6,), (7,)]
+
+
+def test_long_lists_do_not_fill_the_statement_cache_of_sqlalchemy(tables):
+    cache = {}
+    sizes = set()
+    with engine_for(tables).execution_options(compiled_cache=cache).begin() as connection:
+        for length in (60, 61, 62):
+            rows = [{"body": b"", "attempt": number} for number in range(length)]
+            insert_many(connection, attrs.evolve(JOBS, payload=None), rows)
+            insert_many(connection, JOBS, [b""] * length)
+            sizes.add(len(cache))
+    assert len(sizes) == 1
