@@ -21,7 +21,7 @@ from links.sql._jobs import table_and_group
 from links.sql.connections.runner import BlockScoped, HandlerConnection
 from links.sql.model.codec import dump_headers, load_row, name_of
 from links.sql.model.session import Parameters, ProxyConnection, Result, Session, result_of
-from links.sql.table import InboxColumns, Table, dialect_module, split_name
+from links.sql.table import InboxColumns, Table, dialect_module, only_payloads_differ, split_name
 from links.sql.transaction import SqlConnection
 from links.sql.writing.explicit_ids import review_insert
 from links.sql.writing.inbox_ids import MessageId, Unstorable, as_text, text_problem
@@ -637,18 +637,25 @@ def insert_many(
     if isinstance(messages, bytes | bytearray | str | Mapping) or not isinstance(messages, Iterable):
         raise TypeError("messages must be a list or another iterable, so nothing was written; use insert(…) for one")
     rows: list[ApplicationRow] = []
+    alike = only_payloads_differ(to.table)
     for number, each in enumerate(messages, 1):
         try:
             body = to.body(each)
-            rows.append(application_row(to.table, body, headers, key=key, group=to.group, when=when, priority=priority))
+            if rows and alike:  # the first row has checked and encoded the other columns
+                row = rows[0]._replace(columns={**rows[0].columns, **_message(to.table, body)})
+            else:
+                row = application_row(to.table, body, headers, key=key, group=to.group, when=when, priority=priority)
+            rows.append(row)
         except (TypeError, ValueError) as error:
             error.add_note(f"This was message {number} of insert_many(…), which has written nothing.")
             raise
 
     def work(target: _Target) -> Any:
         inserter: Inserter = dialect_module(target.dialect, "inserting").INSERTER
-        found = to.table.renamed(target.table)
-        moved = [row._replace(table=found) for row in rows]
+        moved = rows
+        if target.table != to.table.name:
+            found = to.table.renamed(target.table)
+            moved = [row._replace(table=found) for row in rows]
         return inserter.apply_many(target.connection, moved, notify=to.notifies(notify))
 
     return _named(_Call(to.table.name, work, "insert_statement(…)").on(connection), "insert_many")

@@ -489,6 +489,11 @@ def defaults_of(table: Table[Any]) -> Mapping[str, Any]:
     return {**added, **table.defaults}
 
 
+def only_payloads_differ(table: Table[Any]) -> bool:
+    """Return whether rows that are inserted with the same options agree in all columns but the payload."""
+    return table.payload is not None and not any(map(callable, defaults_of(table).values()))
+
+
 def check_table(table: object) -> None:
     """Raise `TypeError` unless `table` is a `Table`. The value is not shown, because it could be a database URL."""
     if not isinstance(table, Table):

@@ -20,7 +20,7 @@ from links.sql.postgres.notifier import channel_of, notification, payload
 from links.sql.postgres.session import PostgresSession
 from links.sql.postgres.shared_writes import PostgresSharedWrites
 from links.sql.postgres.statements import TRANSACTION_START, PostgresColumn, PostgresSchema, PostgresTime
-from links.sql.table import InboxColumns, Table, split_name, time_format
+from links.sql.table import InboxColumns, Table, only_payloads_differ, split_name, time_format
 from links.sql.writing.inserter import (
     ApplicationRow,
     Binding,
@@ -55,6 +55,8 @@ _DEFAULT: Final = (
 _REQUIRED_IN_ORDER: Final = f"{_REQUIRED} OR {_DEFAULT} IN {TRANSACTION_START}"
 """In a FIFO table, a row must not get the time at which its transaction began."""
 _HAS_RULES: Final = "(SELECT relhasrules FROM pg_catalog.pg_class WHERE oid = attrelid)"
+_MAX_MEAN_ELEMENT: Final = 500
+"""The mean size in bytes up to which an array pays. psycopg escapes it as text, but sends a single value as it is."""
 _MAX_KEPT: Final = 65_536
 """The size of the values that an idle session may keep in memory."""
 
@@ -157,6 +159,21 @@ def _sends_types(connection: Any) -> bool:
     return "psycopg" in getattr(dialect, "driver", "psycopg")
 
 
+def _suits_an_array(values: Sequence[Any]) -> bool:
+    """Return whether the values of a column are bytes, and small on average."""
+    if not all(isinstance(value, bytes) for value in values):
+        return False
+    return sum(map(len, values)) <= _MAX_MEAN_ELEMENT * len(values)
+
+
+def _byte_arrays(table: Table[Any], columns: Mapping[str, list[Any]], bind: Binding) -> str:
+    """Return a query for rows of bytes. One array costs the driver much less than a parameter for each row."""
+    arrays = [f"CAST({bind.value(values)} AS bytea[])" for values in columns.values()]
+    checked = [f"COALESCE(sent.{bind.name(column)}, {_typed_null(table, column, bind)})" for column in columns]
+    names = ", ".join(map(bind.name, columns))
+    return f"SELECT {', '.join(checked)} FROM unnest({', '.join(arrays)}) AS sent ({names})"
+
+
 def _values_list(table: Table[Any], columns: Mapping[str, list[Any]], bind: Binding, *, typed_by_driver: bool) -> str:
     """Return a VALUES list for a subquery, in which values without a type would become text.
 
@@ -225,6 +242,15 @@ class PostgresInserter(Inserter):
             as_json = []
         return row.completed(required, as_json)
 
+    async def completed(self, connection: Any, rows: Sequence[ApplicationRow]) -> list[ApplicationRow]:
+        """Adapt only the first row if the others differ from it in nothing but a binary payload."""
+        table = rows[0].table
+        column = table.payload
+        if column is None or not only_payloads_differ(table) or await self.holds(connection, table, column, _TEXTUAL):
+            return await super().completed(connection, rows)
+        first = await self._completed(connection, rows[0])
+        return [first._replace(columns={**first.columns, column: row.columns[column]}) for row in rows]
+
     def column_query(self, table: Table[Any], column: str, condition: str, bind: Binding) -> str:
         return f"SELECT {condition} {_attribute(table, column, bind)}"
 
@@ -234,7 +260,10 @@ class PostgresInserter(Inserter):
         table = first.table
         bind = Binding("pyformat", DDL.quote)
         varying = _varying_columns(rows)
-        source = _values_list(table, varying, bind, typed_by_driver=_sends_types(connection))
+        if all(map(_suits_an_array, varying.values())):
+            source = _byte_arrays(table, varying, bind)
+        else:
+            source = _values_list(table, varying, bind, typed_by_driver=_sends_types(connection))
         expressions = {column: f"given.{bind.name(column)}" for column in varying}
         for column, value in first.columns.items():
             if column not in varying:

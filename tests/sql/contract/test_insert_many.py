@@ -34,6 +34,7 @@ def test_it_writes_the_rows_that_single_inserts_write(tables):
         (attrs.evolve(JOBS, payload="note", defaults={"body": b""}), ["é\\".encode(), "text"], {}),
         (attrs.evolve(JOBS, payload="doc", defaults={"body": b""}), [b"[1]", '{"a": 2}'], {}),
         (ROWS, rows, {}),
+        (JOBS, [b"\xff" * 5000, b"small"], {"priority": 1}),
         (JOBS, [], {}),
     ]
     with tables.connection() as connection:
@@ -43,7 +44,7 @@ def test_it_writes_the_rows_that_single_inserts_write(tables):
             for body in bodies:
                 insert(connection, table, body, due=DUE, **options)
     written = [row[1:] for row in tables.run("SELECT * FROM jobs ORDER BY id")]
-    assert (len(written), written[:12]) == (24, written[12:])
+    assert (len(written), written[:14]) == (28, written[14:])
 
 
 def test_each_row_gets_its_own_id_and_defaults(tables):
@@ -87,8 +88,9 @@ def test_mysql_is_sent_no_more_than_its_largest_packet(tables):
 def test_postgresql_does_not_convert_a_body_of_the_wrong_type(tables):
     tables.run("ALTER TABLE jobs ADD note text")
     for table, body in ((JOBS, "\\x00"), (attrs.evolve(JOBS, payload="note", defaults={"body": b""}), b"\xff")):
-        with pytest.raises(psycopg.ProgrammingError), tables.connection() as connection:
-            insert_many(connection, table, [b"fine", body])
+        for bodies in ([b"fine", body], [body, body], [body * 5000, body]):
+            with pytest.raises(psycopg.ProgrammingError), tables.connection() as connection:
+                insert_many(connection, table, bodies)
 
 
 @pytest.mark.parametrize("tables", BOTH[:1], indirect=True)
