@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
@@ -15,8 +16,11 @@ from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Session, SessionError, StatementFailed
 from links.sql.model.timing import TIMING
 from links.sql.table import InboxColumns, OutboxTable, Table, split_name
+from links.sql.tables.validate import RENAME_JOB, taken_name_problem
 
 _CREATE: Final = "\nCREATE TABLE IF NOT EXISTS "
+_NAME_CLASH: Final = re.compile(r"already exists|there is already an? \w+ named")
+"""How the databases say that a name is in use. It decides only whether an error gets advice."""
 
 
 async def create_tables(
@@ -25,7 +29,7 @@ async def create_tables(
     """See `SqlBroker.create`. Without `unique`, a queue table accepts repeated unique keys."""
     ddl, name = dialect.catalog.ddl, table.table if isinstance(table, OutboxTable) else table.name
     if isinstance(table, OutboxTable):
-        script = ddl.outbox(split_name(name), table.roles)
+        script = ddl.outbox(table)
     elif isinstance(table, InboxColumns):
         script = ddl.inbox(table)
     elif table.payload is None:
@@ -73,6 +77,11 @@ async def _run(dialect: Dialect, steps: Mapping[str, Callable[[Session], Corouti
     except (SessionError, trio.TooSlowError) as error:
         permanent = isinstance(error, StatementFailed) and Failure.TRANSIENT not in error.failure
         message = f"{dialect.name}: cannot create table {name!r}: {str(error) or 'timed out'}"
+        if permanent and _NAME_CLASH.search(str(error)):
+            message += (
+                "; its name, or that of one of its indexes, is taken by something else in the database (a queue's "
+                f"indexes have names such as <table>_due); {RENAME_JOB}"
+            )
         raise (LinkRefused if permanent else ConnectionBroken)(message) from error.__cause__
     finally:
         await runner.aclose()
@@ -81,6 +90,8 @@ async def _run(dialect: Dialect, steps: Mapping[str, Callable[[Session], Corouti
 async def _create_dead_letters(dialect: Dialect, name: str, table: Table[Any], session: Session) -> None:
     """Give the dead-letter table the columns that the queue really has, if another tool created that."""
     ddl, queue = dialect.catalog.ddl, await dialect.catalog.describe(session, table.name)
+    if queue is not None and (problem := taken_name_problem(table, queue)):
+        raise LinkRefused(f"{dialect.name}: cannot create table {table.name!r}: {problem}")
     if queue is None or _is_as_generated(dialect, table, queue):
         script = ddl.dead_letters(table, split_name(name))
     else:

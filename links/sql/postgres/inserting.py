@@ -20,7 +20,7 @@ from links.sql.postgres.notifier import channel_of, notification, payload
 from links.sql.postgres.session import PostgresSession
 from links.sql.postgres.shared_writes import PostgresSharedWrites
 from links.sql.postgres.statements import TRANSACTION_START, PostgresColumn, PostgresSchema, PostgresTime
-from links.sql.table import InboxColumns, Table, split_name, time_format
+from links.sql.table import InboxColumns, Table, only_payloads_differ, split_name, time_format
 from links.sql.writing.inserter import (
     ApplicationRow,
     Binding,
@@ -46,6 +46,7 @@ _ARRAYS: Final[Mapping[type, str]] = {
     type(None): "s::text[]",
 }
 """The placeholder's format and cast for an array of each type. For integers, psycopg chooses by their size."""
+_BINARY: Final = (bytes, bytearray, memoryview)
 _REQUIRED: Final = "attnotnull AND NOT atthasdef AND typdefault IS NULL"
 _TEXTUAL: Final = "typcategory = 'S' OR COALESCE(NULLIF(typbasetype, 0), t.oid) IN ('json'::regtype, 'jsonb'::regtype)"
 _DEFAULT: Final = (
@@ -54,6 +55,8 @@ _DEFAULT: Final = (
 _REQUIRED_IN_ORDER: Final = f"{_REQUIRED} OR {_DEFAULT} IN {TRANSACTION_START}"
 """In a FIFO table, a row must not get the time at which its transaction began."""
 _HAS_RULES: Final = "(SELECT relhasrules FROM pg_catalog.pg_class WHERE oid = attrelid)"
+_MAX_MEAN_ELEMENT: Final = 500
+"""The mean size in bytes up to which an array pays. psycopg escapes it as text, but sends a single value as it is."""
 _MAX_KEPT: Final = 65_536
 """The size of the values that an idle session may keep in memory."""
 
@@ -114,6 +117,78 @@ def _time(table: Table[Any], column: str, when: When, bind: Binding) -> str:
     return f"(SELECT {moment} {_attribute(table, column, bind)})"
 
 
+def _typed_null(table: Table[Any], column: str, bind: Binding) -> str:
+    """Return an expression for a NULL of a column's type.
+
+    A cast to the table's row type would find the built-in type if the table has a name such as `xml`. The planner
+    discards this subquery, so it needs no SELECT privilege.
+    """
+    return f"CASE WHEN false THEN (SELECT {bind.name(column)} FROM {bind.name(*split_name(table.name))}) END"
+
+
+def _text_guard(table: Table[Any], column: str, bind: Binding) -> str:
+    """Return a WITH clause that is valid for a text or JSON column, but not for a bytea.
+
+    Its name has a dot, so it cannot hide a queue table.
+    """
+    return f'WITH "is.text" AS (SELECT CAST({_typed_null(table, column, bind)} AS json)) '
+
+
+def _bound(table: Table[Any], column: str, value: Any, bind: Binding) -> str:
+    """Bind a value that is assigned directly to a column. Bytes are a parse error unless the column is binary."""
+    if isinstance(value, _BINARY):
+        return f"COALESCE({bind.value(value)}, {_typed_null(table, column, bind)})"
+    return bind.value(value)
+
+
+def _varying_columns(rows: Sequence[ApplicationRow]) -> dict[str, list[Any]]:
+    """Return the values of each column in which rows differ, and always of the first, which gives their number."""
+    varying: dict[str, list[Any]] = {}
+    for column, first in rows[0].columns.items():
+        values = [row.columns[column] for row in rows]
+        if not varying or any(value is not first for value in values):
+            varying[column] = values
+    return varying
+
+
+def _sends_types(connection: Any) -> bool:
+    """Return whether the driver tells the server the types of numbers and times. asyncpg and pg8000 do not."""
+    if not isinstance(connection, ProxyConnection):
+        return True
+    dialect = getattr(connection.connection, "dialect", None)  # only SQLAlchemy has other drivers than psycopg
+    return "psycopg" in getattr(dialect, "driver", "psycopg")
+
+
+def _suits_an_array(values: Sequence[Any]) -> bool:
+    """Return whether the values of a column are bytes, and small on average."""
+    if not all(isinstance(value, bytes) for value in values):
+        return False
+    return sum(map(len, values)) <= _MAX_MEAN_ELEMENT * len(values)
+
+
+def _byte_arrays(table: Table[Any], columns: Mapping[str, list[Any]], bind: Binding) -> str:
+    """Return a query for rows of bytes. One array costs the driver much less than a parameter for each row."""
+    arrays = [f"CAST({bind.value(values)} AS bytea[])" for values in columns.values()]
+    checked = [f"COALESCE(sent.{bind.name(column)}, {_typed_null(table, column, bind)})" for column in columns]
+    names = ", ".join(map(bind.name, columns))
+    return f"SELECT {', '.join(checked)} FROM unnest({', '.join(arrays)}) AS sent ({names})"
+
+
+def _values_list(table: Table[Any], columns: Mapping[str, list[Any]], bind: Binding, *, typed_by_driver: bool) -> str:
+    """Return a VALUES list for a subquery, in which values without a type would become text.
+
+    The first row gives such values the type of their column. A value that has a type keeps it, so that the server can
+    convert it as in a single insert.
+    """
+    expressions: list[list[str]] = []
+    for column, values in columns.items():
+        placeholders = [bind.value(value) for value in values]
+        if not typed_by_driver or any(value is None or isinstance(value, (*_BINARY, str, list)) for value in values):
+            placeholders[0] = f"COALESCE({placeholders[0]}, {_typed_null(table, column, bind)})"
+        expressions.append(placeholders)
+    return "VALUES " + ", ".join(f"({', '.join(row)})" for row in zip(*expressions, strict=True))
+
+
 class PostgresInserter(Inserter):
     """PostgreSQL's inserts."""
 
@@ -139,17 +214,13 @@ class PostgresInserter(Inserter):
         """Make a value of the wrong type a parse error. With `notify`, the statement announces the row that it writes.
 
         PostgreSQL would store bytes in a text column as hex digits, and interpret the backslashes of text for a bytea.
-        The column's type is taken from the table's row type, which needs no privilege.
         """
         table, bind = row.table, Binding(style, DDL.quote)
         name, columns, guard = bind.name(*split_name(table.name)), dict[str, str](), ""
         for column, value in row.columns.items():
-            placeholder, typed = bind.value(value), f"(CAST(NULL AS {name})).{bind.name(column)}"
-            if isinstance(value, bytes | bytearray | memoryview):
-                placeholder = f"COALESCE({placeholder}, {typed})"
-            elif column == table.payload:  # text and JSON allow this cast, and bytea does not
-                guard = f"WITH a_text AS (SELECT CAST({typed} AS json)) "
-            columns[bind.name(column)] = placeholder
+            columns[bind.name(column)] = _bound(table, column, value, bind)
+            if column == table.payload and not isinstance(value, _BINARY):
+                guard = _text_guard(table, column, bind)
         columns |= {bind.name(column): _time(table, column, when, bind) for column, when in row.times.items()}
         source = f"({', '.join(columns)}) OVERRIDING SYSTEM VALUE VALUES ({', '.join(columns.values())})"
         conflict = f" ON CONFLICT ({bind.name(table.id)}) DO NOTHING" if row.once else self.on_conflict(row, style)
@@ -171,23 +242,42 @@ class PostgresInserter(Inserter):
             as_json = []
         return row.completed(required, as_json)
 
+    async def completed(self, connection: Any, rows: Sequence[ApplicationRow]) -> list[ApplicationRow]:
+        """Adapt only the first row if the others differ from it in nothing but a binary payload."""
+        table = rows[0].table
+        column = table.payload
+        if column is None or not only_payloads_differ(table) or await self.holds(connection, table, column, _TEXTUAL):
+            return await super().completed(connection, rows)
+        first = await self._completed(connection, rows[0])
+        return [first._replace(columns={**first.columns, column: row.columns[column]}) for row in rows]
+
     def column_query(self, table: Table[Any], column: str, condition: str, bind: Binding) -> str:
         return f"SELECT {condition} {_attribute(table, column, bind)}"
 
     async def insert_all(self, connection: Any, rows: Sequence[ApplicationRow]) -> int:
-        """Values get the types of their columns as in `statement`. In a subquery, they would otherwise become text."""
-        table, bind = rows[0].table, Binding("pyformat", DDL.quote)
-        name, guard = bind.name(*split_name(table.name)), ""
-        typed = {column: f"(CAST(NULL AS {name})).{bind.name(column)}" for column in rows[0].columns}
-
-        def value(column: str, given: Any) -> str:
-            untyped = isinstance(given, bytes | bytearray | memoryview | str | list | None)
-            return f"COALESCE({bind.value(given)}, {typed[column]})" if untyped else bind.value(given)
-
+        """Send a value that all rows share only once. Like those of `statement`, it gets the type of its column."""
+        first = rows[0]
+        table = first.table
+        bind = Binding("pyformat", DDL.quote)
+        varying = _varying_columns(rows)
+        if all(map(_suits_an_array, varying.values())):
+            source = _byte_arrays(table, varying, bind)
+        else:
+            source = _values_list(table, varying, bind, typed_by_driver=_sends_types(connection))
+        expressions = {column: f"given.{bind.name(column)}" for column in varying}
+        for column, value in first.columns.items():
+            if column not in varying:
+                expressions[column] = _bound(table, column, value, bind)
+        for column, when in first.times.items():
+            expressions[column] = _time(table, column, when, bind)
+        guard = ""
         if table.payload and any(isinstance(row.columns[table.payload], str) for row in rows):
-            guard = f"WITH a_text AS (SELECT CAST({typed[table.payload]} AS json)) "
-        columns = ", ".join(map(bind.name, (*rows[0].columns, *rows[0].times)))
-        sql = f"{guard}INSERT INTO {name} ({columns}) OVERRIDING SYSTEM VALUE {self.selecting(rows, bind, value)}"
+            guard = _text_guard(table, table.payload, bind)
+        sql = (
+            f"{guard}INSERT INTO {bind.name(*split_name(table.name))} ({', '.join(map(bind.name, expressions))}) "
+            f"OVERRIDING SYSTEM VALUE SELECT {', '.join(expressions.values())} "
+            f"FROM ({source}) AS given ({', '.join(map(bind.name, varying))})"
+        )
         return (await self.execute(connection, sql, bind.values)).rowcount
 
     def is_async(self, connection: Any) -> bool:
