@@ -411,11 +411,12 @@ class Runtime:
         for name, running in self._subscriptions.items():
             dependents[running.source.broker].append(name)
         context, stopped = copy_context(), trio.Event()
+        trio_token = trio.lowlevel.current_trio_token()
         async with trio.open_nursery() as nursery:
 
             def connect(broker: Broker) -> None:
-                """A handler may call this, even from a task that outlives the runtime."""
-                if not stopped.is_set() and broker not in self._connections:
+                """A handler may call this, even from a task that outlives the runtime, or from another `trio.run`."""
+                if not stopped.is_set() and broker not in self._connections and _runs_in(trio_token):
                     connection = self._new_connection(broker, dependents.get(broker))
                     context.run(connection.start, nursery, startup)
                     self._connections[broker] = connection

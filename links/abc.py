@@ -1153,7 +1153,7 @@ class Broker(InheritsKeywordAliases, ABC):
                 check_not_replaced(self)
                 raise NotConnected(
                     f"{self.name} is {shared.state.value}: use it inside `async with open_runtime(...)` or `async "
-                    "with actors.connected(broker)`"
+                    "with actors.connected(broker)`, or while its App is open"
                 )
             await shared.changed()
 

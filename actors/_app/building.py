@@ -27,11 +27,11 @@ _REAL_WORLD: Final = ("rate", "breaker", "dead_letter")
 """The options that a test in memory leaves out, because they would wait in real time or reach another broker."""
 
 
-class JobSubscription(Subscription[Any], OfJob):
+class _JobSubscription(Subscription[Any], OfJob):
     """The subscription of a job whose handler takes one delivery at a time."""
 
 
-class JobBatchSubscription(BatchSubscription[Any], OfJob):
+class _JobBatchSubscription(BatchSubscription[Any], OfJob):
     """The subscription of a job whose handler takes batches."""
 
 
@@ -75,7 +75,7 @@ class DeclaredHandler:
         # An inbox that a test cannot reach fails when it is used, so that the app's other jobs can still be tested.
         resources = [each for each in resources_of(self.function) if not placement.replaces(each.broker)]
         handler = with_resources(adapted(self.function, loop, value, is_handler=True), resources)
-        kind: Any = JobBatchSubscription if "size" in options else JobSubscription
+        kind: Any = _JobBatchSubscription if "size" in options else _JobSubscription
         built: AnySubscription = kind(queue.source, handler, name=job.name, decode=job.decode, policy=policy, **options)
         return built
 

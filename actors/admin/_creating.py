@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription
-from links._runtime import Resource, resources_of
+from links._runtime import Resource, check_not_replaced, resources_of
 from links.abc import Creation, Publisher, log
 from links.errors import LinkBroken
 
@@ -36,6 +36,7 @@ async def create_all(subscriptions: Iterable[AnySubscription], schedules: Iterab
     Cancellation: some things may have been created.
     """
     for _, creation in creations_of(subscriptions, schedules):
+        check_not_replaced(creation.broker)  # A creation can use a connection of its own.
         try:
             await creation.run()
         except LinkBroken as error:  # as during an alarm, which only consuming may end

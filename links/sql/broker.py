@@ -12,7 +12,7 @@ from typing import Any, TypeVar, overload
 import trio
 
 from links._job import Job
-from links._runtime import keep_open
+from links._runtime import check_not_replaced, keep_open, on_either_loop, redirected
 from links.abc import Broker, Creation, JobQueue, Publisher, QueueAdmin, Source, require_trio
 from links.errors import LinkRefused
 from links.sql._inbox_table import InboxTable
@@ -26,7 +26,7 @@ from links.sql.connections.shared import Connections
 from links.sql.consuming.polling import AUTOMATIC
 from links.sql.database import Database
 from links.sql.publisher import SqlPublisher
-from links.sql.queue import SqlQueue
+from links.sql.queue import SqlQueue, options_of
 from links.sql.table import OutboxTable, Table
 from links.sql.transaction import SqlConnection, check_isolation, own_transaction
 from links.sql.urls import Url, dialect_for, url_text
@@ -37,6 +37,11 @@ from settlement.policy import Policy, positive
 from settlement.sql import ClaimStrategy
 
 R = TypeVar("R")
+
+
+def _reached_by(broker: SqlBroker) -> SqlBroker:
+    """Return the broker that a call reaches, which is a test's if that has replaced this one."""
+    return redirected(broker, SqlBroker)
 
 
 class SqlBroker(Broker):
@@ -163,6 +168,7 @@ class SqlBroker(Broker):
             )
         await self._database.run(as_seconds(close_timeout), task_status.started)
 
+    @on_either_loop(_reached_by)
     async def create(self, table: Table[Any] | Job[Any] | OutboxTable | InboxTable) -> None:
         """Create the missing tables of `Table.ddl`, `Outbox.ddl` or `InboxTable.ddl`, and a missing SQLite file.
 
@@ -185,7 +191,9 @@ class SqlBroker(Broker):
         require_trio("broker.create()")
         if not isinstance(table, OutboxTable | InboxTable):
             table, _ = table_and_group(table)
-        await create_tables(self._database.dialect, table)
+        broker = _reached_by(self)
+        check_not_replaced(broker)
+        await create_tables(broker.database.dialect, table)
 
     def transaction(self, *, isolation: str | None = None) -> AbstractAsyncContextManager[SqlConnection]:
         """Run an `async with` block in a transaction, which commits when the block ends. An exception rolls it back.
@@ -219,8 +227,9 @@ class SqlBroker(Broker):
         Cancellation:
             The transaction is rolled back. A commit that has begun may still take effect.
         """
-        check_isolation(self._database.dialect, isolation)
-        return own_transaction(self._database, isolation)
+        database = _reached_by(self).database
+        check_isolation(database.dialect, isolation)
+        return own_transaction(database, isolation)
 
     @overload
     def queue(
@@ -347,6 +356,18 @@ class SqlBroker(Broker):
         has_headers = table.headers is not None and table.headers not in table.generated
         return JobQueue(queue, SqlPublisher(self._database, table, queue.group), dead_letter, has_headers)
 
+    def _has_same_queues(self, other: Broker) -> bool:
+        return isinstance(other, SqlBroker) and self._database.dialect.names_same_tables(other.database.dialect)
+
+    def _adopt(self, queue: object) -> Source[Any] | Publisher | None:
+        if isinstance(queue, SqlPublisher):
+            return self.publisher(queue.table, group=queue.group)
+        if not isinstance(queue, SqlQueue):
+            return None
+        source: SqlQueue[Any] = queue
+        adopted: SqlQueue[Any] = self.queue(source.table, **options_of(source))
+        return adopted
+
     def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:
         """List the tables of a queue, publisher or inbox; see `links.abc.Broker.creations`."""
         known = [table for routes in self._routes.values() for table, _ in routes]
@@ -386,6 +407,7 @@ class SqlBroker(Broker):
             )
         return SqlPublisher(self._database, *routes[0])
 
+    @on_either_loop(_reached_by)
     async def purge(
         self,
         table: Table[Any] | Job[Any] | OutboxTable | InboxTable,
@@ -428,6 +450,8 @@ class SqlBroker(Broker):
             Batches that were already committed stay deleted.
         """
         require_trio("broker.purge()")
+        if (broker := _reached_by(self)) is not self:
+            return await broker.purge(table, older_than=older_than, group=group, dead_since=dead_since)
         if isinstance(table, Job) and dead_since is not None:
             table, group = self._dead_letters_of(table, group, dead_since)
         table = table.queue_table if isinstance(table, OutboxTable) else table

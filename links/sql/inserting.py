@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypedDict, TypeVa
 import attrs
 
 from links._job import Job
+from links._runtime import check_not_in_memory
 from links.errors import TransactionUsageError
 from links.sql._connection_types import Awaited, Blocking
 from links.sql._jobs import table_and_group
@@ -371,6 +372,7 @@ def _destination(to: Table[Any] | Job[Any], group: str | None, **used: bool) -> 
     if not isinstance(to, Job):
         table.check_group(group)
         return _Destination(table, group)
+    check_not_in_memory(to)
     if to.source is None and "table" not in to.options:  # otherwise, it is the table that lacks a column
         for option, is_used in used.items():
             if is_used and option not in to.options:

@@ -57,6 +57,13 @@ R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., Any])
 
 
+def options_of(queue: SqlQueue[Any]) -> dict[str, Any]:
+    """Internal. Return the options for `SqlBroker.queue` with which another broker consumes a table in the same way."""
+    facts = queue._facts  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    limit = queue._limit  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    return {"group": queue.group, "claim": facts.claim, "limit": limit, "custom": facts.custom}
+
+
 def _choose_strategy(dialect: Dialect, claim: sql.ClaimStrategy | None, table: Table[Any]) -> sql.ClaimStrategy:
     """Apply the default, and raise `ValueError` if the strategy does not fit the table or the database."""
     leases = table.locked_until is not None

@@ -4,6 +4,7 @@ import asyncio
 import functools
 import logging
 import sqlite3
+import sys
 import threading
 from contextlib import asynccontextmanager, closing, nullcontext
 from dataclasses import dataclass
@@ -538,3 +539,36 @@ asyncio.run(main())
 def test_an_asyncio_app_runs_on_the_loop_that_trio_asyncio_installs(tmp_path):
     done = python(tmp_path, "-c", AFTER_PUBSUB)
     assert done.stdout == "7\n", done.stderr
+
+
+def test_a_test_does_not_wait_for_a_batch_to_fill(loop):
+    app = App(unreachable(), loop=loop.name)
+    sizes = []
+    app.handle(EMAILS, size=3, wait=3600)(lambda batch: sizes.append(len(batch)))
+
+    @loop.run
+    async def _():
+        async with app.in_memory() as test:
+            await app.publish_many(EMAILS, [ADA] * 5)
+            await test.finished()
+
+    assert sizes == [3, 2]
+
+
+@pytest.mark.parametrize(("default", "given"), [(False, False), (None, "client")])
+async def test_a_parameter_keeps_any_default_but_none_beside_a_lifespan(default, given):
+    app = App(unreachable(), lifespan=lambda: nullcontext("client"))
+    clean_up = Job("clean_up", None)
+    seen = []
+    app.handle(clean_up)(lambda _delivery, second=default: seen.append(second))
+    async with app.in_memory() as test:
+        await app.publish(clean_up, None)
+        await test.finished()
+    assert seen == [given]
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="older versions evaluate annotations at once")
+def test_a_def_handler_can_name_a_type_that_only_a_type_checker_imports():
+    def send(_delivery: Unimported) -> Unimported: ...  # noqa: F821 -- the subject of this test
+
+    assert App(MemoryBroker()).handle(EMAILS)(send) is send

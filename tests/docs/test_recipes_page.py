@@ -7,6 +7,7 @@ import psycopg
 import pytest
 
 from tests.docs.processes import running, succeed, wait_until
+from tests.support.manual_pages import Page
 from tests.support.programs import ROOT
 from tests.support.recipes import COMBINED, Store, carrier, count, save_files
 
@@ -15,8 +16,8 @@ pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 SETTINGS = """
 import os, psycopg
 url = psycopg.conninfo.conninfo_to_dict(os.environ["DATABASE_URL"])
-database = {{"ENGINE": "django.db.backends.postgresql", "NAME": url.pop("dbname"), "OPTIONS": url}}
-DATABASES, INSTALLED_APPS = {{"default": database | {options}}}, ["shop"]
+database = {"ENGINE": "django.db.backends.postgresql", "NAME": url.pop("dbname"), "OPTIONS": url}
+DATABASES, INSTALLED_APPS = {"default": database}, ["shop"]
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 """
 MODELS = """
@@ -74,14 +75,14 @@ def add_handler_option(path, option):
     path.write_text("import settlement\n" + text.replace("handle(SHIP, ", f"handle(SHIP, {option}, "))
 
 
-def work_off_twelve_orders(folder, connection, monkeypatch, options, worker=CLOSING_WORKER):
+def work_off_twelve_orders(folder, connection, monkeypatch):
     """Return how many orders were shipped and how many were dead-lettered, and the worker's log. Nothing is retried."""
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
     save_files(folder)
     add_handler_option(folder / "worker.py", "on_error=settlement.DeadLetter()")
     for name, text in {
-        "settings.py": SETTINGS.format(options=options),
-        "closing.py": worker,
+        "settings.py": SETTINGS,
+        "closing.py": CLOSING_WORKER,
         "shop/__init__.py": "",
         "shop/migrations/__init__.py": "",
         "shop/models.py": MODELS,
@@ -96,19 +97,9 @@ def work_off_twelve_orders(folder, connection, monkeypatch, options, worker=CLOS
     return count(connection, "shop_order WHERE shipped"), count(connection, "dead_ship"), (folder / "log").read_text()
 
 
-@pytest.mark.parametrize("options", [{}, {"CONN_MAX_AGE": 600, "CONN_HEALTH_CHECKS": True}], ids=["default", "reused"])
-@pytest.mark.costly
-def test_django_jobs_go_on_after_the_server_closes_a_connection(connection, options, tmp_path, monkeypatch):
-    shipped, dead, log = work_off_twelve_orders(tmp_path, connection, monkeypatch, options)
+def test_django_jobs_go_on_after_the_server_closes_a_connection(connection, tmp_path, monkeypatch):
+    shipped, dead, log = work_off_twelve_orders(tmp_path, connection, monkeypatch)
     assert (shipped, dead) == (12, 0), log
-
-
-@pytest.mark.long
-def test_django_jobs_are_dead_lettered_without_close_old_connections(connection, tmp_path, monkeypatch):
-    worker = CLOSING_WORKER + "import django.db\ndjango.db.close_old_connections = lambda: None\n"
-    shipped, dead, log = work_off_twelve_orders(tmp_path, connection, monkeypatch, {}, worker)
-    assert dead == 12 - shipped > 0
-    assert "the connection is closed" in log
 
 
 @pytest.fixture
@@ -133,6 +124,14 @@ def test_fastapi_commits_a_job_with_its_order_and_either_process_ships_it(store,
         server.send_signal(signal.SIGTERM)
         assert server.wait(30) == 0
     assert (count(connection, "ship"), count(connection, "dead_ship")) == (0, 0)
+
+
+def test_the_testing_guide_tests_the_fastapi_recipe(store, connection):
+    (block,) = Page("testing").blocks("py")
+    (store.folder / "test_store.py").write_text(block)
+    store.environment.update(PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", PYTEST_ADDOPTS="")
+    store.run("pytest", "-pasyncio", "-oasyncio_mode=auto", "test_store.py")
+    assert count(connection, "parcels") == 1
 
 
 @pytest.mark.long

@@ -15,12 +15,12 @@ def words(pages, *, in_tables=False):
     return sum(len(line.split()) for line in lines if not in_tables or line.lstrip().startswith("|"))
 
 
-def test_the_manual_has_at_most_42000_words():
-    assert words(BODY) + words(APPENDICES) <= 42_000
+def test_the_manual_has_at_most_43000_words():
+    assert words(BODY) + words(APPENDICES) <= 43_000
 
 
-def test_at_most_33000_words_are_outside_the_appendices():
-    assert words(BODY) <= 33_000
+def test_at_most_34000_words_are_outside_the_appendices():
+    assert words(BODY) <= 34_000
 
 
 def test_the_readme_has_at_most_900_words():

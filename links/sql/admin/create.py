@@ -24,9 +24,13 @@ _NAME_CLASH: Final = re.compile(r"already exists|there is already an? \w+ named"
 
 
 async def create_tables(
-    dialect: Dialect, table: Table[Any] | OutboxTable | InboxColumns, *, unique: bool = True
+    dialect: Dialect,
+    table: Table[Any] | OutboxTable | InboxColumns,
+    *,
+    unique: bool = True,
+    others: Sequence[Table[Any]] = (),
 ) -> None:
-    """See `SqlBroker.create`. Without `unique`, a queue table accepts repeated unique keys."""
+    """See `SqlBroker.create`. For a queue table, `unique` and `others` are those of `Ddl.queue`."""
     ddl, name = dialect.catalog.ddl, table.table if isinstance(table, OutboxTable) else table.name
     if isinstance(table, OutboxTable):
         script = ddl.outbox(table)
@@ -35,7 +39,7 @@ async def create_tables(
     elif table.payload is None:
         raise ValueError(_row_mode(table))
     else:
-        script = ddl.queue(table, unique=unique)
+        script = ddl.queue(table, unique=unique, others=others)
     dead = ddl.dead_letter_name(table) if isinstance(table, Table) else None
     steps = {name: partial(_create, dialect, name, script[:-1] if dead else script)}
     if dead and isinstance(table, Table):

@@ -33,7 +33,7 @@ def creations(database: Database, known: Sequence[Table[Any]], queue: Any, polic
     if not isinstance(queue, SqlQueue):
         return []
     table = cast("Table[Any]", table)
-    found = [_queue(database, table)]
+    found = [_queue(database, table, known)]
     to = policy.dead_letter_name if policy and moves_dead_letters(table, policy, queue.custom_events) else None
     if to is None or comes_with(table, to):
         return found
@@ -46,9 +46,9 @@ def creations(database: Database, known: Sequence[Table[Any]], queue: Any, polic
     return [*found, Creation(database.broker, "table", to, run, script(ddl.dead_letters(table, split_name(to))))]
 
 
-def _queue(database: Database, table: Table[Any]) -> Creation:
+def _queue(database: Database, table: Table[Any], others: Sequence[Table[Any]] = ()) -> Creation:
     """Describe a queue table with its `dead_<name>`. Dead letters can repeat a unique key."""
     dialect, unique = database.dialect, database.identify(table.name, None) not in database.moved_to
-    run = partial(create_tables, unique=unique) if table.payload else require_table
-    sql = script(dialect.catalog.ddl.queue(table, unique=unique))
+    run = partial(create_tables, unique=unique, others=others) if table.payload else require_table
+    sql = script(dialect.catalog.ddl.queue(table, unique=unique, others=others))
     return Creation(database.broker, "table", table.name, partial(run, dialect, table), sql)

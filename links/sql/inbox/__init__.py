@@ -8,10 +8,11 @@ and a message with a record is acknowledged without calling the handler.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, TypeAlias, TypeVar, overload
 
-from links._runtime import resources_of, with_resources
+from links._runtime import redirected, resources_of, trio_function, with_resources
+from links.abc import Source
 from links.sql._inbox_table import InboxTable
 from links.sql.broker import SqlBroker
 from links.sql.inbox.consumer import Consumer
@@ -127,10 +128,49 @@ class Inbox:
             raise TypeError(f"id must be a synchronous function that returns the id of a delivery, not {id!r}")
         if resources_of(handler):
             raise ValueError("handler already has an inbox, and can write in only one transaction; remove one")
-        tracker = Consumer(self.broker, self.table, self._isolation, handler, consumer, id)
+        make = partial(
+            Consumer, table=self.table, isolation=self._isolation, handler=handler, consumer=consumer, id_of=id
+        )
+        tracker = _Tracker(make(self.broker), make)
 
+        @trio_function
         @wraps(handler, updated=())
         async def tracked(delivery: Any) -> Any:
-            return await tracker.handle(delivery)
+            return await tracker.consumer().handle(delivery)
 
         return with_resources(tracked, [tracker])
+
+
+class _Tracker:
+    """The `Resource` through which the runtime and the tools find the inbox of one tracked handler.
+
+    While a test replaces the inbox's broker, it stands for a consumer that `make` creates on the test's broker.
+    """
+
+    def __init__(self, own: Consumer, make: Callable[[SqlBroker], Consumer]) -> None:
+        self.table = own.table
+        self._own = own
+        self._make = make
+        self._of_latest_test: Consumer | None = None
+
+    @property
+    def broker(self) -> SqlBroker:
+        """The broker that has the table now."""
+        return redirected(self._own.broker, SqlBroker)
+
+    def consumer(self) -> Consumer:
+        """Return the consumer on the broker that has the table now."""
+        broker = self.broker
+        if broker is self._own.broker:
+            return self._own
+        if self._of_latest_test is None or self._of_latest_test.broker is not broker:
+            self._of_latest_test = self._make(broker)
+        return self._of_latest_test
+
+    def review(self, source: Source[Any], limit: int, size: int) -> None:
+        """See `Resource.review`."""
+        self.consumer().review(source, limit, size)
+
+    async def check(self) -> None:
+        """See `Resource.check`. Cancellation: no effect."""
+        await self.consumer().check()

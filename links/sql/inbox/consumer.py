@@ -96,7 +96,7 @@ class _Call:
 
 
 class Consumer:
-    """One tracked handler. It is the `Resource` through which the runtime and the tools find the inbox."""
+    """One tracked handler, with its records on one broker."""
 
     def __init__(  # noqa: PLR0917 -- the arguments of `Inbox` and of `tracked`
         self,

@@ -96,6 +96,12 @@ def order_indexes(table: Table[Any], order: Sequence[str]) -> list[IndexSpec]:
     return [key_index(roles), lease_index(roles), *([keyless] if len(order) > 1 else [])]
 
 
+def _with_free_name(index: IndexLayout, taken: set[str]) -> IndexLayout:
+    if index.name in taken:
+        return index._replace(name=f"{index.name}2")
+    return index
+
+
 class Ddl(ABC):
     """Builds scripts that leave existing tables unchanged. It must be usable without the dialect's driver."""
 
@@ -128,9 +134,15 @@ class Ddl(ABC):
         """Quote a table name."""
         return ".".join(map(self.quote, name))
 
-    def queue(self, table: Table[Any], *, unique: bool = True) -> list[str]:
-        """Return the statements for `queue_layouts`. Without `unique`, unique keys may repeat."""
+    def queue(self, table: Table[Any], *, unique: bool = True, others: Sequence[Table[Any]] = ()) -> list[str]:
+        """Return the statements for `queue_layouts`. Without `unique`, unique keys may repeat.
+
+        Where tables and indexes share their names, an index leaves its usual name to a table in `others`.
+        """
         queue, *dead = self.queue_layouts(table)
+        if not self.inline_indexes:
+            taken = {split_name(other.name)[-1] for other in others}
+            queue = queue._replace(indexes=[_with_free_name(index, taken) for index in queue.indexes])
         return self._statements(queue if unique else queue._replace(unique=()), *dead)
 
     def queue_layouts(self, table: Table[Any]) -> list[Layout]:

@@ -11,10 +11,12 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Coroutine, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
+from operator import attrgetter
 from typing import Any, Final, TypeVar, overload
 
 import trio
 
+from links._runtime import on_either_loop, trio_function
 from links.abc import Publisher, log
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused, OperationFailed, PublishNotAccepted
 from links.sql._connection_types import Awaited, Blocking
@@ -279,6 +281,7 @@ class Outbox:
 
     # --- sending
 
+    @on_either_loop(attrgetter("broker"))
     async def send(self, key: int) -> bool:
         """Send a record's message. Call this after the transaction that wrote the record has committed.
 
@@ -333,6 +336,7 @@ class Outbox:
             raise PublishNotAccepted(f"{error}; nothing was sent") from error.__cause__
         return _NO_RECORD if found is None else self._content(found).fingerprint
 
+    @on_either_loop(attrgetter("broker"))
     async def republish(self, names: str | Collection[str] | None = None, *, min_age: Duration | None = None) -> int:
         """Validate the table, then send every unprocessed record that is old enough, in id order.
 
@@ -472,7 +476,7 @@ class Outbox:
             If the handler is cancelled, the message stays unsettled. The record can have been marked only if the
             wrapped handler had already returned without using a transaction.
         """
-        return self._tracking.tracked(handler, name, consumer)
+        return trio_function(self._tracking.tracked(handler, name, consumer))
 
     def observe(self, event: object) -> None:
         """Collect the records of messages that a policy retried, dropped or dead-lettered, to be updated later.

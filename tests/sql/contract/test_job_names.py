@@ -93,16 +93,19 @@ async def test_an_incomplete_queue_is_told_to_add_its_columns(tables, columns):
 @pytest.mark.parametrize("names", [("invoices", "invoices_due"), ("invoices_due", "invoices")], ids="+".join)
 async def test_a_job_that_is_named_like_the_index_of_another(tables, names, caplog):
     app = app_of(tables, *(Job(name, int) for name in names))
-    first = names[0]
+    await start(app, create=True)
+    assert table_names(tables) == ["dead_invoices", "dead_invoices_due", "invoices", "invoices_due"]
+    assert "CREATE INDEX" not in caplog.text
+
+
+async def test_a_job_that_is_named_like_an_existing_index(tables):
+    await start(app_of(tables, Job("invoices", int)), create=True)
+    later = app_of(tables, Job("invoices_due", int))
     if tables.mysql:  # the name of an index belongs to its table
-        await start(app, create=True)
-    elif tables.lite or first == "invoices":
+        await start(later, create=True)
+    else:
         with pytest.raises(LinkRefused, match=r"invoices_due.*indexes.*another name"):
-            await start(app, create=True)
-        assert table_names(tables) == [f"dead_{first}", first]
-    else:  # PostgreSQL skips the index, so start-up advises one with a free name
-        await start(app, create=True)
-        assert "invoices_due2" in caplog.text
+            await start(later, create=True)
 
 
 async def test_the_name_of_a_view_is_refused(tables):

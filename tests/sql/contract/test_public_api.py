@@ -75,7 +75,7 @@ def run_asyncio(main):
         return runner.run(main())
 
 
-def test_every_call_outside_trio_names_trio_and_a_remedy(sqlite: Backend) -> None:
+def test_every_call_that_needs_trio_names_a_remedy_outside_it(sqlite: Backend) -> None:
     async def enter(block: Any) -> None:
         async with block:
             pass
@@ -88,8 +88,6 @@ def test_every_call_outside_trio_names_trio_and_a_remedy(sqlite: Backend) -> Non
         ("your own driver", lambda: enter(broker.transaction())),
         ("portal", lambda: enter(broker.connect())),
         ("portal", broker.run),
-        ("portal", partial(broker.create, table)),
-        ("portal", partial(broker.purge, RECORDS, older_than=1)),
         ("portal", partial(publisher.publish, b"")),
         ("portal", partial(publisher.publish_many, [b""])),
         ("portal", partial(publisher.publish_once, 1, b"")),
@@ -97,7 +95,6 @@ def test_every_call_outside_trio_names_trio_and_a_remedy(sqlite: Backend) -> Non
         ("portal", partial(publisher.replace, "a", b"")),
         ("portal", partial(publisher.cancel, "a")),
         ("portal", partial(recording.publish, b"")),
-        ("portal", outbox.republish),
     ]:
         with pytest.raises(RuntimeError, match=f"requires trio.*{remedy}"):
             run_asyncio(call)

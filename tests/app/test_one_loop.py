@@ -1,0 +1,257 @@
+"""What an application writes or awaits works on its own event loop, and through the usual bridges from threads."""
+
+import asyncio
+import threading
+from contextlib import asynccontextmanager
+from functools import partial
+
+import anyio
+import pytest
+import trio
+from asgiref.sync import async_to_sync
+from starlette.background import BackgroundTask
+
+from actors import App, Job, Schedule
+from actors.admin import Filter, check, depth
+from actors.errors import LinkGaveUp
+from actors.portal import AsyncioPortal
+from links.memory import MemoryBroker
+from links.sql import InboxTable, SqlBroker, forward
+from tests.app.conftest import run_asyncio
+
+WORK = Job("work", int)
+OTHER = Job("other", int)
+PATIENCE = 120
+
+
+async def until(condition):
+    with anyio.fail_after(PATIENCE):
+        while not condition():
+            await anyio.sleep(0.005)
+
+
+def app_with_dead_letters(loop):
+    app = App(MemoryBroker(), loop=loop)
+    app.broker.fill("other.dead", [b"1", b"2", b"3"])
+    return app
+
+
+@pytest.mark.parametrize("caller", ["closed app", "open app", "publishing app", "async handler", "def handler"])
+def test_dead_letters_can_be_replayed_from_anywhere(loop, caller):
+    app = app_with_dead_letters(loop.name)
+    replay = partial(app.dead_letters(OTHER).replay, Filter(contains=b"2"))
+
+    async def on_the_loop(_delivery):
+        await replay()
+
+    def in_a_thread(_delivery):
+        run_asyncio(replay)
+
+    app.handle(WORK)(in_a_thread if caller == "def handler" else on_the_loop)
+
+    @loop.run
+    async def _():
+        if caller == "closed app":
+            await replay()
+            return
+        async with app.open(consume=caller != "publishing app") as runtime:
+            if caller.endswith("handler"):
+                await app.publish(WORK, 1)
+                await runtime.wait_for("work", acked=1, within=PATIENCE)
+            else:
+                await replay()
+
+    assert [each.body for each in app.broker.ready("other")] == [b"2"]
+    assert len(app.broker.ready("other.dead")) == 2
+    assert not app.broker.is_open
+
+
+def test_an_operators_calls_overlap_each_other_and_the_start_and_end_of_the_app(loop, tmp_path):
+    app = App(SqlBroker(tmp_path / "jobs.db"), loop=loop.name)
+    app.handle(WORK)(lambda _: None)
+    seen = InboxTable.standard("seen")
+    counts = []
+
+    async def count():
+        for _ in range(5):
+            counts.append(await app.dead_letters(WORK).count())  # noqa: PERF401 -- three tasks append
+
+    @loop.run
+    async def _():
+        await app.broker.create(WORK)
+        await app.broker.create(seen)
+        assert await check(app.subscription(WORK)) == []
+        async with anyio.create_task_group() as group:
+            for _ in range(3):
+                group.start_soon(count)
+            for _ in range(2):
+                async with app.open():
+                    assert (await depth(app.subscription(WORK).source)).ready == 0
+                    assert await app.broker.purge(seen, older_than=0) == 0
+
+    assert counts == [0] * 15
+
+
+def test_a_replay_that_is_cancelled_stops_and_closes_the_broker(loop):
+    app = app_with_dead_letters(loop.name)
+
+    @loop.run
+    async def _():
+        async with anyio.create_task_group() as group:
+            group.start_soon(partial(app.dead_letters(OTHER).replay, rate=0.0001))
+            await until(lambda: app.broker.is_open)
+            group.cancel_scope.cancel()
+        await until(lambda: not app.broker.is_open)
+
+    kept = app.broker.ready("other") + app.broker.ready("other.dead")
+    assert {each.body for each in kept} == {b"1", b"2", b"3"}
+
+
+def test_the_portal_that_an_error_advises_works_beside_an_open_app():
+    app = App(MemoryBroker())
+    publisher = app.broker.publisher("raw")
+
+    @run_asyncio
+    async def _():
+        async with app.open(consume=False):
+            with pytest.raises(RuntimeError, match=r"use actors\.portal"):
+                await publisher.publish(b"1")
+            async with AsyncioPortal(brokers=[app.broker]) as portal:
+                await portal.publish(publisher, b"1")
+            await app.publish(WORK, 1)
+
+    assert app.broker.published == 2
+
+
+@pytest.mark.parametrize("library", [asyncio, trio])
+def test_a_scheduled_function_of_an_asyncio_app_runs_on_its_loop_unless_it_needs_trio(library, caplog):
+    threads = []
+
+    async def clean_up():
+        await library.sleep(0.001)
+        threads.append(threading.current_thread())
+
+    app = App(MemoryBroker(), loop="asyncio")
+    app.add(Schedule("clean-up", 0.02, clean_up))
+
+    @run_asyncio
+    async def _():
+        async with app.open():
+            await until(lambda: len(threads) >= 2)
+
+    assert (threading.current_thread() in threads) == (library is asyncio)
+    assert caplog.text.count("its function needs trio") == (library is trio)
+
+
+def test_middleware_that_needs_asyncio_is_told_where_to_move_its_code(caplog):
+    async def middleware(_call_next, _delivery):
+        await asyncio.sleep(0.001)
+
+    app = App(MemoryBroker(), loop="asyncio")
+    app.handle(WORK, middleware=[middleware], max_attempts=1)(print)
+
+    @run_asyncio
+    async def _():
+        async with app.in_memory() as test:
+            await app.publish(WORK, 1)
+            await test.finished()
+
+    assert "Middleware always runs on trio" in caplog.text
+    assert "loop='asyncio'" not in caplog.text
+
+
+def test_forward_is_a_handler_on_either_loop(loop):
+    elsewhere = MemoryBroker()
+    app = App(MemoryBroker(), loop=loop.name)
+    app.handle(WORK)(forward(elsewhere.publisher("sales")))
+
+    @loop.run
+    async def _():
+        async with app.in_memory() as test:
+            await app.publish(WORK, 1)
+            await test.finished()
+
+    assert [each.body for each in elsewhere.ready("sales")] == [b"1"]
+
+
+@pytest.mark.slow
+def test_the_usual_bridges_can_publish(loop, caplog):
+    app = App(MemoryBroker(), loop=loop.name)
+
+    @app.handle(WORK, max_attempts=1)
+    def work(_delivery):
+        trio.from_thread.run(app.publish, OTHER, 1)
+        run_asyncio(partial(app.publish_many, OTHER, [2]))
+        async_to_sync(app.publish)(OTHER, 3)
+
+    def hand_over(asyncio_loop):
+        asyncio.run_coroutine_threadsafe(app.publish(OTHER, 5), asyncio_loop).result(PATIENCE)
+
+    @loop.run
+    async def _():
+        async with app.in_memory() as test:
+            await app.publish(WORK, 1)
+            await test.finished()
+            await BackgroundTask(app.publish, OTHER, 4)()
+            assert test.waiting(OTHER) == [1, 2, 3, 4]
+            if loop.name == "asyncio":
+                await asyncio.to_thread(hand_over, asyncio.get_running_loop())
+                assert test.waiting(OTHER)[-1] == 5
+
+    assert "never awaited" not in caplog.text
+
+
+def test_an_app_that_only_publishes_outlasts_its_limits_once_it_has_started(loop):
+    app = App(MemoryBroker(), outage_timeout=0, max_restarts=0)
+
+    @loop.run
+    async def _():
+        app.broker.break_connects()
+        with pytest.raises(LinkGaveUp):
+            async with app.open(consume=False):
+                pass
+        async with app.open(consume=False):
+            app.broker.break_connects()
+            if loop.name == "trio":
+                app.broker.sever_connection()
+            else:
+                async with AsyncioPortal(brokers=[app.broker]) as portal:
+                    await portal.call(app.broker.sever_connection)
+            await until(lambda: app.broker.connection_count == 2)
+            await app.publish(WORK, 1)
+
+    assert app.broker.published == 1
+
+
+def test_an_anyio_cancellation_leaves_the_lifespan_only_after_the_handlers(loop):
+    events = []
+
+    @asynccontextmanager
+    async def lifespan():
+        try:
+            yield
+        finally:
+            events.append("lifespan left")
+
+    app = App(MemoryBroker(), lifespan=lifespan, loop=loop.name)
+
+    @app.handle(WORK)
+    async def work(_delivery):
+        events.append("handler began")
+        try:
+            await anyio.sleep_forever()
+        finally:
+            with anyio.move_on_after(PATIENCE, shield=True):
+                await anyio.sleep(0.05)
+            events.append("handler ended")
+
+    @loop.run
+    async def _():
+        with anyio.CancelScope() as scope:
+            async with app.open():
+                await app.publish(WORK, 1)
+                await until(lambda: events)
+                scope.cancel()
+                await anyio.sleep_forever()
+        assert events == ["handler began", "handler ended", "lifespan left"]
+        assert not app.broker.is_open
