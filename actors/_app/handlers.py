@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
 import typing
 from collections.abc import Callable
@@ -32,10 +33,8 @@ def adapted(
     call = trio_caller(function, loop, is_handler=is_handler)
     if value is not None:
         call = _with_value(call, value)
-    # Instruments can name the handler. `functools.wraps` would also copy its signature, which is not the same.
-    call.__name__ = getattr(function, "__name__", type(function).__name__)
-    call.__qualname__ = getattr(function, "__qualname__", type(function).__qualname__)
-    return call
+    # Instruments can then name the handler. Its attributes are not copied, because a test may leave out its inbox.
+    return functools.update_wrapper(call, function, updated=())
 
 
 def _with_value(call: AsyncFunction, value: Callable[[], object]) -> AsyncFunction:
