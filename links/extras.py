@@ -19,7 +19,7 @@ REQUIREMENTS: Final[Mapping[str, tuple[str, ...]]] = {
     "postgres": ("psycopg[binary]>=3.2.1,<3.4",),
     "mysql": ("pymysql[rsa]>=1.1,<1.3",),
     "pubsub": ("google-cloud-pubsub>=2.30,<3", "trio-asyncio>=0.16,<0.17; python_version < '3.14'"),
-    "cron": ("cronsim>=2.6,<3",),
+    "cron": ("cronsim>=2.7,<3",),
     "prometheus": ("prometheus-client>=0.20",),
     "opentelemetry": ("opentelemetry-api>=1.27,<2",),
     "cli": ("click>=8.1", "rich>=13", "hypercorn>=0.17", "h11>=0.16"),

@@ -107,6 +107,14 @@ def test_command(environment, tmp_path):
     assert "orders" in environment.run(*command)
 
 
+@pytest.mark.memory
+@pytest.mark.long
+def test_a_scheduled_job(environment, tmp_path):
+    shutil.copy(Path(__file__).with_name("scheduled_job.py"), tmp_path)
+    environment.install("cron,json")
+    environment.run(environment.python, "scheduled_job.py")
+
+
 @pytest.mark.postgres
 def test_postgres(environment, database):
     with psycopg.connect(database) as connection:
