@@ -1,10 +1,11 @@
-"""Print what `Table.ddl`, `InboxTable.ddl` and `Outbox.ddl` generate for several table shapes, without their comments.
+"""Print the DDL of several shapes of queue table, inbox, outbox and job, without its comments.
 
 PYTHONPATH=. python tests/compat/generated_ddl.py DIALECT > tests/compat/ddl/DIALECT.sql
 """
 
 import sys
 
+from actors import App, Job
 from links.sql import InboxTable, Outbox, OutboxTable, SqlBroker, Table
 
 
@@ -40,12 +41,26 @@ OUTBOXES = {
     "minimal outbox": OutboxTable("outbox", **_OUTBOX),
     "outbox with every role and a quoted name": OutboxTable("main.My outbox", **_OUTBOX, **columns(*_OPTIONAL)),
 }
+JOBS = {
+    "job": Job("emails", int),
+    "job with priorities and unique keys": Job("Monthly-Report", int, priority=True, unique_key=True),
+    "ordered job with the longest name": Job("j" * 40, int, ordered=True, unique_key=True),
+}
+
+
+def job_ddl(broker: SqlBroker, job: Job) -> str:
+    """Return the statements with which an app creates a job's queue and dead-letter tables."""
+    app = App(broker)
+    app.handle(job)(lambda _delivery: None)
+    subscription = app.subscription(job)
+    return "\n".join(each.sql for each in broker.creations(subscription.source, subscription.policy))
 
 
 def generate(dialect: str) -> str:
     broker = SqlBroker("sqlite:///db" if dialect == "sqlite" else f"{dialect}://user@localhost/db")
     scripts = {shape: table.ddl(dialect) for shape, table in TABLES.items()}
     scripts |= {shape: Outbox(table, broker).ddl() for shape, table in OUTBOXES.items()}
+    scripts |= {shape: job_ddl(broker, job) for shape, job in JOBS.items()}
     lines = []
     for shape, script in scripts.items():
         code = (line.partition("--")[0].rstrip() for line in script.splitlines())

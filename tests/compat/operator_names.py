@@ -95,6 +95,8 @@ def main() -> None:
         names = {*arguments("trio-settlement", command), *output("check"), *output("create"), *trio.run(monitored)}
         for line in (["stats"], ["dead list"], ["dead show", "1"], ["dead delete", "--dry-run"], ["dead replay"]):
             names.update(output(*line))
+        if "cancel-ticks" in command.commands:  # since a6c91892
+            names.update(output("cancel-ticks", "yearly"))
         names.update(output("run"))  # until it handles the replayed message
     sys.stdout.writelines(f"{name}\n" for name in sorted(names))
 

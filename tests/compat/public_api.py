@@ -46,6 +46,8 @@ MODULES = (
     "settlement",
     "settlement.amqp",
     "settlement.attempts",
+    "settlement.backoff",
+    "settlement.breaker",
     "settlement.delays",
     "settlement.delivery",
     "settlement.failures",
@@ -60,6 +62,7 @@ MODULES = (
 )
 INTERNAL = {"settlement.delivery.made", "settlement.policy.Turn"}
 SPECIAL_METHODS = {"__call__", "__enter__", "__aenter__", "__iter__", "__aiter__", "__len__", "__getitem__"}
+RETURNS_COROUTINE = "returns a coroutine"
 
 Entry = dict[str, Any]
 
@@ -136,7 +139,17 @@ def _attributes(module: str) -> dict[str, set[str]]:
 
 
 def _function(function: Any, *, bound: bool = False) -> Entry:
-    return {"async": inspect.iscoroutinefunction(function), "parameters": _parameters(function)[bound:]}
+    return {"async": _is_async(function), "parameters": _parameters(function)[bound:]}
+
+
+def _is_async(function: Any) -> bool | str:
+    """Return True, False, or `RETURNS_COROUTINE` for a `def` whose annotation says that callers await its result."""
+    if inspect.iscoroutinefunction(function):
+        return True
+    returned = str(function.__annotations__.get("return"))
+    if returned.partition("[")[0].endswith("Coroutine"):
+        return RETURNS_COROUTINE
+    return False
 
 
 def _parameters(function: Any) -> list[str]:
@@ -182,6 +195,8 @@ def _entry_breaks(old: Entry, new: Entry) -> Iterator[str]:
             yield f"no longer has {key}"
         elif key == "parameters":
             yield from _parameter_breaks(before, new[key])
+        elif key == "async" and before == RETURNS_COROUTINE and new[key] is True:
+            continue  # callers already await it
         elif key == "abstract":
             yield from (f"{name} became abstract" for name in new[key] if name not in before)
         elif key == "caught_as":

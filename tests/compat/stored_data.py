@@ -7,18 +7,24 @@ Never regenerate the dump of a release with newer code. The tests import the tab
 
 Format 1 is what 3d93e6e writes. Format 2, from e3fbd54, adds standard tables, `dead_at`, failure records, outbox
 receipts and the broker of a stored delay. Format 3, from 7aeceff, adds inbox records, the ids that `forward` makes,
-unique keys, priorities, ordered tables and schedule ticks.
+unique keys, priorities, ordered tables and schedule ticks. Format 4, from a6c91892, adds what an `App` stores: the
+tables of its jobs, their JSON bodies, dead letters and ticks.
 """
 
 import sqlite3
 import sys
 import tempfile
 from contextlib import closing
-from datetime import UTC, datetime
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
 from pathlib import Path
+from types import SimpleNamespace
 from uuid import UUID
 
 import attrs
+import pydantic
 import trio
 
 import actors
@@ -255,12 +261,111 @@ async def write_ticks(url: str, database: sqlite3.Connection) -> None:
         await until(lambda: database.execute("SELECT count(*) FROM ticks").fetchall() == [(2,)])
 
 
+# --- format 4
+
+
+class Shipping(Enum):
+    EXPRESS = "express"
+
+
+@dataclass
+class Order:
+    """A message that msgspec converts, with the types that JSON has no form of its own for."""
+
+    id: UUID
+    placed: datetime
+    valid_for: timedelta
+    prices: dict[int, Decimal]
+    shipping: Shipping
+    signature: bytes
+    notes: tuple[str | None, ...]
+
+
+class Refund(pydantic.BaseModel):
+    """A message that pydantic converts."""
+
+    order_id: UUID = pydantic.Field(alias="orderId")
+    amount: Decimal
+    day: date
+
+
+ORDER = Order(
+    id=UUID(int=0xABC),
+    placed=datetime.fromisoformat("2019-12-31T23:59:59.000001+01:00"),
+    valid_for=timedelta(days=1, seconds=0.5),
+    prices={7: Decimal("19.90")},
+    shipping=Shipping.EXPRESS,
+    signature=b"\xff\x00\xfe",
+    notes=(REASON, None),
+)
+REFUND = Refund(orderId=ORDER.id, amount=Decimal("0.10"), day=date(2019, 12, 31))
+
+
+def shop_jobs() -> SimpleNamespace:
+    shared = attrs.evolve(Table.standard("notices"), group="queue")
+    return SimpleNamespace(
+        orders=actors.Job("orders", Order),
+        refunds=actors.Job("refunds", Refund),
+        exports=actors.Job("Data-Exports", str, unique_key=True, priority=True),
+        entries=actors.Job("entries", str, ordered=True),
+        emails=actors.Job("emails", str, table=shared),
+        texts=actors.Job("texts", str, table=shared),
+        digests=actors.Job("digests", datetime, unique_key=True),
+    )
+
+
+def schedule_digests(app, job) -> None:
+    """Add one schedule that is named after its job, and one with a name of its own."""
+    app.schedule(job, "0 3 * * *", lambda tick: tick, zone="Europe/Berlin")
+    app.schedule(job, timedelta(days=1), lambda tick: tick, name="daily", headers=HEADERS)
+
+
+async def write_failed_jobs(url: str, database: sqlite3.Connection) -> None:
+    async def fail(delivery):
+        raise KeyError("sku")
+
+    async def postpone(delivery):
+        return RetryAfter(60.0)
+
+    jobs = shop_jobs()
+    app = actors.App(SqlBroker(url))
+    app.handle(jobs.orders, on_error=Retry())(fail)
+    app.handle(jobs.emails, on_error=Retry())(fail)
+    app.handle(jobs.entries)(postpone)
+    async with app.open(create=True) as runtime:
+        await app.publish(jobs.orders, ORDER, headers=HEADERS, key="dead")
+        await app.publish(jobs.emails, "bounced", headers=HEADERS, key="dead")
+        await app.publish_many(jobs.entries, ["a1", "a2"], key=lambda entry: entry[0])
+        await runtime.wait_for("orders", dead_lettered=1, within=30)
+        await runtime.wait_for("emails", dead_lettered=1, within=30)
+        await runtime.wait_for("entries", delayed=1, within=30)
+
+
+async def write_waiting_jobs(url: str, database: sqlite3.Connection) -> None:
+    jobs = shop_jobs()
+    app = actors.App(SqlBroker(url))
+    app.add(*vars(jobs).values())
+    schedule_digests(app, jobs.digests)
+    async with app.open(create=True):
+        await app.publish(jobs.orders, ORDER, headers=HEADERS, key="k")
+        await app.publish(jobs.exports, "last", priority=5, unique_key="kept")
+        await app.publish(jobs.exports, "first", priority=-1, delay=60)
+        await app.publish(jobs.exports, "not due", due=FAR_AHEAD)
+        await app.publish(jobs.emails, "welcome")
+        await until(lambda: database.execute("SELECT count(*) FROM digests").fetchall() == [(2,)])
+    insert(database, jobs.refunds, REFUND)
+    links.sql.insert_many(database, jobs.texts, ["one", "two"])
+    database.commit()
+
+
 def main() -> None:
     writers = [write_queue_rows, write_outbox_records, write_stored_delays]
     if hasattr(Table, "standard"):
         writers += [write_failure_records, write_receipts, write_owned_delays]
     if hasattr(links.sql, "Inbox"):
         writers += [write_inbox_records, write_keys_and_priorities, write_ordered_rows, write_ticks]
+    if hasattr(actors, "App"):
+        writers += [write_failed_jobs, write_waiting_jobs]
     with tempfile.TemporaryDirectory() as folder, closing(sqlite3.connect(Path(folder, "db"))) as database:
         for write in writers:
             trio.run(write, f"sqlite:///{folder}/db", database)

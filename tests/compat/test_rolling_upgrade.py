@@ -37,7 +37,7 @@ from tests.support.sqlite_fixtures import until
 
 pytestmark = pytest.mark.servers
 
-RELEASES = ("3d93e6e", "e3fbd54", "7aeceff")
+RELEASES = ("3d93e6e", "e3fbd54", "7aeceff", "a6c91892")
 SEVERAL_POLLS = 0.2
 
 
@@ -57,6 +57,7 @@ def backends(*strategies: str, **where: tuple[str, ...]) -> pytest.MarkDecorator
 each_shared_backend = pairs([*variants("lease", "row lock"), *variants("advisory", on=SERVERS)])
 format_2 = pairs(variants("lease", long=SERVERS), RELEASES[1:])
 format_3 = pairs(variants("lease", long=SERVERS), RELEASES[2:])
+format_4 = pairs(variants("lease", long=("mariadb", "mysql")), RELEASES[3:])
 each_order = pytest.mark.parametrize("workers", ["release first", "current first"], indirect=True)
 
 
@@ -419,3 +420,46 @@ def test_both_versions_forward_a_row_and_its_copies_with_one_id(backend: Backend
         backend.run(f"UPDATE {name} SET due = 0")  # noqa: S608 -- a constant
         ids += [headers["event-id"], other.forward(url=url, name=name)["event-id"]]
     assert ids == ids[:1] * 6
+
+
+@each_order
+@format_4
+async def test_an_app_of_several_jobs_is_handed_over(backend: Backend, workers: list[WorkerProcess]) -> None:
+    first, second = workers
+
+    # The first version creates the tables, makes a dead letter, and is then busy with two jobs.
+    first.open_app(url=url_of(backend), reject="bounced")
+    first.publish_note(job="emails", text="bounced")
+    assert first.next() == ["emails", "bounced", 1]
+    first.publish_note(job="exports", text="held", unique_key="monthly")
+    assert first.next() == ["exports", "held", 1]
+    first.publish_note(job="entries", text="held", key="a")
+    assert first.next() == ["entries", "held", 1]
+
+    # The second version respects its leases, unique keys and order, and shares its schedule.
+    second.open_app(url=url_of(backend))
+    second.resume()
+    assert second.publish_note(job="exports", text="duplicate", unique_key="monthly") is False
+    second.publish_note(job="entries", text="next \N{SNOWMAN}", key="a")
+    earlier = len(first.ticks() + second.ticks())
+    await until(lambda: len(first.ticks() + second.ticks()) >= earlier + 4, TIMEOUT)
+    assert second.next(within=SEVERAL_POLLS) is None
+
+    # The first version postpones both jobs and stops. The second finishes what it left.
+    first.resume(retries=1, delay=3600.0)
+    ticks = first.stop()
+    earlier = len(second.ticks())
+    past = backend.choose(sqlite=0, postgres="2000-01-01", mysql="2000-01-01")
+    backend.run("UPDATE exports SET due = ?", past)
+    assert second.next() == ["exports", "held", 2]
+    backend.run("UPDATE entries SET due = ?", past)
+    assert second.next() == ["entries", "held", 2]
+    assert second.next() == ["entries", "next \N{SNOWMAN}", 1]
+    assert second.replay_notes(job="emails") == [["bounced", "out of stock"]]
+    assert second.next() == ["emails", "bounced", 1]
+    await until(lambda: len(second.ticks()) >= earlier + 2, TIMEOUT)
+    ticks += second.stop()
+
+    assert len(ticks) == len(set(ticks))
+    for table in ("emails", "dead_emails", "exports", "entries"):
+        assert not backend.run(f"SELECT id FROM {table}")  # noqa: S608 -- a constant

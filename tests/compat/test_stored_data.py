@@ -1,5 +1,6 @@
 """What a release stored in SQLite is consumed whole by today's code. `stored_data.py` wrote the dumps."""
 
+import json
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
@@ -9,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from actors import Schedule, Subscription, connected, open_runtime
+from actors import App, Job, Schedule, Subscription, connected, open_runtime
 from actors.admin import DeadLetters
 from links.memory import MemoryBroker
 from links.sql import Outbox, OutboxPublisher, SqlBroker, Table, forward
@@ -21,14 +22,18 @@ from tests.compat.stored_data import (
     HEADERS,
     INBOX_IDS,
     JOBS,
+    ORDER,
     OUTBOX,
     OWNED_DELAYS,
     REASON,
     RECEIPTS,
+    REFUND,
     billed,
     consumers,
     job_table,
+    schedule_digests,
     schedules,
+    shop_jobs,
     standard_queues,
     until,
 )
@@ -40,6 +45,8 @@ OUTBOX_ID = "x-ruststream-outbox-id"
 DUMPS = {path.stem: path for path in sorted((Path(__file__).parent / "data").glob("*.sql"))}
 format_2 = pytest.mark.parametrize("database", [name for name in DUMPS if name != "3d93e6e"], indirect=True)
 format_3 = pytest.mark.parametrize("database", sorted(DUMPS.keys() - {"3d93e6e", "e3fbd54"}), indirect=True)
+format_4 = pytest.mark.parametrize("database", sorted(DUMPS.keys() - {"3d93e6e", "e3fbd54", "7aeceff"}), indirect=True)
+SHOP = shop_jobs()
 
 
 @pytest.fixture(params=DUMPS)
@@ -282,3 +289,89 @@ async def test_a_stored_tick_is_not_doubled(broker: SqlBroker, database: sqlite3
         b"2200-01-01T03:00:00+01:00": ({}, None, 1),
         BINARY: (HEADERS, None, 1),
     }
+
+
+def recording(app: App, job: Job) -> list[tuple[Any, dict[str, bytes], str | None, int]]:
+    """Give a job a handler, and return the list to which it adds each message with its headers, key and attempt."""
+    seen = []
+
+    @app.handle(job)
+    async def record(delivery: Delivery[Any]) -> None:
+        seen.append((delivery.message, dict(delivery.headers), delivery.key, delivery.attempt))
+
+    return seen
+
+
+@format_4
+async def test_the_jobs_of_an_app(
+    broker: SqlBroker, database: sqlite3.Connection, caplog: pytest.LogCaptureFixture
+) -> None:
+    expected = {
+        SHOP.orders: [(ORDER, HEADERS, "k", 1)],
+        SHOP.refunds: [(REFUND, {}, None, 1)],
+        SHOP.exports: [("first", {}, None, 1), ("last", {}, None, 1)],
+        SHOP.entries: [("a1", {}, "a", 2), ("a2", {}, "a", 1)],
+        SHOP.emails: [("welcome", {}, None, 1)],
+        SHOP.texts: [("one", {}, None, 1), ("two", {}, None, 1)],
+        SHOP.digests: [
+            (datetime.fromisoformat("2020-01-01T03:00:00+01:00"), {}, None, 1),
+            (datetime.fromisoformat("2020-01-02T00:00:00Z"), HEADERS, None, 1),
+        ],
+    }
+    schema = database.execute("SELECT sql FROM sqlite_master").fetchall()
+    app = App(broker)
+    seen = {job: recording(app, job) for job in expected}
+    async with app.open(consume=False):
+        assert not await app.publish(SHOP.exports, "duplicate", unique_key="kept")
+    async with app.open(create=True) as runtime:
+        for job, messages in expected.items():
+            await runtime.wait_for(job.name, acked=len(messages), within=30)
+    assert seen == expected
+    assert database.execute('SELECT body FROM "Data-Exports"').fetchall() == [(b'"not due"',)]
+    assert database.execute("SELECT sql FROM sqlite_master").fetchall() == schema
+    assert not caplog.text
+
+
+@format_4
+def test_a_message_is_still_written_as_the_same_json(database: sqlite3.Connection) -> None:
+    """Workers of the release, and programs in other languages, read what today's code publishes."""
+    order, refund = database.execute("SELECT orders.body, refunds.body FROM orders, refunds").fetchone()
+    assert json.loads(SHOP.orders.encode(ORDER)) == json.loads(order)
+    assert json.loads(SHOP.refunds.encode(REFUND)) == json.loads(refund)
+
+
+@format_4
+@pytest.mark.parametrize(("job", "message"), [(SHOP.orders, ORDER), (SHOP.emails, "bounced")], ids=["table", "group"])
+async def test_the_dead_letters_of_an_app(job: Job, message: object, broker: SqlBroker) -> None:
+    app = App(broker)
+    seen = recording(app, job)
+    dead = DeadLetters(app.subscription(job))
+    (letter,) = await dead.list()
+    assert (letter.failure.error_type, letter.failure.attempts, letter.failure.time.year) == ("KeyError", 5, 2020)
+
+    assert (await dead.replay()).done == 1
+    async with app.open() as runtime:
+        await runtime.wait_for(job.name, acked=2, within=30)  # the other one was waiting
+    assert (message, HEADERS, "dead", 1) in seen
+    assert await dead.list() == []
+
+
+@format_4
+async def test_an_app_publishes_the_same_ticks_as_the_release(
+    broker: SqlBroker, database: sqlite3.Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Under another unique key, a tick would run twice after an upgrade."""
+
+    def ticks() -> list[tuple[Any, ...]]:
+        return database.execute("SELECT unique_key, due, body, headers FROM digests ORDER BY due").fetchall()
+
+    recorded_at = datetime.fromisoformat("2020-01-01T00:00:01Z")
+    monkeypatch.setattr("links.sql.sqlite.statements.now", lambda: int(recorded_at.timestamp()) * 1_000_000)
+    stored = ticks()
+    with database:
+        database.execute("DELETE FROM digests")
+    app = App(broker)
+    schedule_digests(app, SHOP.digests)
+    async with app.open():
+        await until(lambda: len(ticks()) == 2)
+    assert ticks() == stored

@@ -1,7 +1,7 @@
 """A SQL worker that runs on any release since 3d93e6e, selected by PYTHONPATH.
 
 It reads one call of a `Worker` method per line of JSON, and prints the result as a line of JSON.
-The methods for format 2 need e3fbd54 or later, and those for format 3 need 7aeceff or later.
+The methods for format 2 need at least e3fbd54, those for format 3 need 7aeceff, and those for format 4 need a6c91892.
 """
 
 import json
@@ -9,6 +9,9 @@ import math
 import sys
 import time
 from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from datetime import datetime
+from functools import partial
 
 import attrs
 import trio
@@ -33,6 +36,11 @@ class CallbackPublisher(Publisher):
         await self._callback(message)
 
 
+@dataclass
+class Note:
+    text: str
+
+
 class Worker:
     """Holds every message that it receives or republishes until `resume` is called."""
 
@@ -43,6 +51,8 @@ class Worker:
         self._retries, self._delay = 0, None
         self._calls = []
         self._runtime = None
+        self._app = None
+        self._jobs = {}
 
     async def location(self):
         return links.sql.__file__
@@ -212,6 +222,57 @@ class Worker:
             await runtime.wait_for(name, delayed=1, within=TIMEOUT)
         return {name: value.decode() for name, value in memory.ready("out")[0].headers.items()}
 
+    # --- format 4
+
+    async def open_app(self, url, *, reject=None):
+        """Create the missing tables of an app with four jobs, and run it. Report `[job, text, attempt]` for each note.
+
+        Only notes whose text is "held" wait for `resume`. One whose text is `reject` becomes a dead letter.
+        """
+
+        async def handle(name, delivery):
+            text = delivery.message.text
+            self._report.send_nowait([name, text, delivery.attempt])
+            if text == "held":
+                await self._resumed.wait()
+            if text == reject:
+                return DeadLetter("out of stock")
+            if delivery.attempt <= self._retries:
+                return RetryAfter(self._delay)
+            return Ack()
+
+        async def note_tick(delivery):
+            self._calls.append(delivery.message.isoformat())
+
+        self._app = actors.App(SqlBroker(url, poll_interval=0.03), close_timeout=30.0)
+        self._jobs = {
+            "emails": actors.Job("emails", Note),
+            "exports": actors.Job("exports", Note, unique_key=True, priority=True),
+            "entries": actors.Job("entries", Note, ordered=True),
+        }
+        for name, job in self._jobs.items():
+            self._app.handle(job)(partial(handle, name))
+        polls = actors.Job("polls", datetime, unique_key=True)
+        self._app.handle(polls)(note_tick)
+        self._app.schedule(polls, 0.1, lambda tick: tick)
+        self._runtime = await self._stack.enter_async_context(self._app.open(create=True))
+
+    async def publish_note(self, job, text, **options):
+        return await self._app.publish(self._jobs[job], Note(text), **options)
+
+    async def ticks(self):
+        """Return the time of each tick that the app has handled."""
+        return self._calls
+
+    async def replay_notes(self, job):
+        """Replay a job's dead letters, and return the text and the cause of each."""
+        from actors.admin import DeadLetters  # noqa: PLC0415 -- 3d93e6e lacks it
+
+        dead = DeadLetters(self._app.subscription(self._jobs[job]))
+        found = [[self._jobs[job].decode(each.body).text, each.failure.reason] for each in await dead.list()]
+        await dead.replay()
+        return found
+
     # --- reports
 
     async def next(self, within=TIMEOUT):
@@ -226,7 +287,7 @@ class Worker:
         self._resumed.set()
 
     async def stop(self):
-        """Drain and disconnect. Return `[body, start, end, attempt]` for each handler call."""
+        """Drain and disconnect. Return `[body, start, end, attempt]` for each handler call, or an app's `ticks`."""
         self._resumed.set()
         await self._stack.aclose()
         return self._calls

@@ -281,3 +281,77 @@ CREATE TABLE IF NOT EXISTS `main`.`My outbox` (
     `payload` LONGBLOB NOT NULL,
     INDEX `My outbox_waiting` (`processed_at`, `id`)
 ) ENGINE=InnoDB;
+
+-- job
+CREATE TABLE IF NOT EXISTS `emails` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL,
+    INDEX `emails_due` (`due`, `id`)
+) ENGINE=InnoDB;
+CREATE TABLE IF NOT EXISTS `dead_emails` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL
+) ENGINE=InnoDB;
+
+-- job with priorities and unique keys
+CREATE TABLE IF NOT EXISTS `Monthly-Report` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `priority` INT NOT NULL DEFAULT 0,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `unique_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL,
+    UNIQUE (`unique_key`),
+    INDEX `Monthly-Report_due` (`priority`, `due`, `id`)
+) ENGINE=InnoDB;
+CREATE TABLE IF NOT EXISTS `dead_Monthly-Report` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `priority` INT NOT NULL DEFAULT 0,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `unique_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL
+) ENGINE=InnoDB;
+
+-- ordered job with the longest name
+CREATE TABLE IF NOT EXISTS `jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `unique_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL,
+    UNIQUE (`unique_key`),
+    INDEX `jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_due` (`due`, `id`),
+    INDEX `jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_keys` (`partition_key`, `id`),
+    INDEX `jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_in_work` (`partition_key`, `locked_until`),
+    INDEX `jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_no_key` (`partition_key`, `due`, `id`)
+) ENGINE=InnoDB;
+CREATE TABLE IF NOT EXISTS `dead_jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj` (
+    `id` BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    `due` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    `attempt` INT NOT NULL DEFAULT 1,
+    `locked_until` DATETIME(6) NULL,
+    `partition_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NULL,
+    `unique_key` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NULL,
+    `headers` JSON NULL,
+    `body` LONGBLOB NOT NULL
+) ENGINE=InnoDB;

@@ -281,3 +281,77 @@ CREATE TABLE IF NOT EXISTS main."My outbox" (
     payload BLOB NOT NULL
 );
 CREATE INDEX IF NOT EXISTS main."My outbox_waiting" ON "My outbox" (id) WHERE processed_at IS NULL;
+
+-- job
+CREATE TABLE IF NOT EXISTS emails (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    headers TEXT,
+    body BLOB NOT NULL
+);
+CREATE INDEX IF NOT EXISTS emails_due ON emails (due, id);
+CREATE TABLE IF NOT EXISTS dead_emails (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    headers TEXT,
+    body BLOB NOT NULL
+);
+
+-- job with priorities and unique keys
+CREATE TABLE IF NOT EXISTS "Monthly-Report" (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    priority INTEGER NOT NULL DEFAULT 0,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    unique_key TEXT,
+    headers TEXT,
+    body BLOB NOT NULL,
+    UNIQUE (unique_key)
+);
+CREATE INDEX IF NOT EXISTS "Monthly-Report_due" ON "Monthly-Report" (priority, due, id);
+CREATE TABLE IF NOT EXISTS "dead_Monthly-Report" (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    priority INTEGER NOT NULL DEFAULT 0,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    unique_key TEXT,
+    headers TEXT,
+    body BLOB NOT NULL
+);
+
+-- ordered job with the longest name
+CREATE TABLE IF NOT EXISTS jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    unique_key TEXT,
+    headers TEXT,
+    body BLOB NOT NULL,
+    UNIQUE (unique_key)
+);
+CREATE INDEX IF NOT EXISTS jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_due ON jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj (due, id);
+CREATE INDEX IF NOT EXISTS jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_keys ON jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj (partition_key, id);
+CREATE INDEX IF NOT EXISTS jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_in_work ON jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj (partition_key) WHERE locked_until IS NOT NULL;
+CREATE INDEX IF NOT EXISTS jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj_no_key ON jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj (partition_key, due, id) WHERE partition_key IS NULL;
+CREATE TABLE IF NOT EXISTS dead_jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    due REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    attempt INTEGER NOT NULL DEFAULT 1,
+    locked_until REAL,
+    partition_key TEXT,
+    unique_key TEXT,
+    headers TEXT,
+    body BLOB NOT NULL
+);
