@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Hashable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Hashable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager, nullcontext
 from datetime import datetime, tzinfo
 from functools import partial
@@ -514,10 +514,15 @@ class App(Generic[S]):
         """
         memory = import_module("links.memory").MemoryBroker()  # only tests need it
         placement = PlacementForTest(memory, self.broker, self._jobs.values(), in_memory=True)
+
+        async def wait(until_finished: Callable[[], Awaitable[None]]) -> None:
+            await service.call(until_finished)
+            placement.raise_refusal()
+
         with placement.enforced():
             service = self._service(placement, lifespan)
             async with service.open():
-                yield AppTest(cast("Runtime", service.runtime), placement, service.call)
+                yield AppTest(cast("Runtime", service.runtime), memory, wait)
 
     @asynccontextmanager
     async def _opened(

@@ -8,7 +8,6 @@ from typing import Any, Final, TypeVar
 
 import trio
 
-from actors._app.placement import PlacementForTest
 from actors.runtime import Runtime, skip_batch_waits
 from links._job import Job
 from settlement.outcomes import Duration, seconds
@@ -27,10 +26,9 @@ class AppTest:
         broker: The `links.memory.MemoryBroker`, with a queue named after each job.
     """
 
-    def __init__(self, runtime: Runtime, placement: PlacementForTest, call: Callable[[Any], Awaitable[Any]]) -> None:
+    def __init__(self, runtime: Runtime, broker: Any, call: Callable[[Any], Awaitable[Any]]) -> None:
         self.runtime = runtime
-        self.broker: Any = placement.broker
-        self._placement = placement
+        self.broker = broker
         self._call = call
 
     async def finished(self, *, within: Duration = 30.0) -> None:
@@ -49,7 +47,6 @@ class AppTest:
             Only the wait is cancelled. Delays that were skipped stay skipped.
         """
         await self._call(partial(self._finished, seconds("within", within, zero=False)))
-        self._placement.raise_refusal()
 
     async def _finished(self, within: float) -> None:
         stores = [self.broker.store(name) for name in self.runtime.statistics()]

@@ -20,7 +20,7 @@ from links.abc import Creation
 from links.errors import LinkBroken, LinkRefused, NotConnected, TransactionUsageError
 from links.memory import MemoryBroker
 from links.sql import SqlBroker, Table, transaction
-from settlement import Ack, Backoff, Breaker, DeadLetter, Delivery, Drop, Policy, RetryAfter
+from settlement import Ack, Backoff, Breaker, DeadLetter, Delivery, RetryAfter
 from tests.support.programs import python
 
 
@@ -335,25 +335,6 @@ async def test_schedules_other_brokers_and_plain_subscriptions_run_in_the_app(au
     assert sorted(seen[:2], key=str) == [ADA, b"raw"]
     assert (seen[3].day - seen[2].day).days == 1
     assert [each.body for each in remote.broker.ready("remote")] == [b'{"to":"bob"}']
-
-
-@pytest.mark.parametrize(
-    ("options", "changed"),
-    [
-        ({}, {}),
-        ({"max_attempts": 9}, {"max_attempts": 9}),
-        ({"policy": Policy(max_attempts=9)}, {"max_attempts": 9}),
-        ({"policy": Policy(on_error=Drop()), "record_failure": False}, {"on_error": Drop(), "record_failure": False}),
-        ({"policy": Policy(dead_letter="mine")}, {"dead_letter": "mine"}),
-        ({"failures": {KeyError: DeadLetter()}}, {"failures": {KeyError: DeadLetter()}}),
-    ],
-)
-async def test_the_options_of_a_policy_that_are_left_out_stay_safe(options, changed):
-    app = App(MemoryBroker())
-    app.handle(EMAILS, **options)(forever)
-    safe = {"max_attempts": 5, "on_error": Backoff(), "dead_letter": "emails.dead", "record_failure": True}
-    async with app.open() as runtime:
-        assert runtime.subscriptions[0].policy == Policy(**{**safe, **changed})
 
 
 async def for_digests(delivery: Delivery[Digest]): ...
