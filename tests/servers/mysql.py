@@ -80,6 +80,7 @@ class Server:
         self.url = f"{kind}://tests:secret@127.0.0.1:{self._port}/"
         self.socket = folder / "socket"
         shutil.copytree(template, folder / "data")
+        (folder / "data" / "auto.cnf").unlink(missing_ok=True)  # MySQL's UUID, which a replica must not share
         (folder / "temporary").mkdir()  # at start-up a server deletes every temporary table in its tmpdir
         (folder / "init.sql").write_text(_CREATE_USER)
         folder.chmod(0o755)

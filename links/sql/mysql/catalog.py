@@ -16,6 +16,7 @@ from links.sql.model.session import Failure, Parameters, StatementFailed
 from links.sql.model.statements import Statements
 from links.sql.mysql.ddl import DDL, MAX_NAME
 from links.sql.mysql.errors import NO_SUCH_TABLE, code_of
+from links.sql.mysql.read_only import IS_READ_ONLY
 from links.sql.mysql.session import MysqlSession, literal
 from links.sql.mysql.statements import Index, MysqlColumn, MysqlSchema, MysqlStatements, MysqlTime, sorted_by
 from links.sql.table import Table, split_name
@@ -51,8 +52,7 @@ _FOREIGN_KEYS = """SELECT DISTINCT TABLE_SCHEMA, TABLE_NAME, CONSTRAINT_NAME FRO
 WHERE TABLE_SCHEMA NOT IN ('information_schema', 'mysql', 'performance_schema', 'sys')
 AND REFERENCED_TABLE_SCHEMA = %(schema)s AND REFERENCED_TABLE_NAME = %(table)s AND (@@lower_case_table_names > 0
 OR (CAST(REFERENCED_TABLE_SCHEMA AS BINARY) = %(schema)s AND CAST(REFERENCED_TABLE_NAME AS BINARY) = %(table)s))"""
-_DEMOTED = "SELECT CONCAT(@@read_only) NOT IN ('0', 'OFF') OR @@innodb_read_only"
-"""super_read_only implies read_only."""
+_DEMOTED = f"SELECT {IS_READ_ONLY} OR @@innodb_read_only"
 _ON_DELETE = re.compile(r"\) ON DELETE (CASCADE|SET NULL|SET DEFAULT|NO ACTION)")
 _COUNTER = re.compile(r" AUTO_INCREMENT=\d+")
 

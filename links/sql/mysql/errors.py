@@ -16,6 +16,8 @@ from links.sql.mysql.url import MysqlUrl
 # https://dev.mysql.com/doc/mysql-errors/en/server-error-reference.html, https://mariadb.com/kb/en/mariadb-error-codes/
 NO_SUCH_TABLE: Final = frozenset({1049, 1059, 1103, 1146})
 NO_SUCH_SAVEPOINT: Final = 1305
+OPTION_PREVENTS_STATEMENT: Final = 1290
+"""What an ordinary account gets for a write under `read_only=ON`."""
 DEADLOCK: Final = {1213, 1614, 3101}
 _CONFLICT: Final = {1020, 1205, 3572, *DEADLOCK}
 _READ_ONLY: Final = {1015, 1036, 1047, 1290, 1792, 1836, 1874, 1881, 3100, 3783, 3796, 3989}

@@ -52,6 +52,7 @@ from links.sql.mysql.errors import (
     INTERRUPTED,
     LOST,
     NO_SUCH_SAVEPOINT,
+    OPTION_PREVENTS_STATEMENT,
     TOO_SLOW,
     classify,
     code_of,
@@ -65,6 +66,7 @@ from links.sql.mysql.pymysql_internals import (
     reset_connection,
     set_read_timeout,
 )
+from links.sql.mysql.read_only import BEGIN, CHECK_FAILED, Purpose, is_exempt, with_checks
 from links.sql.mysql.url import MysqlUrl, peek_greeting
 from links.sql.table import split_name
 
@@ -129,6 +131,8 @@ _SIDE_EFFECT: Final = re.compile(r":=|\bINTO\s*@|\bGET_LOCK\b|;\s*\S", re.IGNORE
 """DML that matches none of this leaves nothing in the session, unless a trigger or stored function does."""
 _SET_ROLE: Final = re.compile(r"\bSET\s+ROLE\b(?!\s*=)", re.IGNORECASE)
 _READ_COMMITTED: Final = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
+_READ_ONLY: Final = "the server is running with the --read-only option, which this library obeys with any account"
+_DEMOTED_DURING_COMMIT: Final = "the server became read-only during a commit, which may not reach the new primary"
 
 
 def _tolerant(convert: Any) -> Any:
@@ -196,13 +200,15 @@ class MysqlSession(Session):
     """One connection."""
 
     usual_lock_waits = ((f"SET SESSION lock_wait_timeout = {_SETTINGS['lock_wait_timeout']}", NO_PARAMETERS),)
-    begin = "START TRANSACTION"
+    begin = BEGIN
     handler: MysqlHandlerHost
     probe: MysqlProbe
     database: str
     connection_id: int | None = None
     max_packet = 2**20
     drivers_descriptor = -1
+    exempt = False
+    """Whether the server may let this session write despite `read_only=ON`, so that it has to check that itself."""
 
     def __init__(self, url: MysqlUrl, *, end_sessions: bool = True) -> None:
         self.url, self.exchange = url, _Exchange()
@@ -276,7 +282,8 @@ class MysqlSession(Session):
         server, initial = self.send([_SERVER, f"SELECT {names} LIMIT 1"])
         ((release, packet, number, database, binlog, init, flush, mode, *of_mariadb),) = server.rows
         product = "MariaDB" if "MariaDB" in release else "MySQL"
-        if tuple(map(int, release.removeprefix("5.5.5-").partition("-")[0].split(".")[:3])) < _OLDEST[product]:
+        version = tuple(map(int, release.removeprefix("5.5.5-").partition("-")[0].split(".")[:3]))
+        if version < _OLDEST[product]:
             raise LinkRefused(
                 f"{self.url.name}: the server is {product} {release}, but {'.'.join(map(str, _OLDEST[product]))} or "
                 "later is required for SKIP LOCKED; upgrade the server"
@@ -311,7 +318,23 @@ class MysqlSession(Session):
             f"USE {DDL.quote(database)}",
             f"SET SESSION {_assignments(ours)}, {_OTHER_SETTINGS}, {_IDLE_SETTINGS.format(self.probe.idle_limit)}",
         )
-        self.send([*self.handler.restore_settings(), _READ_COMMITTED])
+        grants = self._set_up_and_read_grants()
+        self.exempt = grants is None or is_exempt(grants, product, version)
+
+    def _set_up_and_read_grants(self) -> list[str] | None:
+        """Apply the library's settings, and run SHOW GRANTS in the same round trip.
+
+        Returns None if only the latter is refused, as by a server that runs with `skip_grant_tables`.
+        """
+        settings = [*self.handler.restore_settings(), _READ_COMMITTED]
+        self._completed = 0
+        try:
+            *_, grants = self.send([*settings, "SHOW GRANTS"])
+        except pymysql.MySQLError:
+            if self._closed or self._completed < len(settings):
+                raise
+            return None
+        return [line for (line,) in grants.rows]
 
     @property
     def closed(self) -> bool:
@@ -388,9 +411,10 @@ class MysqlSession(Session):
 
     async def batch(self, *statements: Statement) -> list[Result]:
         self._completed = 0
+        send = self._send_with_checks if self.exempt else self.send
         try:
             try:
-                return self.send([each if isinstance(each, str) else _inline(*each) for each in statements])
+                return send([each if isinstance(each, str) else _inline(*each) for each in statements])
             finally:  # PyMySQL's own status is not updated by every reply
                 for statement in statements[: self._completed]:
                     if statement in (self.begin, "COMMIT", "ROLLBACK"):
@@ -434,11 +458,7 @@ class MysqlSession(Session):
         A lock timeout ends the transaction under innodb_rollback_on_timeout, and a trigger can signal a deadlock's code
         without ending it.
         """
-        completed = self._completed
-        try:
-            self.send(["ROLLBACK" if Failure.TX_ABORTED in failure else "DO 0"])
-        finally:
-            self._completed = completed
+        self._send_uncounted("ROLLBACK" if Failure.TX_ABORTED in failure else "DO 0")
         connection: Any = self.open_connection()  # the type stubs lack server_status
         return bool(connection.server_status & SERVER_STATUS.SERVER_STATUS_IN_TRANS)
 
@@ -466,6 +486,39 @@ class MysqlSession(Session):
             if not connection.open:
                 self.close()
         return results
+
+    def _send_with_checks(self, statements: Sequence[str]) -> list[Result]:
+        """Like `send`, but on a read-only server, fail as an ordinary account would.
+
+        If a commit may have followed the demotion, close the connection, so that its result counts as unknown.
+        """
+        steps = with_checks(statements, in_transaction=self._in_transaction)
+        if len(steps) == len(statements):  # this includes the application's CALL, which can have several results
+            return self.send(statements)
+        try:
+            results = self.send([step.sql for step in steps])
+        except pymysql.MySQLError as error:
+            failed = steps[self._completed]
+            self._completed = failed.position
+            if failed.purpose is Purpose.CHECK_AFTER:
+                self.close()
+            if failed.purpose is Purpose.REQUESTED or code_of(error) != CHECK_FAILED:
+                raise
+            if failed.purpose is Purpose.CHECK_AFTER:
+                raise pymysql.OperationalError(OPTION_PREVENTS_STATEMENT, _DEMOTED_DURING_COMMIT) from None
+            if self._in_transaction:  # the server too rolls back when it refuses a COMMIT
+                self._send_uncounted("ROLLBACK")
+            raise pymysql.OperationalError(OPTION_PREVENTS_STATEMENT, _READ_ONLY) from None
+        self._completed = len(statements)
+        return [result for step, result in zip(steps, results, strict=True) if step.purpose is Purpose.REQUESTED]
+
+    def _send_uncounted(self, statement: str) -> None:
+        """Send a statement after a batch has failed, and keep the record of how far that batch came."""
+        completed = self._completed
+        try:
+            self.send([statement])
+        finally:
+            self._completed = completed
 
     def open_connection(self) -> pymysql.Connection[Any]:
         if self.connection is None or self._closed:
@@ -668,7 +721,10 @@ class MysqlHandlerHost(HandlerHost[MysqlSession]):
                 "run in its block. Let the cancellation leave the block",
             )
         if not _DML.match(sql) or _SIDE_EFFECT.search(sql):
-            self.dirty, self.resettable = True, self.resettable and not _SET_ROLE.search(sql)
+            self.dirty = True
+            if _SET_ROLE.search(sql):
+                self.resettable = False
+                self.session.exempt = True  # the role's privileges are unknown
         connection = self.session.open_connection()
         try:
             with self.session.exchange, no_read_timeout(self.session.open_connection()), connection.cursor() as cursor:
