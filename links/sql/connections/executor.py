@@ -72,21 +72,32 @@ class _Batch:
     async def run(self) -> None:
         # A job that has committed something cannot be replayed.
         if len(self.new) == len(self.jobs) and not all(job.operation.reads_only for job in self.jobs):
-            committed = False
             try:
-                committed = await self._session.run_combined(self._run_each)
-            finally:
-                if not committed:
-                    self.errors = []
-                    for job in self.jobs[: self.begun]:
-                        job.operation.reset()
-            if committed:
-                return
-            self.begun = 0
-        await self._run_each()
+                if await self._session.run_combined(self._run_rest):
+                    return
+            except Busy:  # the jobs that have ended have only read, so their results stand
+                self._rewind()
+                raise
+            except BaseException:  # the jobs still count as begun, because their commit may have succeeded
+                self.errors = []
+                self._reset_unfinished()
+                raise
+            self.errors = []
+        await self._run_rest()
 
-    async def _run_each(self) -> None:
-        for job in self.jobs:
+    def _reset_unfinished(self) -> None:
+        for job in self.jobs[len(self.errors) : self.begun]:
+            job.operation.reset()
+
+    def _rewind(self) -> None:
+        """After a rollback, treat the jobs without a result as if they had not begun."""
+        self._reset_unfinished()
+        self.begun = len(self.errors)
+
+    async def _run_rest(self) -> None:
+        """Run the jobs without a result, each from its beginning."""
+        self._rewind()
+        for job in self.jobs[self.begun :]:
             self._begin(1)
             try:
                 await job.operation.run(self._session)

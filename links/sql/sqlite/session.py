@@ -104,6 +104,10 @@ class _Replay(Exception):
     """Unwinds `run_combined`. No operation catches it."""
 
 
+class _MustWait(Exception):
+    """Unwinds `run_combined` when another writer is in the way of its first write. No operation catches it."""
+
+
 class SqliteSession(Session):
     """One connection to a file that must exist."""
 
@@ -117,6 +121,8 @@ class SqliteSession(Session):
         self._closed = self._combining = False
         self._interruption = threading.Event()
         self._version: int | None = None
+        self._changes_before = 0
+        """The connection's count of written rows when the latest combined transaction began."""
 
     async def open(self) -> None:
         try:
@@ -205,6 +211,10 @@ class SqliteSession(Session):
 
     def _translate(self, error: Exception) -> Exception:
         code = _code(error) & 0xFF
+        if code in _BUSY and self._combining and not self._closed:
+            if self.connection.total_changes != self._changes_before:
+                return _Replay()
+            return _MustWait(str(error))
         if code in _BUSY and not self.in_transaction:
             return Busy(str(error))
         if code in _FATAL or self._closed:
@@ -310,9 +320,25 @@ class SqliteSession(Session):
         return not self._closed and self.connection.in_transaction
 
     async def run_combined(self, operation: Callable[[], Awaitable[None]]) -> bool:
+        """Take the write lock only at the first write, so that an empty poll or a count disturbs no other writer.
+
+        SQLite does not let a transaction that has read wait for that lock. So if another writer is in the way, wait for
+        the lock and call `operation` again, or raise `Busy`. In both cases, the first call has written nothing.
+        """
+        with contextlib.suppress(_MustWait):
+            return await self._run_as_one("BEGIN DEFERRED", operation)
+        try:
+            return await self._run_as_one(self.begin, operation)
+        except _MustWait as error:
+            raise Busy(str(error)) from error.__cause__
+
+    async def _run_as_one(self, begin: str, operation: Callable[[], Awaitable[None]]) -> bool:
+        if self._closed:
+            raise Disconnected("the connection was closed")
+        self._changes_before = self.connection.total_changes
         self._combining = True
         try:
-            self._control(self.begin)
+            self._control(begin)
             await operation()
             self._control("COMMIT")
         except _Replay:
