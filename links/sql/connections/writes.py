@@ -2,6 +2,10 @@
 
 Each block begins at a savepoint. The first uses the one that begins the transaction, so it costs no round trip. Undoing
 a block only notes that, since the task may have been cancelled; the rollback precedes the transaction's next statement.
+
+On PostgreSQL, each savepoint with writes holds an entry in the server's shared lock table. So the round trip that opens
+a block also releases the previous block's savepoint. Only the first block of each call of a handler or middleware keeps
+its savepoint, because that call may yet be undone as a whole.
 """
 
 from __future__ import annotations
@@ -91,6 +95,12 @@ def blame(error: Exception, *, committing: bool) -> End:
     return End.FAILED if theirs or (committing and not is_passing(error)) else End.REFUSED
 
 
+async def _move_savepoint(session: Session, savepoint: str) -> None:
+    """Release a savepoint and create it again, in one round trip. Raises as `HandlerHost.savepoint` does."""
+    session.handler.check_writes(undoing=False)
+    await session.batch(f"RELEASE {savepoint}", savepoint)
+
+
 class Transaction(ABC):
     """One transaction of the application. `isolation` is its level, if the application has chosen one."""
 
@@ -108,7 +118,11 @@ class Transaction(ABC):
         """Whether a lock that it has taken is all that protects a claim, so that a rollback must wait."""
         self._runner: Runner | None = None
         self._blocks: list[int] = []
-        """The `moment` of each block that has not been undone."""
+        """The `moment` of each block that has a savepoint. One whose savepoint was released is part of the previous."""
+        self._latest_call = -1
+        """The `moment` at which the latest call of a handler or middleware began."""
+        self._releasable = False
+        """Whether the last of `_blocks` needs its savepoint only while it is open."""
         self._marked = True
         """Whether the savepoint of the next block exists."""
         self._undone = False
@@ -171,17 +185,27 @@ class Transaction(ABC):
                 "library begins for the application are read committed; choose their level with isolation=… of Inbox "
                 "or broker.transaction(), or with RowLock(…)"
             )
+        self._releasable = bool(self._blocks) and self._blocks[-1] > self._latest_call
         self._blocks.append(moment())
         self.entered, self._marked = self.entered + 1, False
         self.connection = self.dialect.handler_connection(self._runner)
         return True
 
     async def _prepare(self) -> None:
-        if (runner := self._runner) is not None and (self._undone or not self._marked):
-            await runner.run_own(
-                partial(runner.session.handler.savepoint, self._savepoint, undo=self._undone), keep_locks=True
-            )
-            self._marked, self._undone = True, False
+        """Create the next block's savepoint, or roll back to it. Cancellation: the next call does that."""
+        runner = self._runner
+        if runner is None or (self._marked and not self._undone):
+            return
+        if self._releasable:
+            # Forget the savepoint first. After a cancellation, it may or may not exist.
+            self._releasable = False
+            self._blocks.pop()
+            work = partial(_move_savepoint, runner.session, self._savepoint)
+        else:
+            work = partial(runner.session.handler.savepoint, self._savepoint, undo=self._undone)
+        await runner.run_own(work, keep_locks=True)
+        self._marked = True
+        self._undone = False
 
     async def in_own_block(self, work: Callable[[Any, str], Coroutine[Any, Any, None]]) -> None:
         """Run the library's statements in the open block. They end with the given one, which marks the next block."""
@@ -200,12 +224,20 @@ class Transaction(ABC):
         self._cut_short |= self.connection is not None
         self.exit()
 
+    def call_began(self, since: int) -> None:
+        """Note the `moment` at which a call of a handler or middleware begins, so that it can be undone as a whole."""
+        self._latest_call = since
+
     def undo_since(self, since: int) -> bool:
-        """Undo the blocks that were opened after a `moment`, and return whether there were any."""
+        """Undo the blocks that were opened after a `moment`, and return whether there were any.
+
+        The moment must precede the first block, directly precede the open one, or have been given to `call_began`.
+        """
         if (kept := bisect_left(self._blocks, since)) == len(self._blocks):
             return False
         del self._blocks[kept:]
         self._marked = self._undone = True
+        self._releasable = False
         return True
 
     async def undo_now(self) -> None:

@@ -134,7 +134,7 @@ def guarded(handler: Handler) -> Handler:
         if not isinstance(argument, Delivery):
             return await _call_with_batch(handler, argument)
         delivery: Delivery[Any] = argument  # pyright: ignore[reportUnknownVariableType] -- any message
-        since = moment()
+        since = _begin_call([delivery])
         try:
             result = await handler(argument)
         except BaseException:
@@ -152,7 +152,8 @@ async def _call_with_batch(handler: Handler, argument: Any) -> Any:
     given = cast("Sequence[object]", argument) if isinstance(argument, list | tuple) else ()
     if not (batch := cast("list[Delivery[Any]]", [each for each in given if isinstance(each, Delivery)])):
         return await handler(argument)  # middleware passes something of its own
-    token, since = _BATCH.set(batch_of(batch[0]) or batch), moment()
+    since = _begin_call(batch)
+    token = _BATCH.set(batch_of(batch[0]) or batch)
     try:
         result = await handler(argument)
     except BaseException:
@@ -170,6 +171,16 @@ async def _call_with_batch(handler: Handler, argument: Any) -> Any:
         if is_ack(results[n]) and getattr(handle_of(each), "transaction", None) in undone:
             results[n] = UNDONE
     return results if any(each is UNDONE for each in results) else result
+
+
+def _begin_call(deliveries: Sequence[Delivery[Any]]) -> int:
+    """Return the `moment` at which a call begins, and tell the transactions that its deliveries already have."""
+    since = moment()
+    for delivery in deliveries:
+        handle = handle_of(delivery)
+        if isinstance(handle, ClaimHandle) and handle.transaction is not None:
+            handle.transaction.call_began(since)
+    return since
 
 
 def _undo(delivery: Delivery[Any], since: int, *, failed: bool = False) -> Transaction | None:
