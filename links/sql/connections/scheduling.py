@@ -111,7 +111,10 @@ def batch_from(index: int, pending: Sequence[W], running: Sequence[Running], slo
     """Return a job and the later ones that merge with it. Slow ones stay apart, since together they could time out."""
     jobs, lane = [pending[index]], pending[index].lane
     table, key = lane.table, lane.merge_key
-    if key is None or slow.since_stall(table, now) <= TIMING.tick or any(b.lane.merge_key == key for b in running):
+    if key is None or slow.since_stall(table, now) <= TIMING.tick:
+        return jobs
+    # A batch that is merely running is no sign of a slow table: under a backlog, there always is one.
+    if any(batch.lane.merge_key == key and batch.ticks >= PATIENCE for batch in running):
         return jobs
     stalled = {batch.lane.table for batch in running if batch.ticks >= PATIENCE}
 
