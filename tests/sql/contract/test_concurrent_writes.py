@@ -95,6 +95,29 @@ async def test_concurrent_calls_have_the_results_that_they_would_have_alone(site
 
 
 @everywhere
+@pytest.mark.every_case
+@pytest.mark.parametrize("kind", ["unique", "replace", "keep_due", "cancel", "ahead"])
+async def test_concurrent_calls_affect_only_their_own_group(site, kind):
+    """Both groups hold the keys below 20. Each key up to 40 is then used in only one of them."""
+    broker = site.broker()
+    table = await site.create(attrs.evolve(WORK, group="queue"))
+    jobs = {group: broker.publisher(table, group=group) for group in ("mail", "sms")}
+    expected = {(group, f"k{number}"): b"old" for group in jobs for number in range(20)}
+    targets = [("mail" if number % 2 else "sms", f"k{number}") for number in range(40)]
+    async with broker.connect():
+        for group, key in expected:
+            await jobs[group].publish_unique(key, b"old")
+        await together([call_for(jobs[group], kind, key, 0, b"new") for group, key in targets])
+    for target in targets:
+        if kind == "cancel":
+            expected.pop(target, None)
+        elif kind in ("replace", "keep_due") or target not in expected:
+            expected[target] = b"new"
+    rows = site.run("SELECT queue, unique_key, body FROM work")
+    assert {(group, key): bytes(body) for group, key, body in rows} == expected
+
+
+@everywhere
 async def test_of_concurrent_calls_for_one_key_only_one_succeeds(site):
     broker = site.broker()
     jobs = broker.publisher(await site.create(WORK))
