@@ -334,6 +334,8 @@ class Executor:
             self._slow.found_locked(batch.lane.table, now)
         elif batch.ticks >= PATIENCE:
             self._slow.stalled(batch.lane.table, now)
+        else:
+            self._slow.was_quick(batch.lane, now)
         self._pauses += 1
         try:
             if batch.runner.session.read_only and failure is None and self.error is None and now >= self._replace_after:

@@ -10,7 +10,7 @@ that its table is not locked. If it is, its jobs wait in the queue instead of on
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from typing import Final, Protocol, TypeVar
 
 from links.sql.model.operation import Lane
@@ -46,16 +46,29 @@ class SlowTables:
 
     def __init__(self) -> None:
         self._stalled_at: dict[str | None, float] = {}
+        self._quick_again: dict[str | None, set[Hashable]] = {}
+        """For each table, the merge keys of the batches that were quick just after its latest stall."""
         self.locked: dict[str | None, int] = {}
         """For each table that was found locked, the ticks until it is checked again."""
 
     def stalled(self, table: str | None, now: float) -> None:
         """Note that a batch has ended after more than `PATIENCE`."""
         self._stalled_at[table] = now
+        self._quick_again[table] = set()
+
+    def was_quick(self, lane: Lane, now: float) -> None:
+        """Note that a batch has ended within `PATIENCE`."""
+        if self.seems_slow(lane, now):
+            self._quick_again[lane.table].add(lane.merge_key)
+
+    def seems_slow(self, lane: Lane, now: float) -> bool:
+        """Return whether a job's table has just been stalled, and no job of its kind has been quick since."""
+        return self.since_stall(lane.table, now) <= TIMING.tick and lane.merge_key not in self._quick_again[lane.table]
 
     def found_locked(self, table: str | None, now: float) -> None:
         """Note that a batch did not begin, because its table is locked."""
-        self._stalled_at[table], self.locked[table] = now, max(_LOCK_CHECKS_APART, len(self.locked))
+        self.stalled(table, now)
+        self.locked[table] = max(_LOCK_CHECKS_APART, len(self.locked))
 
     def tick(self) -> None:
         """Let one tick pass."""
@@ -111,7 +124,7 @@ def batch_from(index: int, pending: Sequence[W], running: Sequence[Running], slo
     """Return a job and the later ones that merge with it. Slow ones stay apart, since together they could time out."""
     jobs, lane = [pending[index]], pending[index].lane
     table, key = lane.table, lane.merge_key
-    if key is None or slow.since_stall(table, now) <= TIMING.tick:
+    if key is None or slow.seems_slow(lane, now):
         return jobs
     # A batch that is merely running is no sign of a slow table: under a backlog, there always is one.
     if any(batch.lane.merge_key == key and batch.ticks >= PATIENCE for batch in running):

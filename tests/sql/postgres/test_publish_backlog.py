@@ -10,13 +10,8 @@ from links.sql import SqlBroker
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
 EVENTS = Job("events", int)
-COUNT = 600
+COUNT = 1000
 PAUSE = 1.0
-SLOW_STATEMENTS = """
-CREATE FUNCTION linger() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(0.01); RETURN NULL; END $$;
-CREATE TRIGGER linger AFTER INSERT ON events FOR EACH STATEMENT EXECUTE FUNCTION linger()
-"""
-"""Stands in for a network, so that the count of transactions does not grow with the speed of the machine."""
 
 
 async def test_publishes_share_transactions_after_their_table_was_locked(database):
@@ -24,7 +19,6 @@ async def test_publishes_share_transactions_after_their_table_was_locked(databas
     app.add(EVENTS)
     async with app.open(create=True, consume=False):
         with psycopg.connect(database, autocommit=True) as other:
-            other.execute(SLOW_STATEMENTS)
             await app.publish(EVENTS, 0)
             async with trio.open_nursery() as nursery:
                 with other.transaction():
@@ -34,4 +28,4 @@ async def test_publishes_share_transactions_after_their_table_was_locked(databas
                     await trio.sleep(PAUSE)
             rows, transactions = other.execute("SELECT count(*), count(DISTINCT xmin::text) FROM events").fetchone()
     assert rows == COUNT
-    assert transactions < COUNT / 4
+    assert transactions < COUNT / 10
