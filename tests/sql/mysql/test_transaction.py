@@ -65,7 +65,8 @@ async def test_delivery_is_acked_if_the_connection_is_killed_after_commit(
     killed: list[int | None] = []
 
     def kill_after_commit(session: MysqlSession, statements: Any) -> Any:
-        at = statements.index("COMMIT") + 1 if "COMMIT" in statements[:-1] else 0
+        # The tests' account is exempt from read_only, so its commit counts only with the check that follows it.
+        at = statements.index("COMMIT") + 2 if "COMMIT" in statements[:-2] else 0
         if at and not killed:
             killed.append(session.connection_id)
             statements = (*statements[:at], f"KILL {killed[0]}", *statements[at:])
