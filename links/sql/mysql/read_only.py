@@ -46,7 +46,13 @@ def is_exempt(grants: Iterable[str], product: str, version: tuple[int, ...]) -> 
 
 
 class Purpose(enum.Enum):
-    """Why a statement is in a round trip."""
+    """Why a statement is in a round trip.
+
+    Attributes:
+        REQUESTED: The session's user has asked for it.
+        CHECK_BEFORE: It keeps the next statement from running on a read-only server.
+        CHECK_AFTER: It proves that the previous statement has committed before any demotion.
+    """
 
     REQUESTED = enum.auto()
     CHECK_BEFORE = enum.auto()

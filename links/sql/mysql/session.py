@@ -498,7 +498,7 @@ class MysqlSession(Session):
         try:
             results = self.send([step.sql for step in steps])
         except pymysql.MySQLError as error:
-            failed = steps[self._completed]
+            failed = steps[min(self._completed, len(steps) - 1)]  # the connection can also fail after the last result
             self._completed = failed.position
             if failed.purpose is Purpose.CHECK_AFTER:
                 self.close()
