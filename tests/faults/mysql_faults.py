@@ -109,7 +109,10 @@ def _commit(statements: Sequence[str]) -> int | None:
     """Return the index of the statement that commits. A single statement before RELEASE_LOCK autocommits."""
     if "COMMIT" in statements:
         return statements.index("COMMIT")
-    return 0 if len(statements) == 2 and statements[1].startswith("DO RELEASE_LOCK") else None
+    requested = [each for each in statements if "@@read_only" not in each]  # an exempt account adds checks
+    if len(requested) == 2 and requested[1].startswith("DO RELEASE_LOCK"):
+        return statements.index(requested[0])
+    return None
 
 
 def _with_disconnect(statements: Sequence[str], number: int, faults: Faults) -> Sequence[str]:

@@ -98,7 +98,7 @@ class Faulty(sqlite3.Connection):
 
     def execute(self, sql: str, parameters: Any = (), /) -> sqlite3.Cursor:
         """Execute a statement, injecting any pending fault that matches it."""
-        if sql == "BEGIN IMMEDIATE":
+        if sql.startswith("BEGIN"):
             if self._opened and self.faults.should_inject("sever"):
                 raise self._breaks("severed")
             cursor = super().execute(sql)
