@@ -157,6 +157,8 @@ class Runtime:
         self._connections: dict[Broker, Connection] = {}
         self._trio_token: trio.lowlevel.TrioToken | None = None
         self._finished = trio.Event()
+        self._cancelled = trio.Event()
+        """Set as soon as the runtime is cancelled or gives up on a broker, although its threads may still run."""
         self.block: trio.CancelScope | None = None
         for instrument in self._instruments:
             instrument.bind(self)
@@ -421,6 +423,7 @@ class Runtime:
                     context.run(connection.start, nursery, startup)
                     self._connections[broker] = connection
 
+            nursery.start_soon(self._note_cancellation, stopped)
             token = OPEN_BROKER.set(connect)
             try:
                 for broker in dependents:
@@ -432,6 +435,13 @@ class Runtime:
                 self._blocking.close()
                 for connection in self._connections.values():
                     connection.finish()
+
+    async def _note_cancellation(self, stopped: trio.Event) -> None:
+        try:
+            await stopped.wait()
+        except trio.Cancelled:
+            self._cancelled.set()
+            raise
 
     async def _run_subscriptions(self, startup: StartUp, started: Callable[[], None]) -> None:
         async def run(running: RunningSubscription) -> None:
@@ -540,6 +550,11 @@ def uses_asyncio(runtime: Runtime) -> bool:
 def running_schedules(runtime: Runtime) -> Mapping[str, RunningSchedule]:
     """Internal. Return what is known about each schedule, by name."""
     return runtime._schedules  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+
+
+async def until_cancelled(runtime: Runtime) -> None:
+    """Internal. Wait until a runtime is cancelled or gives up on a broker. Cancellation: only the wait ends."""
+    await runtime._cancelled.wait()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
 
 def skip_batch_waits(runtime: Runtime) -> None:

@@ -166,7 +166,7 @@ def _checked(name: str, target: object) -> SchedulingPublisher | Callable[[], Aw
     if not callable(target) or not is_async(target) or argument_problem(target):
         raise TypeError(
             f"the target of schedule {name!r} must be a publisher or an async function without arguments, not this "
-            f"{type(target).__name__}; use functools.partial to supply arguments"
+            f"{type(target).__name__}; define it with async def, and use functools.partial to supply arguments"
         )
     function: Callable[..., Any] = target
     return function

@@ -25,6 +25,9 @@ from links.errors import LinkBroken
 P = ParamSpec("P")
 R = TypeVar("R")
 
+_BLOCKED_AFTER: Final = 30.0
+"""The seconds after which a program's own `trio.run` counts as blocked, if it has not begun a call."""
+
 
 def current_loop() -> str | None:
     """Return "trio" or "asyncio", or None if the caller runs under neither."""
@@ -143,12 +146,25 @@ def _call_from_thread(broker: Broker | None, function: Callable[[], Awaitable[R]
         token = _run_of(broker) or shared
         future.add_done_callback(cancel)
         try:
+            if token is not shared:
+                _check_responds(token)
             return cast("R", trio.from_thread.run(call, trio_token=token))
         except (trio.RunFinishedError, trio.Cancelled) as error:  # noqa: ASYNC103 -- it belongs to the other thread
             raise LinkBroken(  # noqa: ASYNC104
                 "the trio.run that had the broker open ended during this call, which may or may not have taken "
                 "effect; finish such calls before closing the app or the portal"
             ) from error
+
+
+def _check_responds(token: trio.lowlevel.TrioToken) -> None:
+    """Raise `RuntimeError` if a `trio.run` is blocked. It may be waiting for this very call, which would never end."""
+    responded = threading.Event()
+    token.run_sync_soon(responded.set)
+    if not responded.wait(_BLOCKED_AFTER):
+        raise RuntimeError(
+            f"the call was not made, because the trio loop that has the broker open was blocked for {_BLOCKED_AFTER:g} "
+            "s; do not use asyncio.run or a synchronous test client in an async function on that loop"
+        )
 
 
 def on_either_loop(

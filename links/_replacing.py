@@ -115,5 +115,6 @@ def check_not_in_memory(job: Any) -> None:
         if job in replacement.jobs_in_memory:
             replacement.refuse(
                 f"nothing was written to the table of job {job.name!r}, because app.in_memory() would never see it; "
-                "test this code with app.open(broker=…, create=True), on the database of this connection"
+                "to test this code, point both this connection and the app's broker at a test database, and use "
+                "app.open()"
             )

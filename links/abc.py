@@ -1168,7 +1168,8 @@ class Broker(InheritsKeywordAliases, ABC):
         if self._opened_in_run is not trio.lowlevel.current_trio_token():
             raise RuntimeError(
                 f"{self.name} is open in another trio.run; call it through the portal that has it open, from that "
-                "run's own threads with trio.from_thread.run, or else create a second broker"
+                "run's own threads with trio.from_thread.run, or else create a second broker. To use actors.admin "
+                "from several threads, call it with asyncio.run instead of trio.run"
             )
 
     def _has_same_queues(self, other: Broker) -> bool:

@@ -422,7 +422,11 @@ class App(Generic[S]):
         """Return the open service and a job's publisher, or raise why the job cannot be published with `options`."""
         _check_is_job(job)
         if self._open is None:
-            raise NotConnected(f"job {job.name!r} was not published; publish inside `async with app.open():`")
+            raise NotConnected(
+                f"job {job.name!r} was not published, because the app is not open; enter `async with "
+                "app.open(consume=False)` once, when the program starts. In a synchronous web server, use "
+                "links.sql.insert(connection, job, message), which needs no open app"
+            )
         service, placement = self._open
         publisher = placement.queue(job).publisher
         check_message_options(job, (job.broker or self.broker) if placement.in_memory else publisher.broker, options)
@@ -467,6 +471,9 @@ class App(Generic[S]):
 
         Under trio, a failure of the runtime cancels the block. Under asyncio it is logged, `Runtime.finished` returns,
         and leaving the block raises it.
+
+        While a test has the app open on another broker, a further block joins that run and does not end it. So a web
+        server's own lifespan works in a test.
 
         Args:
             consume: With False, the app only publishes: its lifespan, handlers and schedules do not run. That works
@@ -528,12 +535,24 @@ class App(Generic[S]):
     async def _opened(
         self, placement: Placement, lifespan: Lifespan[S] | None, *, consume: bool, create: bool
     ) -> AsyncGenerator[Runtime | None]:
+        running = self._service_of_test()
+        replaces_nothing = placement.broker is self.broker and lifespan is None
+        if running is not None and replaces_nothing and (running.runtime is not None or not consume):
+            yield running.runtime if consume else None
+            return
         with placement.enforced():
             service = self._service(placement, lifespan, consume=consume)
             if create:
                 await self._create(placement)
             async with service.open():
                 yield service.runtime
+
+    def _service_of_test(self) -> Service | None:
+        """Return the app's current run, if a test has opened it on another broker."""
+        if self._open is None:
+            return None
+        service, placement = self._open
+        return service if isinstance(placement, PlacementForTest) else None
 
     async def _create(self, placement: Placement) -> None:
         from actors.admin._creating import create_all  # noqa: PLC0415 -- importing the tools takes time
@@ -607,7 +626,9 @@ def everything_of(app: App[Any], placement: Placement | None = None) -> tuple[li
 def _publication(method: str, job: Job[Any], send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
     """Return the coroutine of `send`, which is watched if the caller cannot await it itself."""
     if current_loop() is not None:
-        return send()
+        coroutine = send()
+        cast("Any", coroutine).__qualname__ = f"App.{method}"  # for Python's warning of a missing await
+        return coroutine
     return must_be_awaited(
         send,
         f"app.{method}() is async and was never awaited, so job {job.name!r} was not published. In a plain def, call "

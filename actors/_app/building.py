@@ -17,7 +17,7 @@ from actors.schedule import Schedule
 from actors.subscription import AnySubscription, BatchSubscription, OfJob, Subscription
 from links._job import Job
 from links._runtime import resources_of, with_resources
-from links.abc import Broker, Publisher
+from links.abc import Broker, SchedulingPublisher
 from settlement.backoff import Backoff
 from settlement.policy import Policy
 
@@ -107,7 +107,7 @@ def placed_subscription(subscription: AnySubscription, placement: Placement) -> 
 def placed_schedule(schedule: Schedule, placement: Placement, loop: Loop) -> Schedule:
     """Return a schedule from `App.add`, or a copy of it for a test's broker or for asyncio. Raises `ValueError`."""
     target = schedule.target
-    if isinstance(target, Publisher):
+    if isinstance(target, SchedulingPublisher):
         target = placement.moved(target, f"the target of schedule {schedule.name!r}")
     elif loop == "asyncio":
         target = scheduled_on_asyncio(schedule.name, target)

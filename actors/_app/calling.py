@@ -13,7 +13,7 @@ from typing import Any, Literal, TypeAlias
 
 import trio
 
-from actors._app.django import await_with_django, call_with_django
+from actors._app.django import await_with_django, call_with_django, close_lost_connections
 from actors._app.unawaited import call_checking_awaits
 from actors._event_loops import lacks_asyncio, lacks_trio, needing_asyncio, needs_asyncio
 from actors._exits import raise_as_error
@@ -46,6 +46,7 @@ def _on_loop(function: AsyncFunction, loop: Loop) -> AsyncFunction:
         try:
             return await function(*arguments)
         except BaseException as raised:
+            close_lost_connections(raised)
             raise_as_error(raised, trio.Cancelled)
             raise
 
@@ -108,7 +109,11 @@ class _PlainFunction:
 
     async def _call_in_thread(self, arguments: tuple[object, ...]) -> tuple[object, Context]:
         # The job's concurrency limits these threads, so they must not use up trio's default limiter.
-        wait = partial(trio.to_thread.run_sync, self._call_blocking, arguments, limiter=trio.CapacityLimiter(1))
+        limiter = trio.CapacityLimiter(1)
+
+        async def wait() -> tuple[object, Context]:
+            return await trio.to_thread.run_sync(self._call_blocking, arguments, limiter=limiter)
+
         thread_calls = THREAD_CALLS.get()
         if self._is_handler and thread_calls is not None:
             return await thread_calls.run(wait)

@@ -59,6 +59,21 @@ async def await_with_django(function: Callable[[], Awaitable[R]]) -> R:
             await asgiref.sync_to_async(close_connections)()  # noqa: ASYNC102 -- asyncio cancels only once
 
 
+def close_lost_connections(raised: BaseException) -> None:
+    """After a function on trio has raised Django's error for a lost connection, close that connection.
+
+    Django refuses its blocking ORM on an asyncio loop, but not on trio. All handlers then share the connections of
+    trio's thread, so one that still works has to stay open.
+    """
+    django_db = _django_db()
+    if django_db is None or not isinstance(raised, (django_db.OperationalError, django_db.InterfaceError)):
+        return
+    for connection in django_db.connections.all():
+        if connection.connection is not None and not connection.is_usable():
+            with suppress(django_db.Error):
+                connection.close()
+
+
 def _django_db() -> Any:
     """Return the module `django.db`, or None unless the program has imported it and configured Django."""
     settings = getattr(sys.modules.get("django.conf"), "settings", None)

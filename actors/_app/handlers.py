@@ -80,7 +80,7 @@ def check_annotation(job: Job[Any], handler: Callable[..., object], *, batches: 
 
 def _misfit(declared: Any, model: object, *, batches: bool) -> str | None:
     origin = typing.get_origin(declared) or declared
-    item = next(iter(typing.get_args(declared)), Any)
+    item: Any = next(iter(typing.get_args(declared)), object)
     if declared == model and declared not in (Any, object):
         return "as the message itself; read that from delivery.message"
     if origin is list:

@@ -11,14 +11,19 @@ from contextlib import (
     asynccontextmanager,
     nullcontext,
 )
+from functools import partial
 from typing import Any, TypeVar, cast
 
+import trio
+
 from actors._app.calling import Loop
+from actors._app.unawaited import is_called_by_def_handler
 from actors._event_loops import name_remedy
-from actors.runtime import Runtime, run_during_block
+from actors.runtime import Runtime, run_during_block, until_cancelled
 from actors.supervision.connection import keep_connected
 from links._runtime import call_under_trio, current_loop
-from links.abc import Broker, log
+from links.abc import Broker, in_background, log
+from links.errors import LinkBroken
 
 R = TypeVar("R")
 
@@ -27,7 +32,7 @@ _CONNECTION_OPTIONS = ("close_timeout", "max_restarts", "outage_timeout")
 _SLOW_EXIT = 5.0
 _STILL_EXITING = (
     "the handlers have ended, but the lifespan has not exited after %g s; if it has background tasks, cancel them "
-    "after its `yield`, as with nursery.cancel_scope.cancel()"
+    "after its `yield`, as with asyncio's task.cancel() or trio's nursery.cancel_scope.cancel()"
 )
 
 
@@ -97,6 +102,29 @@ class Service:
 
     async def call(self, function: Callable[[], Awaitable[R]]) -> R:
         """Call a trio function where the brokers are open. Cancellation: it is cancelled too."""
+        if self.runtime is not None and is_called_by_def_handler() and current_loop() == "asyncio":
+            function = partial(_unless_cancelled, self.runtime, function)
         if self._portal is None or current_loop() == "trio":
             return await call_under_trio(self.brokers[0], function)
         return cast("R", await self._portal.call(function))
+
+
+async def _unless_cancelled(runtime: Runtime, function: Callable[[], Awaitable[R]]) -> R:
+    """Publish for a handler's thread, and raise `LinkBroken` if the runtime is cancelled first.
+
+    trio's cancellation does not pass through `asyncio.run`. A runtime that has given up on its broker would wait for
+    the thread forever, while the thread waits for the broker.
+    """
+
+    async def watch(task_status: trio.TaskStatus[None]) -> None:
+        task_status.started()
+        await until_cancelled(runtime)
+        scope.cancel()
+
+    with trio.CancelScope() as scope:
+        async with in_background(watch):
+            return await function()
+    raise LinkBroken(
+        "the app has failed or was cancelled, so the message may or may not have been published; the handler's own "
+        "job will be redelivered"
+    )

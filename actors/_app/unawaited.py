@@ -53,6 +53,11 @@ def must_be_awaited(function: Callable[[], Awaitable[R]], mistake: str) -> Corou
     return coroutine
 
 
+def is_called_by_def_handler() -> bool:
+    """Return whether the caller is inside `call_checking_awaits`, or in a task that was started from there."""
+    return _MISTAKES.get() is not None
+
+
 def call_checking_awaits(function: Callable[[], R]) -> R:
     """Call a blocking function, and raise `RuntimeError` if it has discarded a result of `must_be_awaited`."""
     mistakes: list[str] = []

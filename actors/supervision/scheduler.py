@@ -227,4 +227,6 @@ class Caller:
         await trio.sleep(interval + _PATIENCE)
         running = self._running
         running.problem = _CALLING, "it is still running after the next tick, and ticks are skipped until it returns"
-        log.warning("schedule %r: %s: %s; limit it with trio.fail_after", running.name, *running.problem)
+        log.warning(
+            "schedule %r: %s: %s; limit it with trio.fail_after or asyncio.timeout", running.name, *running.problem
+        )

@@ -1,11 +1,20 @@
-"""Decides which table carries a `Job`."""
+"""Decides which table carries a `Job`. A job asks this module for its table, so this one does not import it."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Protocol
 
-from links._job import Job
+from links.abc import Broker, Source
 from links.sql.table import Table, check_table
+
+
+class Declared(Protocol):
+    """The attributes of a `Job` that decide its table."""
+
+    name: str
+    source: Source[Any] | None
+    broker: Broker | None
+    options: dict[str, Any]
 
 
 def choose_table(name: str, table: Any = None, **options: Any) -> tuple[Table[Any], str | None]:
@@ -16,7 +25,7 @@ def choose_table(name: str, table: Any = None, **options: Any) -> tuple[Table[An
     return table, name if table.group else None
 
 
-def place_of(job: Job[Any]) -> tuple[Table[Any], str | None]:
+def place_of(job: Declared) -> tuple[Table[Any], str | None]:
     """Return a job's table and group. Raises `TypeError` if another transport carries it."""
     queue: Any = job.source
     if isinstance(getattr(queue, "table", None), Table):
@@ -24,23 +33,6 @@ def place_of(job: Job[Any]) -> tuple[Table[Any], str | None]:
     if job.broker is not None and not hasattr(job.broker, "database"):
         raise TypeError(f"job {job.name!r} is on {job.broker.name}, so it has no table; publish it with app.publish")
     return choose_table(job.name, **job.options)
-
-
-def table_and_group(given: Table[Any] | Job[Any], group: str | None = None) -> tuple[Table[Any], str | None]:
-    """Interpret the arguments of a call that takes either a job, or a table and a group.
-
-    Raises `TypeError` if they name no table, and `ValueError` if a job comes with a group.
-    """
-    if isinstance(given, Table):
-        return given, group
-    if not isinstance(given, Job):  # the value is not shown, because it could be a database URL
-        raise TypeError(
-            f"table must be a links.sql.Table, not {type(given).__name__}; pass a Job, or describe the table and its "
-            "columns, for example Table('jobs', id='id', payload='body', locked_until='locked_until')"
-        )
-    if group is not None:
-        raise ValueError(f"job {given.name!r} decides its own group, so nothing was done; remove group={group!r}")
-    return place_of(given)
 
 
 def dead_letter_group(group: str | None) -> str:

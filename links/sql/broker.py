@@ -16,7 +16,7 @@ from links._runtime import check_not_replaced, keep_open, on_either_loop, redire
 from links.abc import Broker, Creation, JobQueue, Publisher, QueueAdmin, Source, require_trio
 from links.errors import LinkRefused
 from links.sql._inbox_table import InboxTable
-from links.sql._jobs import choose_table, dead_letter_group, table_and_group
+from links.sql._jobs import choose_table, dead_letter_group
 from links.sql.admin.create import create_tables
 from links.sql.admin.creations import creations
 from links.sql.admin.purge import InboxPurge, Purge
@@ -28,6 +28,7 @@ from links.sql.database import Database
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue, options_of
 from links.sql.table import OutboxTable, Table
+from links.sql.tables.job_or_table import table_and_group
 from links.sql.transaction import SqlConnection, check_isolation, own_transaction
 from links.sql.urls import Url, dialect_for, url_text
 from settlement.aliases import ShadowableAlias
@@ -364,7 +365,7 @@ class SqlBroker(Broker):
             return self.publisher(queue.table, group=queue.group)
         if not isinstance(queue, SqlQueue):
             return None
-        source: SqlQueue[Any] = queue
+        source: Any = queue  # pyright: ignore[reportUnknownVariableType] -- any message
         adopted: SqlQueue[Any] = self.queue(source.table, **options_of(source))
         return adopted
 

@@ -18,11 +18,11 @@ from links._job import Job
 from links._runtime import check_not_in_memory
 from links.errors import TransactionUsageError
 from links.sql._connection_types import Awaited, Blocking
-from links.sql._jobs import table_and_group
 from links.sql.connections.runner import BlockScoped, HandlerConnection
 from links.sql.model.codec import dump_headers, load_row, name_of
 from links.sql.model.session import Parameters, ProxyConnection, Result, Session, result_of
 from links.sql.table import InboxColumns, Table, dialect_module, only_payloads_differ, split_name
+from links.sql.tables.job_or_table import table_and_group
 from links.sql.transaction import SqlConnection
 from links.sql.writing.explicit_ids import review_insert
 from links.sql.writing.inbox_ids import MessageId, Unstorable, as_text, text_problem

@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
 PROGRAM = """
 import asyncio, functools, gc, json, sys
-import django, psycopg
+import django, psycopg, trio
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.db import connection
@@ -34,12 +34,24 @@ async def asynchronous(delivery):
 def decorated(delivery):
     asyncio.run(asynchronous(delivery))
 
+async def blocks_the_loop(delivery):
+    blocking(delivery)
+
+async def on_trio():
+    app = App(MemoryBroker())
+    app.handle(job, max_attempts=1)(blocks_the_loop)
+    async with app.in_memory() as test:
+        await app.publish_many(job, range(8))
+        await test.finished(within=120)
+        dead["trio"] = test.dead(job)
+
+job = Job("ship", int)
+dead = {}
+
 async def main(admin):
-    dead = {}
     count = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'django' AND datname = current_database()"
     for name, handler in {"def": blocking, "async": asynchronous, "decorated": decorated}.items():
         app = App(MemoryBroker(), loop="asyncio")
-        job = Job("ship", int)
         app.handle(job, max_attempts=1, concurrency=1 if handler is decorated else 3)(handler)
         async with app.in_memory() as test, asyncio.timeout(120):
             await app.publish_many(job, range(8))
@@ -48,14 +60,15 @@ async def main(admin):
             kept = 1 if handler is decorated else 0  # asgiref's shared thread keeps its connection
             while admin.execute(count).fetchone() != (kept,):
                 await asyncio.sleep(0.02)
-    print(json.dumps(dead))
 
 with psycopg.connect(sys.argv[1], autocommit=True) as admin:
     asyncio.run(main(admin))
+trio.run(on_trio)
+print(json.dumps(dead))
 """
 
 
 def test_a_lost_connection_costs_only_the_job_that_met_it_and_none_is_left_open(database, tmp_path):
     done = python(tmp_path, "-c", PROGRAM, database)
     assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout) == {"def": [2], "async": [2], "decorated": [2]}
+    assert json.loads(done.stdout) == {"def": [2], "async": [2], "decorated": [2], "trio": [2]}

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -15,6 +16,8 @@ from actors import App, Job, Schedule
 from actors.admin import Filter, check, depth
 from actors.errors import LinkGaveUp
 from actors.portal import AsyncioPortal
+from links.abc import ConnectionState
+from links.errors import LinkBroken
 from links.memory import MemoryBroker
 from links.sql import InboxTable, SqlBroker, forward
 from tests.app.conftest import run_asyncio
@@ -255,3 +258,40 @@ def test_an_anyio_cancellation_leaves_the_lifespan_only_after_the_handlers(loop)
                 await anyio.sleep_forever()
         assert events == ["handler began", "handler ended", "lifespan left"]
         assert not app.broker.is_open
+
+
+async def test_a_publish_for_which_the_apps_own_loop_is_blocked_ends_with_an_error(monkeypatch):
+    monkeypatch.setattr("links._either_loop._BLOCKED_AFTER", 0.01)
+    app = App(MemoryBroker())
+    async with app.open(consume=False):
+        with ThreadPoolExecutor() as threads, pytest.raises(RuntimeError, match="synchronous test client"):
+            threads.submit(run_asyncio, partial(app.publish, WORK, 1)).result()
+    assert app.broker.published == 0
+
+
+def test_a_thread_stops_waiting_to_publish_when_the_app_gives_up(loop):
+    errors = []
+    app = App(MemoryBroker(), loop=loop.name, outage_timeout=0.2)
+    app.broker.fill("work", [b"1"])
+
+    async def publish():
+        await until(lambda: app.broker.state is ConnectionState.DOWN)
+        with anyio.fail_after(PATIENCE):
+            await app.publish(OTHER, 1)
+
+    @app.handle(WORK)
+    def work(_delivery):
+        app.broker.refuse_connection()
+        trio.from_thread.run_sync(app.broker.sever_connection)
+        try:
+            run_asyncio(publish)
+        except (LinkBroken, TimeoutError) as error:
+            errors.append(type(error))
+
+    async def main():
+        async with app.open() as runtime:
+            await runtime.finished()
+
+    with pytest.RaisesGroup(LinkGaveUp, flatten_subgroups=True, allow_unwrapped=True):
+        loop.run(main)
+    assert errors == [LinkBroken]

@@ -5,6 +5,7 @@ from contextlib import closing, nullcontext
 from contextvars import Context
 from functools import partial
 
+import anyio
 import pytest
 import trio
 
@@ -13,6 +14,7 @@ from actors.admin import Filter
 from links.memory import MemoryBroker
 from links.sql import Inbox, InboxTable, Outbox, OutboxTable, SqlBroker, Table, forward, insert, transaction
 from settlement import DeadLetter, Policy
+from tests.app.conftest import run_asyncio
 
 WORK = Job("work", int)
 NOTES = Table.standard("notes", unique_key=True)
@@ -219,3 +221,22 @@ async def test_an_app_that_had_the_broker_open_before_the_test_keeps_it():
         broker.fill("work", [b"1"])
         await runtime.wait_for("work", acked=1, within=120)
     assert len(broker.ready("notes")) == 1
+
+
+@pytest.mark.parametrize("consume", [False, True])
+def test_a_web_servers_lifespan_joins_the_test(loop, consume, real):
+    app = App(real, loop=loop.name)
+    handle(app, give_up)
+
+    async def web_server():
+        async with app.open(consume=consume, create=True) as runtime:
+            await app.publish(WORK, 1)
+            return runtime
+
+    @loop.run
+    async def _():
+        async with app.in_memory() as test:
+            runtime = await anyio.to_thread.run_sync(run_asyncio, web_server)  # as Starlette's TestClient runs it
+            await test.finished()
+            assert test.dead(WORK) == [1]
+            assert runtime is (test.runtime if consume else None)

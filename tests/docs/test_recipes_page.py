@@ -75,8 +75,8 @@ def add_handler_option(path, option):
     path.write_text("import settlement\n" + text.replace("handle(SHIP, ", f"handle(SHIP, {option}, "))
 
 
-def work_off_twelve_orders(folder, connection, monkeypatch):
-    """Return how many orders were shipped and how many were dead-lettered, and the worker's log. Nothing is retried."""
+def place_twelve_orders(folder, connection, monkeypatch):
+    """Set up the Django recipe, in which nothing is retried."""
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
     save_files(folder)
     add_handler_option(folder / "worker.py", "on_error=settlement.DeadLetter()")
@@ -90,6 +90,11 @@ def work_off_twelve_orders(folder, connection, monkeypatch):
         (folder / name).write_text(text)
     succeed(folder, "-c", SHOP)
     assert count(connection, "ship") == 12
+
+
+def work_off_twelve_orders(folder, connection, monkeypatch):
+    """Return how many orders were shipped and how many were dead-lettered, and the worker's log."""
+    place_twelve_orders(folder, connection, monkeypatch)
     with running(folder, "-m", "actors.cli", "run", "closing:app") as process:
         wait_until(lambda: count(connection, "ship") == 0, process)
         process.send_signal(signal.SIGTERM)
@@ -100,6 +105,35 @@ def work_off_twelve_orders(folder, connection, monkeypatch):
 def test_django_jobs_go_on_after_the_server_closes_a_connection(connection, tmp_path, monkeypatch):
     shipped, dead, log = work_off_twelve_orders(tmp_path, connection, monkeypatch)
     assert (shipped, dead) == (12, 0), log
+
+
+DJANGO_TEST = """
+import trio
+from django.test import TransactionTestCase
+from shop.jobs import place_order
+from shop.models import Order
+from worker import app
+
+async def work():
+    async with app.open() as runtime:
+        await runtime.wait_for("ship", acked=1, within=60)
+
+class Shipping(TransactionTestCase):
+    def test_an_order_is_shipped(self):
+        place_order("lamp")
+        trio.run(work)
+        print(Order.objects.get().shipped)
+"""
+
+
+def test_the_testing_guides_django_runner_leaves_the_development_jobs_alone(connection, tmp_path, monkeypatch):
+    place_twelve_orders(tmp_path, connection, monkeypatch)
+    _, runner = Page("testing").blocks("py")
+    (tmp_path / "shop" / "runner.py").write_text(runner)
+    (tmp_path / "shop" / "tests.py").write_text(DJANGO_TEST)
+    (tmp_path / "settings.py").write_text(SETTINGS + 'TEST_RUNNER = "shop.runner.Runner"')
+    assert "True" in succeed(tmp_path, "-m", "django", "test", "--noinput")
+    assert count(connection, "ship WHERE attempt = 1") == 12
 
 
 @pytest.fixture
@@ -127,7 +161,7 @@ def test_fastapi_commits_a_job_with_its_order_and_either_process_ships_it(store,
 
 
 def test_the_testing_guide_tests_the_fastapi_recipe(store, connection):
-    (block,) = Page("testing").blocks("py")
+    block, _ = Page("testing").blocks("py")
     (store.folder / "test_store.py").write_text(block)
     store.environment.update(PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", PYTEST_ADDOPTS="")
     store.run("pytest", "-pasyncio", "-oasyncio_mode=auto", "test_store.py")
