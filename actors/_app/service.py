@@ -116,13 +116,13 @@ async def _unless_cancelled(runtime: Runtime, function: Callable[[], Awaitable[R
     the thread forever, while the thread waits for the broker.
     """
 
-    async def watch(task_status: trio.TaskStatus[None]) -> None:
+    async def hold(task_status: trio.TaskStatus[None]) -> None:
         task_status.started()
         await until_cancelled(runtime)
         scope.cancel()
 
     with trio.CancelScope() as scope:
-        async with in_background(watch):
+        async with in_background(hold):
             return await function()
     raise LinkBroken(
         "the app has failed or was cancelled, so the message may or may not have been published; the handler's own "

@@ -29,7 +29,7 @@ SHARED = object()
 
 
 def with_app(broker: MemoryBroker) -> AbstractAsyncContextManager[Runtime]:
-    """The handler takes the value of the lifespan, because a handler without it is called directly."""
+    """The handler takes the value of the lifespan, which is the costlier way to be called."""
     app = App(broker, lifespan=lambda: nullcontext(SHARED))
 
     @app.handle(ORDERS, concurrency=CONCURRENCY)
