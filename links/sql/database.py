@@ -189,6 +189,11 @@ class Database:
         for _, schedule in _consumers(self._attached, table, None):
             schedule.catch_up()
 
+    def look_again(self, table: str) -> None:
+        """See `Consumers.look_again`."""
+        for _, schedule in _consumers(self._attached, table, None):
+            schedule.look_again()
+
     def changed(self) -> int:
         """See `Consumers.changed`."""
         for _, schedule in self._attached.values():

@@ -26,7 +26,7 @@ from links.sql.table import InboxColumns, Table, dialect_module, only_payloads_d
 from links.sql.transaction import SqlConnection
 from links.sql.writing.explicit_ids import review_insert
 from links.sql.writing.inbox_ids import MessageId, Unstorable, as_text, text_problem
-from links.sql.writing.inserter import ApplicationRow, Inserter, Style, When, column_for
+from links.sql.writing.inserter import ApplicationRow, Inserter, Notify, Style, When, column_for
 from links.sql.writing.recorder import PendingRecord, Recorder, not_recorded
 from links.sql.writing.unique_keys import KeyAction, check_table_for
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message, check_unique_key
@@ -361,9 +361,11 @@ class _Destination(NamedTuple):
         encoded = self.job.encode(message)
         return encoded if self.table.payload else load_row(encoded, lambda _column: True)
 
-    def notifies(self, notify: bool | None) -> bool:
-        """Apply the default."""
-        return self.job is not None if notify is None else notify
+    def notifies(self, notify: bool | None) -> Notify:
+        """Interpret a call's `notify` argument."""
+        if notify is None and self.job is not None:
+            return Notify.UNLESS_CROWDED
+        return Notify.ALWAYS if notify else Notify.NEVER
 
 
 def _destination(to: Table[Any] | Job[Any], group: str | None, **used: bool) -> _Destination:
@@ -524,7 +526,10 @@ def insert(
         return_id: Whether to return the new row's id as text, as in `Delivery.id`, or None if it was skipped.
         notify: On PostgreSQL, whether the commit wakes the consumers, which otherwise find the row at their next poll.
             Transactions that notify commit one at a time, and cannot be prepared. Other databases ignore this.
-            The default is True for a job, and False for a table.
+            The default for a table is False. By default, a job notifies unless two other open transactions do so for
+            that job, or four for any jobs. Workers then look again within half a second of those commits. The row
+            waits for the next poll if it commits later than that, or if those transactions roll back or stay open.
+            They are counted with advisory locks that nobody waits for, whose first of two keys is 1953721967.
 
     Returns:
         True if the row was inserted, or False if it was skipped because of `once` or `unique_key`. With an async

@@ -20,6 +20,10 @@ class Consumers(Protocol):
         """Make those of a table poll, because notifications may have been missed."""
         ...
 
+    def look_again(self, table: str) -> None:
+        """Make those of a table poll shortly, because rows may be about to commit without a notification."""
+        ...
+
     def changed(self) -> int:
         """Tell all that something was written to the database, and return their number."""
         ...

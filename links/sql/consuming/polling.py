@@ -16,7 +16,7 @@ import trio
 
 from links.sql.connections.notifier import Wake
 from links.sql.consuming.look_ahead import LookAhead
-from links.sql.model.timing import jitter
+from links.sql.model.timing import TIMING, jitter
 from settlement.sql import Custom, Delay, MoveToGroup, MoveToTable, PutBack, RecordFailure, SettlementAction
 
 _MAX_TRACKED: Final = 10_000
@@ -39,6 +39,10 @@ class _Automatic(float):
 
 AUTOMATIC: Final = _Automatic(1.0)
 """The default poll interval. With it, a dialect that has no notifications may look for rows sooner."""
+
+
+class _FurtherLook(float):
+    """A time at which to poll although no row is known to be due, so that idle queues can share one query."""
 
 
 def eager_interval(idle: float, queues: int, usual: float) -> float:
@@ -68,6 +72,7 @@ class PollSchedule:
         self._times: list[float] = [] if previous is None else previous._times  # noqa: SLF001 -- the same class
         self._found_at: float = -math.inf if previous is None else previous._found_at  # noqa: SLF001 -- the same class
         """When a claim last found a row, by `time.monotonic`."""
+        self._last_further_look = -math.inf
         self._waiting: trio.CancelScope | None = None
         self.shared: dict[float, float] | None = None
         """By interval, the next poll of the broker's leased queues. Polls that coincide share a round trip."""
@@ -81,7 +86,9 @@ class PollSchedule:
 
     @property
     def woken(self) -> bool:
-        """Whether there is a reason to poll besides start-up, the interval and `catch_up`."""
+        """Whether there is a reason to poll besides start-up, the interval, `catch_up` and `look_again`."""
+        if isinstance(self._next_time, _FurtherLook):
+            return self._urgent
         return self._urgent or self._next_time <= trio.current_time()
 
     def wake(self) -> None:
@@ -95,6 +102,19 @@ class PollSchedule:
         if self.look_ahead is not None:
             self.look_ahead.missed()
         self.interrupt()
+
+    def look_again(self) -> None:
+        """Poll twice more, because rows may be about to commit without a notification.
+
+        The times are the next multiples of an interval, so that all queues poll together, and only once per interval
+        however often this is called. The second leaves those rows at least a whole interval to commit.
+        """
+        elapsed = math.floor(trio.current_time() / TIMING.further_look)
+        for multiple in (elapsed + 1, elapsed + 2):
+            when = _FurtherLook(multiple * TIMING.further_look)
+            if when > self._last_further_look:
+                self._last_further_look = when
+                self.wake_at(when)
 
     def wake_at(self, when: float) -> None:
         """Poll at a time on trio's clock."""
@@ -164,7 +184,9 @@ class PollSchedule:
             self.look_ahead.polling(woken=self.woken)
         self._due = self._urgent = False
         while self._times and self._times[0] <= now:
-            heapq.heappop(self._times)
+            when = heapq.heappop(self._times)
+            if isinstance(when, _FurtherLook) and self.look_ahead is not None:
+                self.look_ahead.missed()  # the rows may have a delay
 
     async def until_due(self) -> None:
         """Wait for a reason to poll. Does not yield if there is one. Cancellation: no effect."""

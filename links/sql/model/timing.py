@@ -88,6 +88,8 @@ class Timing:
     """The shortest pause between two notifications."""
     longest_notification = 0.25
     """The longest, while notifications keep publishers waiting."""
+    further_look = 0.25
+    """The time between a queue's polls while the application's inserts may be skipping their notifications."""
     room_check = 10.0
     """The time between checks that the server can spare a connection for an optional listener."""
     dead_row_check = 5.0

@@ -17,6 +17,7 @@ from links.sql.model.session import Parameters, ProxyConnection, Query, Result
 from links.sql.postgres.catalog import PostgresCatalog
 from links.sql.postgres.ddl import DDL, canonical
 from links.sql.postgres.notifier import channel_of, notification, payload
+from links.sql.postgres.notify_gate import gated_notification
 from links.sql.postgres.session import PostgresSession
 from links.sql.postgres.shared_writes import PostgresSharedWrites
 from links.sql.postgres.statements import TRANSACTION_START, PostgresColumn, PostgresSchema, PostgresTime
@@ -27,6 +28,7 @@ from links.sql.writing.inserter import (
     FromNow,
     Inserter,
     NewRow,
+    Notify,
     Style,
     When,
     insert_suppressed,
@@ -54,7 +56,12 @@ _DEFAULT: Final = (
 )
 _REQUIRED_IN_ORDER: Final = f"{_REQUIRED} OR {_DEFAULT} IN {TRANSACTION_START}"
 """In a FIFO table, a row must not get the time at which its transaction began."""
-_HAS_RULES: Final = "(SELECT relhasrules FROM pg_catalog.pg_class WHERE oid = attrelid)"
+_NEEDS_PLAIN_NOTIFY: Final = (
+    "(SELECT relhasrules FROM pg_catalog.pg_class WHERE oid = attrelid) "
+    "OR NOT has_function_privilege('pg_catalog.pg_notify(text, text)', 'EXECUTE') "
+    "OR NOT has_function_privilege('pg_catalog.pg_try_advisory_xact_lock(integer, integer)', 'EXECUTE')"
+)
+"""A rule can forbid RETURNING, and an operator these functions. Every insert then notifies in a further statement."""
 _MAX_MEAN_ELEMENT: Final = 500
 """The mean size in bytes up to which an array pays. psycopg escapes it as text, but sends a single value as it is."""
 _MAX_KEPT: Final = 65_536
@@ -226,8 +233,7 @@ class PostgresInserter(Inserter):
         conflict = f" ON CONFLICT ({bind.name(table.id)}) DO NOTHING" if row.once else self.on_conflict(row, style)
         returned = [bind.name(table.id)] if row.returning else []
         if notify:
-            channel, text = map(bind.value, (channel_of(canonical(table.name)), payload(_group_of(row))))
-            returned.append(f"pg_catalog.pg_notify({channel}, {text}) IS NULL")
+            returned.append(_notifying(row, bind))
         returning = f" RETURNING {', '.join(returned)}" if returned else ""
         return f"{guard}INSERT INTO {name} {source if columns else 'DEFAULT VALUES'}{conflict}{returning}", bind.values
 
@@ -296,19 +302,26 @@ class PostgresInserter(Inserter):
             return Result(blocking.fetchall() if blocking.description else (), blocking.rowcount)
 
     async def notify(self, connection: Any, row: ApplicationRow) -> None:
-        await self.execute(connection, *notification(canonical(row.table.name), _group_of(row)))
+        if row.notify is Notify.ALWAYS or await self._needs_plain_notify(connection, row.table):
+            await self.execute(connection, *notification(canonical(row.table.name), _group_of(row)))
+        else:
+            bind = Binding("pyformat", DDL.quote)
+            await self.execute(connection, f"SELECT {_notifying(row, bind)}", bind.values)
+
+    async def _needs_plain_notify(self, connection: Any, table: Table[Any]) -> bool:
+        return await self.holds(connection, table, table.id, _NEEDS_PLAIN_NOTIFY)
 
     def apply(self, connection: _Connection, row: ApplicationRow) -> Any:
         _refuse_pipeline(connection, f"use {'record' if row.returning is int else 'insert'}_statement(…)")
         return super().apply(connection, row)
 
-    def apply_many(self, connection: _Connection, rows: Sequence[ApplicationRow], *, notify: bool) -> Any:
+    def apply_many(self, connection: _Connection, rows: Sequence[ApplicationRow], *, notify: Notify) -> Any:
         _refuse_pipeline(connection, "use insert_statement(…)")
         return super().apply_many(connection, rows, notify=notify)
 
     async def insert(self, connection: Any, row: ApplicationRow) -> Any:
-        # A rule can forbid RETURNING.
-        inline = row.notify and not await self.holds(connection, row.table, row.table.id, _HAS_RULES)
+        notifies = row.notify is not Notify.NEVER
+        inline = notifies and not await self._needs_plain_notify(connection, row.table)
         try:
             completed = await self._completed(connection, row)
             result = await self.execute(connection, *self.statement(completed, "pyformat", notify=inline))
@@ -317,7 +330,7 @@ class PostgresInserter(Inserter):
                 error.add_note(f"Nothing was inserted. If column {row.table.payload!r} is bytea, pass body.encode().")
             raise
         if result.rowcount:
-            if row.notify and not inline:
+            if notifies and not inline:
                 await self.notify(connection, row)
             return (result.value,) if row.returning else True
         if row.keyed:
@@ -330,6 +343,15 @@ class PostgresInserter(Inserter):
 
 def _group_of(row: ApplicationRow) -> str | None:
     return row.columns[row.table.group] if row.table.group else None
+
+
+def _notifying(row: ApplicationRow, bind: Binding) -> str:
+    """Return an expression that announces a row."""
+    channel = channel_of(canonical(row.table.name))
+    text = payload(_group_of(row))
+    if row.notify is Notify.UNLESS_CROWDED:
+        return gated_notification(channel, text, bind)
+    return f"pg_catalog.pg_notify({bind.value(channel)}, {bind.value(text)}) IS NULL"
 
 
 def _refuse_pipeline(connection: _Connection, advice: str) -> None:

@@ -31,6 +31,7 @@ from links.sql.model.timing import TIMING, backoff, jitter
 from links.sql.postgres.catalog import CONNECTION_LIMITS
 from links.sql.postgres.ddl import DDL, MAX_NAME
 from links.sql.postgres.notifier import Announcer, channel_of, notification
+from links.sql.postgres.notify_gate import CROWDED
 from links.sql.postgres.session import PostgresSession, temporary_session
 from links.sql.postgres.url import PostgresUrl
 
@@ -99,6 +100,7 @@ class Listener(Notifier):
         if (channel := channel_of(table)) not in self._channels:
             self._waiting.cancel()
         self._channels.setdefault(channel, set()).add(table)
+        self._channels.setdefault(CROWDED, set())
         if CHECKING.get() is None:
             self._needed.set()
 
@@ -131,11 +133,20 @@ class Listener(Notifier):
         if self._required:
             self._session = await self._connect()
 
-    def _notified(self, channel: str, group: str | None) -> None:
+    def _notified(self, channel: str, payload: str | None) -> None:
         if channel == _GIVE_WAY and not self._required and self._attempt is not None:
             self._attempt.cancel()
+        if channel == CROWDED:
+            self._look_again(payload)
         for table in self._channels.get(channel, ()):
-            self._consumers.wake(table, group)
+            self._consumers.wake(table, payload)
+
+    def _look_again(self, crowded_channel: str | None) -> None:
+        """Make up for the notifications that inserts may be skipping on one channel, or with None on all."""
+        for channel, tables in self._channels.items():
+            if crowded_channel in (None, channel):
+                for table in tables:
+                    self._consumers.look_again(table)
 
     async def _connect(self) -> PostgresSession:
         session = PostgresSession(self._direct or self._url)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import enum
 import json
 import math
 import re
@@ -39,6 +40,20 @@ class FromNow(NamedTuple):
     offset: Any
 
 
+class Notify(enum.Enum):
+    """Whether the application's transaction announces a row.
+
+    Attributes:
+        NEVER: Consumers find the row at their next poll.
+        ALWAYS: It does, even if its commit must then wait for many others.
+        UNLESS_CROWDED: It does unless several other open transactions do.
+    """
+
+    NEVER = enum.auto()
+    ALWAYS = enum.auto()
+    UNLESS_CROWDED = enum.auto()
+
+
 class ApplicationRow(NamedTuple):
     """A row to insert on the application's connection, where the table's schema is unknown.
 
@@ -60,7 +75,7 @@ class ApplicationRow(NamedTuple):
     returning: Callable[[Any], Any] | None = None
     stamped: Sequence[str] = ()
     keyed: KeyAction | None = None
-    notify: bool = False
+    notify: Notify = Notify.NEVER
 
     @property
     def times(self) -> dict[str, When]:
@@ -347,7 +362,7 @@ class Inserter(ABC):
         """Insert, replace or cancel a row. Returns `row.result`, which is awaitable if the connection `is_async`."""
         return self.run(connection, row.table.name, partial(self._apply, connection, row))
 
-    def apply_many(self, connection: Any, rows: Sequence[ApplicationRow], *, notify: bool) -> Any:
+    def apply_many(self, connection: Any, rows: Sequence[ApplicationRow], *, notify: Notify) -> Any:
         """Insert rows that have no unique keys. The result is awaitable if the connection `is_async`."""
         table = rows[0].table.name if rows else ""
         return self.run(connection, table, partial(self._apply_many, connection, rows, notify=notify))
@@ -361,7 +376,7 @@ class Inserter(ABC):
 
         return writing() if self.is_async(connection) else run_blocking(writing())
 
-    async def _apply_many(self, connection: Any, rows: Sequence[ApplicationRow], *, notify: bool) -> None:
+    async def _apply_many(self, connection: Any, rows: Sequence[ApplicationRow], *, notify: Notify) -> None:
         if not rows:
             return
         rows = await self.completed(connection, rows)
@@ -373,8 +388,8 @@ class Inserter(ABC):
                     f"table {run[0].table.name!r}: a trigger suppressed {missing} of the rows, and others may have "
                     "been written; roll the transaction back"
                 )
-        if notify:
-            await self.notify(connection, rows[0])
+        if notify is not Notify.NEVER:
+            await self.notify(connection, rows[0]._replace(notify=notify))
 
     async def _apply(self, connection: Any, row: ApplicationRow) -> Any:
         results: list[Any] = []

@@ -13,7 +13,7 @@ import trio
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from actors import Subscription, open_runtime
+from actors import Job, Subscription, open_runtime
 from links.errors import PublishNotAccepted, TransactionUsageError
 from links.sql import AdvisoryLock, Outbox, SqlBroker, Table, insert, insert_many, transaction
 from links.sql.model.timing import TIMING
@@ -130,15 +130,16 @@ def test_an_async_sqlalchemy_session(tables, outbox):
     assert_committed(tables, asyncio.run(write()), 2)
 
 
-def test_a_known_table_takes_one_statement_in_each_sqlalchemy_transaction(tables):
+@pytest.mark.parametrize("notify", [True, None])
+def test_a_known_table_takes_one_statement_in_each_sqlalchemy_transaction(tables, notify):
     engine, statements = engine_for(tables), []
     sqlalchemy.event.listen(engine, "before_cursor_execute", lambda *event: statements.append(event[2]))
     for _ in range(2):
         statements.clear()
         with orm.Session(engine) as session, session.begin():
-            insert(session, JOBS, b"a", delay=5, notify=True)
+            insert(session, Job("jobs", int), 1, delay=5, notify=notify)
     assert len(statements) == 1
-    assert tables.run("SELECT body FROM jobs") == [(b"a",)] * 2
+    assert tables.run("SELECT body FROM jobs") == [(b"1",)] * 2
 
 
 @pytest.mark.parametrize("tables", BOTH[1:], indirect=True)
