@@ -13,6 +13,8 @@ from contextlib import suppress
 from datetime import datetime
 from enum import Enum
 from functools import lru_cache, partial
+from itertools import chain
+from operator import attrgetter, itemgetter
 from typing import Any, Final, TypeAlias, TypeVar, cast, overload
 
 from links.extras import missing_extra
@@ -26,6 +28,10 @@ _REPORTED_FIELDS: Final = 5
 _EXACT: Final = frozenset({str, int, bool, type(None)})
 """The types whose values JSON always keeps."""
 _PLAIN: Final = _EXACT | {float, list, dict}
+_SCALARS: Final = _EXACT | {float}
+_CONTAINERS: Final = frozenset({list, tuple, dict})
+_BULK_FROM: Final = 8
+"""The length from which it pays to compare a container's members in bulk."""
 _MISSING: Final = object()
 _NO_EQ: Final[object] = object.__eq__
 _WITHOUT_VALUES: Final = re.compile(
@@ -311,6 +317,10 @@ def _compare(sent: Any, received: Any, generic: _Dump | None = None) -> None:
             if generic(sent) == generic(received):
                 _check_undeclared(sent, generic)
                 return
+    if generic is None and _class(sent) in _CONTAINERS and len(sent) >= _BULK_FROM:
+        with suppress(Exception):  # such as for a field that is not set; the comparison below decides
+            if _same_in_bulk([sent], [received], set()):
+                return
     kind, names = _layout(_class(sent))
     if (names is not None or kind in (list, dict)) and kind is _layout(_class(received))[0]:
         ours, theirs = _parts(sent), _parts(received)
@@ -338,6 +348,62 @@ def _compare(sent: Any, received: Any, generic: _Dump | None = None) -> None:
         "would arrive with another value; look for a secret, an excluded field, or an alias, serializer or validator "
         "that works only one way"
     )
+
+
+def _same_in_bulk(sent: list[Any], received: list[Any], seen: set[int]) -> bool:
+    """Return True only if `_compare` would accept each pair of values. False proves nothing.
+
+    This is quicker because it compares one field of all values at a time, in loops that run in C. `seen` collects the
+    ids of the containers that it has opened.
+    """
+    classes: list[Any] = list(map(type, sent))
+    if classes != list(map(type, received)):
+        return False
+    distinct = set(classes)
+    if distinct <= _SCALARS:
+        return sent == received
+    if len(distinct) > 1:
+        return all(_same_in_bulk(_of_class(cls, sent), _of_class(cls, received), seen) for cls in distinct)
+    if classes[0] in _CONTAINERS:
+        return _same_members(sent, received, seen)
+    kind, names = _layout(classes[0])
+    if names is None:
+        return kind not in (list, dict) and all(map(_equal, sent, received))
+    columns = zip(_columns(sent, names), _columns(received, names), strict=True)
+    return all(_same_in_bulk(ours, theirs, seen) for ours, theirs in columns)
+
+
+def _same_members(sent: list[Any], received: list[Any], seen: set[int]) -> bool:
+    """Do `_same_in_bulk` for lists, tuples or dicts that are all of one class."""
+    ids = set(map(id, filter(None, sent)))
+    if not seen.isdisjoint(ids):  # each lap of a cycle would multiply the values
+        return False
+    seen.update(ids)
+    if list(map(len, sent)) != list(map(len, received)):
+        return False
+    if isinstance(sent[0], dict):
+        if _joined(sent) != _joined(received):  # the keys
+            return False
+        sent = list(map(dict.values, sent))
+        received = list(map(dict.values, received))
+    return _same_in_bulk(_joined(sent), _joined(received), seen)
+
+
+def _of_class(cls: type, values: list[Any]) -> list[Any]:
+    return [value for value in values if type(value) is cls]
+
+
+def _joined(containers: list[Any]) -> list[Any]:
+    return list(chain.from_iterable(containers))
+
+
+def _columns(models: list[Any], names: Iterable[str]) -> list[list[Any]]:
+    """Return the `_parts` of models that have one class, as a list of values for each field."""
+    if not hasattr(models[0], "__pydantic_extra__"):
+        return [list(map(attrgetter(name), models)) for name in names]
+    fields = list(map(vars, models))
+    extras = [model.__pydantic_extra__ for model in models]
+    return [extras, *(list(map(itemgetter(name), fields)) for name in names)]
 
 
 def _equal(sent: Any, received: Any) -> bool:

@@ -22,6 +22,7 @@ from pydantic import Field
 from typing_extensions import TypedDict
 
 from actors import from_json, to_json
+from links import _typed_json
 from links._job import Job
 
 SECRET = "hunter2"  # noqa: S105
@@ -224,6 +225,34 @@ def test_unusual_messages_that_lose_nothing_are_accepted():
     for message in [Unusual(email="ADA", more=[1]), Club({Member(1), Member(2)})]:
         assert to_json(message) == Job("j", type(message)).encode(message)
     assert "$.more" in refusal(to_json, Unusual(more=date.min))
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_comparing_in_bulk_changes_no_result(library, monkeypatch):
+    def result(job, message, bulk_from):
+        monkeypatch.setattr(_typed_json, "_BULK_FROM", bulk_from)
+        try:
+            return job.encode(message)
+        except TypeError as error:
+            return str(error)
+
+    regrouped = Annotated[list[list[int]], pydantic.AfterValidator(lambda _: [[1], [2]])]
+    cases = [*LOSSY, (Unusual, Unusual(ratio=0, more=date.min)), (regrouped, [[1, 2], []])]
+    cases += [generate(seed, library, lossy=seed % 2, eq=seed % 3 == 0) for seed in range(40)]
+    for model, value in cases:
+        job = Job("j", list[model | None])
+        message = [None, value, value]
+        assert result(job, message, 0) == result(job, message, math.inf)
+
+
+def test_a_cycle_in_an_excluded_field_is_refused():
+    class Node(pydantic.BaseModel):
+        peers: list[Any] = Field([], exclude=True)
+
+        def model_post_init(self, _):
+            self.peers = [self] * 9
+
+    assert "recursion" in refusal(Job("j", Node).encode, Node())
 
 
 def test_a_default_that_pydantic_has_not_validated_may_arrive_converted():
