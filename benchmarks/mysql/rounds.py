@@ -58,6 +58,13 @@ def execute(url: str, *statements: str) -> Rows:
         return cursor.fetchall()
 
 
+def ordinary_account(administrator_url: str) -> str:
+    """Create an account like an application's, and return its URL. An administrator pays for `read_only` checks."""
+    execute(administrator_url, "CREATE USER bench@'%' IDENTIFIED BY 'secret'", "GRANT ALL ON bench.* TO bench@'%'")
+    parts = urlsplit(administrator_url)
+    return parts._replace(netloc=f"bench:secret@{parts.hostname}:{parts.port}", path="/bench").geturl()
+
+
 def servers() -> Iterator[tuple[str, str, dict[str, str]]]:
     """Run each available server in turn, and yield its kind, the URL of an empty database and its version."""
     for kind in KINDS:
@@ -65,7 +72,7 @@ def servers() -> Iterator[tuple[str, str, dict[str, str]]]:
             with running_server(kind, **DURABLE) as server:
                 ((version,),) = execute(server.url, "CREATE DATABASE bench", "SELECT VERSION()")
                 product = "MariaDB" if kind == "mariadb" else "MySQL"
-                yield kind, f"{server.url}bench", {product: version.partition("-")[0]}
+                yield kind, ordinary_account(server.url), {product: version.partition("-")[0]}
         except Unavailable as error:
             print(f"cases on {kind}: skipped: {error}", flush=True)
 
