@@ -49,6 +49,7 @@ MODULES = {
     "postgres-publish-unique": "postgres.keyed_writes",
     "postgres-replace": "postgres.keyed_writes",
     "postgres-insert": "postgres.insert",
+    "app-insert-commits": "postgres.insert_commits",
     "postgres-ordered": "postgres.ordered",
     "postgres-growth": "postgres.growth",
     "postgres-schedules": "postgres.schedules",

@@ -36,6 +36,7 @@ RATIOS: Final = {
     "postgres-old-snapshot": 1,
     "postgres-publish-notify.*": 0.9,
     "postgres-insert-sqlalchemy": 0.9,
+    "app-insert-commits(-jobs)?": 0.7,
     r"postgres-lease-\d+": 0.6,
     "postgres-lease-8-faststream-outbox": 3,
     "postgres-row-lock-(1|8)": 0.6,
