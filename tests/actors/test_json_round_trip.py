@@ -237,7 +237,7 @@ def test_comparing_in_bulk_changes_no_result(library, monkeypatch):
             return str(error)
 
     regrouped = Annotated[list[list[int]], pydantic.AfterValidator(lambda _: [[1], [2]])]
-    cases = [*LOSSY, (Unusual, Unusual(ratio=0, more=date.min)), (regrouped, [[1, 2], []])]
+    cases = [*LOSSY, (Unusual, Unusual(ratio=0, tags=[], more=date.min)), (regrouped, [[1, 2], []])]
     cases += [generate(seed, library, lossy=seed % 2, eq=seed % 3 == 0) for seed in range(40)]
     for model, value in cases:
         job = Job("j", list[model | None])
