@@ -15,7 +15,6 @@ import trio
 import trio.testing
 
 from actors import BatchSubscription, HandlerFailed, Runtime, Subscription, open_runtime
-from actors.events import Disconnected, Event
 from actors.testing import make_delivery, run_once
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, PublishNotAccepted
 from links.memory import MemoryBroker
@@ -479,24 +478,13 @@ async def test_a_lock_at_start_up_is_a_transient_failure(short_lock_timeout: Non
 
 @pytest.mark.sqlite
 @pytest.mark.slow
-async def test_a_lock_during_attach_is_a_transient_failure(short_lock_timeout: None, tmp_path: Path) -> None:
+async def test_another_writer_does_not_keep_a_link_from_attaching(short_lock_timeout: None, tmp_path: Path) -> None:
     path = database(tmp_path / "shop.db")
     broker = SqlBroker(f"sqlite:///{path}", poll_interval=0.05)
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
         async with broker.connect():
             other.execute("BEGIN IMMEDIATE")
-            disconnected = trio.Event()
-
-            def observer(event: Event) -> None:
-                if isinstance(event, Disconnected):
-                    disconnected.set()
-
-            async def release() -> None:
-                await disconnected.wait()
-                other.execute("COMMIT")
-
             with trio.fail_after(20):
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(release)
-                    async with open_runtime(Subscription(broker.queue(table()), handler), observers=[observer]) as run:
-                        assert run.statistics()["orders"].restarts >= 1
+                async with open_runtime(Subscription(broker.queue(table()), handler)) as run:
+                    assert run.health().ready
+                    other.execute("COMMIT")

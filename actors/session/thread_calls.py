@@ -25,12 +25,16 @@ R = TypeVar("R")
 class ThreadCalls:
     """The handler calls of one worker that are running in threads. Only middleware can start several at once."""
 
-    def __init__(self, cancel_worker: Callable[[], None]) -> None:
-        self.asked_to_stop = False
-        """Whether the grace period ended while a thread was running."""
-        self._cancel_worker = cancel_worker
+    def __init__(self) -> None:
+        self._cancel_worker: Callable[[], None] | None = None
+        """Set only by `ask_to_stop`. It makes a reference cycle, which would keep a worker alive after a reconnect."""
         self._scopes: set[trio.CancelScope] = set()
         self._waiters = trio.lowlevel.ParkingLot()
+
+    @property
+    def asked_to_stop(self) -> bool:
+        """Whether the grace period ended while a thread was running."""
+        return self._cancel_worker is not None
 
     @property
     def running(self) -> bool:
@@ -47,13 +51,14 @@ class ThreadCalls:
                 finally:
                     self._scopes.remove(scope)
                     self._waiters.unpark_all()
+        assert self._cancel_worker is not None  # noqa: S101 -- only `ask_to_stop` cancels the scope
         self._cancel_worker()
         await trio.lowlevel.checkpoint()
         raise RuntimeError("the grace period has ended, but middleware has shielded the handler from its cancellation")
 
-    def ask_to_stop(self) -> None:
+    def ask_to_stop(self, cancel_worker: Callable[[], None]) -> None:
         """Make the running threads get `trio.Cancelled` at their next call into trio, and start no others."""
-        self.asked_to_stop = True
+        self._cancel_worker = cancel_worker
         for scope in self._scopes:
             scope.cancel()
 

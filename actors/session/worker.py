@@ -118,7 +118,7 @@ class Worker:
         """Those of a batch as a set, once it is needed: `cancel` may be called for each of thousands."""
         self._cancelled = False
         """Whether that scope was cancelled."""
-        self.thread_calls = ThreadCalls(self._cancel_scope)
+        self.thread_calls = ThreadCalls()
 
     async def run(self) -> None:
         """Run until the backlog ends. Raises `HandlerFailed`, and the link's errors."""
@@ -149,7 +149,7 @@ class Worker:
                 *(self._subscription.name, self._drain.grace, describe(self._current)),
                 extra=fields_of(self._subscription.name, self._current),
             )
-            self.thread_calls.ask_to_stop()
+            self.thread_calls.ask_to_stop(self._cancel_scope)
             return
         if self._current and not self._cancelled:
             log.warning(
