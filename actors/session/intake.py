@@ -62,6 +62,7 @@ class Intake:
         self._services, self._subscription, self._session = services, services.subscription, session
         self._link, self._backlog, self._capacity = session.link, session.backlog, session.in_flight.capacity
         self._changed = changed
+        self._link_stopped = False
         self._scope = trio.CancelScope()
         """The scope of whatever fills the backlog."""
         self._unstarted: Sequence[Received[Any]] = ()
@@ -89,7 +90,7 @@ class Intake:
         try:
             with self._scope:
                 await self._receive(progressed)
-            self._link.stop()
+            self._stop_link()
             breaker = self._services.breaker
             if self._session.for_probe and self.end is SessionEnd.TRIPPED and breaker is not None:
                 for received in self._backlog.take_all():  # another subscription had the probe, and may have each one
@@ -97,6 +98,11 @@ class Intake:
             await self._wind_down()
         finally:
             self._backlog.close()
+
+    def _stop_link(self) -> None:
+        if not self._link_stopped:
+            self._link_stopped = True
+            self._link.stop()
 
     async def _wind_down(self) -> None:
         self.end = self.end or SessionEnd.ISOLATED  # no suspect arrived in time
@@ -140,6 +146,9 @@ class Intake:
 
     async def release(self, unsettled: Sequence[Received[Any]]) -> None:
         """Return deliveries to the broker unsettled. Cancellation: they return when the link closes."""
+        if self._services.drain.requested.is_set():
+            # A worker can notice the drain before `run` does. The link would then receive these messages once more.
+            self._stop_link()
         try:
             if still_open := self._session.in_flight.end_unsettled(unsettled):
                 with trio.move_on_after(self._services.drain.close_timeout):

@@ -57,9 +57,12 @@ async def test_drain_costs_one_attempt_if_the_half_close_is_heeded_late(embedded
     source = broker.subscription("orders", create_with_topic="orders", max_outstanding=10)
     policy = Policy(max_attempts=50, dead_letter="dead")
     slow = Subscription(source, Handler(duration=600), policy=policy)
-    async with open_runtime(slow, grace=0.3, close_timeout=60) as runtime:
-        await publish_numbers(broker, "orders", 5)
-        await until(lambda: runtime.ledger("orders").received == 5)
+    async with open_runtime(slow, grace=0.3, close_timeout=60) as runtime, trio.open_nursery() as nursery:
+        nursery.start_soon(publish_numbers, broker, "orders", 5)
+        with trio.fail_after(60):
+            while runtime.ledger("orders").received < 5:  # so that the drain can overtake the worker
+                await trio.lowlevel.checkpoint()
+        runtime.drain()
     async with open_runtime(Subscription(source, handler, policy=policy)):
         await handler.wait_for_calls(5)
     assert {delivery.attempt for delivery in handler.seen} == {2}
