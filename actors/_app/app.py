@@ -508,7 +508,8 @@ class App(Generic[S]):
         `publish` then reaches that broker, but still refuses what the app's own would. Schedules, added subscriptions,
         `rate` and `breaker` are left out, and the order of a key is not kept across retries. Code that uses the brokers
         of the app or its jobs, or passes one of its jobs to `links.sql.insert`, gets a `RuntimeError`, and so does the
-        test. For such code, pass a SQL broker to `open` instead.
+        test. For a transaction, pass a SQL broker to `open` instead. `insert` writes through your own connection, so
+        point the whole application at a test database.
 
         Args:
             lifespan: A lifespan to use in place of the app's, such as one that yields a test's client.

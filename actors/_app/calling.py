@@ -15,12 +15,13 @@ import trio
 
 from actors._app.django import await_with_django, call_with_django, close_lost_connections
 from actors._app.unawaited import call_checking_awaits
-from actors._event_loops import lacks_asyncio, lacks_trio, needing_asyncio, needs_asyncio
+from actors._event_loops import NeverBegan, lacks_asyncio, lacks_trio, needing_asyncio, needs_asyncio
 from actors._exits import raise_as_error
 from actors.session.thread_calls import THREAD_CALLS
 from actors.subscription import is_async
 from links._runtime import is_trio_function
 from links.abc import log
+from settlement.groups import raise_bare
 
 Loop: TypeAlias = Literal["trio", "asyncio"]
 AsyncFunction: TypeAlias = Callable[..., Awaitable[Any]]
@@ -158,5 +159,9 @@ def scheduled_on_asyncio(name: str, function: AsyncFunction) -> AsyncFunction:
             log.warning("schedule %r: its function needs trio, so it is called again on trio: %s", name, error)
             await on_trio()  # noqa: ASYNC120 -- the first error has been logged
             needs_trio = True
+        except BaseExceptionGroup as group:
+            # A call that ends before it has begun says so, to spare a delivery's attempt. A schedule has no attempts.
+            _, reason = group.split(NeverBegan)
+            raise_bare(reason or group)
 
     return call

@@ -222,7 +222,8 @@ class BarePortal(AsyncioPortal):
 def _shielded_from_anyio() -> AbstractContextManager[object]:
     """Let a cancelled task wait for the portal to stop. AnyIO would cancel every await, and not only the first.
 
-    The portal has been cancelled by then, so its own limits end the wait. So does a second `Task.cancel`.
+    The portal has been cancelled by then, so its own limits end the wait, except that it waits for handlers in threads
+    as trio does. A second `Task.cancel` ends the wait in any case.
     """
     anyio = sys.modules.get("anyio")
     if anyio is None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from functools import partial
@@ -144,6 +145,29 @@ def test_a_scheduled_function_of_an_asyncio_app_runs_on_its_loop_unless_it_needs
 
     assert (threading.current_thread() in threads) == (library is asyncio)
     assert caplog.text.count("its function needs trio") == (library is trio)
+
+
+def test_a_drain_can_cancel_a_scheduled_function_that_the_asyncio_loop_has_not_begun(monkeypatch):
+    monkeypatch.setattr("actors.supervision.scheduler._PATIENCE", 0)
+    app = App(MemoryBroker(), loop="asyncio")
+
+    async def clean_up():
+        pass
+
+    def block_the_loop_until(condition):
+        deadline = time.monotonic() + PATIENCE
+        while not condition():
+            assert time.monotonic() < deadline
+            time.sleep(0.005)
+
+    app.add(Schedule("clean-up", 0.05, clean_up))
+
+    @run_asyncio
+    async def _():
+        async with app.open() as runtime:  # Leaving the block raises any failure of the runtime.
+            block_the_loop_until(lambda: runtime.health().problems)
+            runtime.drain()
+            block_the_loop_until(lambda: not runtime.health().live)
 
 
 def test_middleware_that_needs_asyncio_is_told_where_to_move_its_code(caplog):
