@@ -13,8 +13,8 @@ import trio
 from links._runtime import CHECKING, PROBLEMS, connection_of
 from links.abc import Broker, ConnectionState, log
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFailed
-from links.sql.connections.jobs import Call, Job
 from links.sql.connections.shared import Connections
+from links.sql.connections.submissions import Call, Submission
 from links.sql.connections.transaction_pool import TransactionPool, self_deadlock
 from links.sql.consuming.look_ahead import LookAhead
 from links.sql.consuming.polling import PollSchedule
@@ -49,7 +49,7 @@ class Database:
         self.pool = TransactionPool(dialect, 1 if dialect.single_writer else pool_size, durable=True)
         """For inboxes and `SqlBroker.transaction`."""
         self._attached: _Attached = {}
-        self._probe: Job[Any] | None = None
+        self._probe: Submission[Any] | None = None
         self._writers: dict[Table[Any], TableWriter] = {}
         self._next_polls: dict[float, float] = {}
         self._lock_waits = defaultdict[str, LockWaits](LockWaits)
@@ -77,7 +77,9 @@ class Database:
             writer = self._writers[table] = TableWriter(self.dialect.catalog, self.dialect.inserter, table)
         return writer
 
-    async def execute(self, operation: P, lane: Lane, on_done: Callable[[Job[P]], None] | None = None) -> Job[P]:
+    async def execute(
+        self, operation: P, lane: Lane, on_done: Callable[[Submission[P]], None] | None = None
+    ) -> Submission[P]:
         """Run an operation on the publishing connection, waiting while the broker restarts. Raises `NotConnected`.
 
         Cancellation: an operation that has started continues in the background.
@@ -85,13 +87,13 @@ class Database:
         while True:  # until the broker's restart policy gives up
             await self.broker.until_up()
             await trio.lowlevel.checkpoint_if_cancelled()
-            job = Job(operation, lane, on_done)
+            submission = Submission(operation, lane, on_done)
             if error := self_deadlock(self.dialect):
-                job.finish(error)
-                return job
-            await self.connections.publishing.execute(job)
-            if not isinstance(job.error, ConnectionBroken) or (job.uncertain and not operation.resume()):
-                return job
+                submission.finish(error)
+                return submission
+            await self.connections.publishing.execute(submission)
+            if not isinstance(submission.error, ConnectionBroken) or (submission.uncertain and not operation.resume()):
+                return submission
 
     async def call(
         self, function: Callable[[Any], Awaitable[T]], doing: str, *, idempotent: bool = True, table: str | None = None
@@ -105,11 +107,13 @@ class Database:
 
     async def result_of(self, call: Call[T], lane: Lane, doing: str) -> T:
         """Like `execute`, but return a call's result or raise a `LinkError` that starts with `doing`."""
-        job = await self.execute(call, lane)
-        if job.uncertain and not call.resume():
-            raise LinkBroken(f"{doing}: {job.error}; the write may or may not have been committed") from job.error
-        job.check(doing)
-        return job.operation.result
+        submission = await self.execute(call, lane)
+        if submission.uncertain and not call.resume():
+            raise LinkBroken(
+                f"{doing}: {submission.error}; the write may or may not have been committed"
+            ) from submission.error
+        submission.check(doing)
+        return submission.operation.result
 
     async def patiently(self, begin: Callable[[], Awaitable[None]], doing: str) -> None:
         """Repeat the beginning of a transaction for as long as the database is at fault, and report why.
@@ -150,7 +154,7 @@ class Database:
     def probe(self) -> None:
         """Send a statement in the background. An idle broker would not notice an outage, nor ever give up."""
         if connection_of(self.broker).state is ConnectionState.UP and (not self._probe or self._probe.done.is_set()):
-            self._probe = Job(Call(_ping, idempotent=True))
+            self._probe = Submission(Call(_ping, idempotent=True))
             self.connections.publishing.submit(self._probe)
 
     @contextmanager

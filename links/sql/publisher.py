@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 from links._runtime import keep_open, trio_function
 from links.abc import Broker, Publisher, SchedulingPublisher
 from links.errors import LinkBroken, LinkRefused, OperationFailed, PublishNotAccepted
-from links.sql.connections.jobs import Job
+from links.sql.connections.submissions import Submission
 from links.sql.consuming.handler_transactions import ClaimHandle, handle_of
 from links.sql.database import Database
 from links.sql.model.codec import name_of
@@ -379,27 +379,29 @@ class SqlPublisher(SchedulingPublisher):
         check_inserted(await self.database.execute(insert, insert.lane, self._on_inserted), repr(self.name))
         return insert
 
-    def _on_inserted(self, job: Job[Insert]) -> None:
-        if job.error is None and job.operation.inserted:
+    def _on_inserted(self, submission: Submission[Insert]) -> None:
+        if submission.error is None and submission.operation.inserted:
             self.database.published(self.table.name, self.group)
-        elif job.uncertain:
+        elif submission.uncertain:
             self.database.wake(self.table.name, self.group)
 
 
-def check_inserted(job: Job[Insert], subject: str) -> None:
+def check_inserted(submission: Submission[Insert], subject: str) -> None:
     """Raise `LinkBroken` if the result is unknown or every insert fails, and otherwise `PublishNotAccepted`."""
-    if job.error is None:
+    if submission.error is None:
         return
-    if job.uncertain:
+    if submission.uncertain:
         raise LinkBroken(
-            f"{subject}: {job.error}; the insert may or may not have been committed, so publishing again can create a "
-            "duplicate"
-        ) from job.error.__cause__
-    if isinstance(job.error, EveryRowFails):
-        raise LinkBroken(f"{subject}: nothing was written: {job.error}") from job.error.__cause__
-    if isinstance(job.error, PublishNotAccepted) and not job.operation.culprit:  # it names the table
-        raise job.error
-    raise PublishNotAccepted(f"{subject}{job.operation.culprit}: {job.error}") from job.error.__cause__
+            f"{subject}: {submission.error}; the insert may or may not have been committed, so publishing again can "
+            "create a duplicate"
+        ) from submission.error.__cause__
+    if isinstance(submission.error, EveryRowFails):
+        raise LinkBroken(f"{subject}: nothing was written: {submission.error}") from submission.error.__cause__
+    if isinstance(submission.error, PublishNotAccepted) and not submission.operation.culprit:  # it names the table
+        raise submission.error
+    raise PublishNotAccepted(
+        f"{subject}{submission.operation.culprit}: {submission.error}"
+    ) from submission.error.__cause__
 
 
 def _stable_id(delivery: Delivery[Any], header: str) -> bytes:

@@ -15,8 +15,8 @@ import trio
 from links._runtime import CHECKING
 from links.abc import Link, Lost, Publisher, SettlementMode, Source, in_background
 from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused
-from links.sql.connections.jobs import Call, Job
 from links.sql.connections.shared import Connections
+from links.sql.connections.submissions import Call, Submission
 from links.sql.connections.transaction_pool import TransactionPool
 from links.sql.consuming.custom import check_custom
 from links.sql.consuming.handler_transactions import guarded, handle_of
@@ -404,12 +404,14 @@ class SqlQueue(Source[R]):
                 await store.open()
 
         alike = spec.table, spec.strategy, spec.dead_letter, claims, *spec.custom.items()
-        job = Job(_Inspect(inspect, queue), Lane(spec.table.name, merge_keys=(alike,)))
-        await connections.queues.execute(job)
-        if isinstance(job.error, LinkRefused) or (isinstance(job.error, ConnectionBroken) and connections.queues.error):
-            raise job.error
-        if job.error is not None:
-            raise caused_by(LinkBroken(f"subscription {spec.subscription!r}: {job.error}"), job.error)
+        submission = Submission(_Inspect(inspect, queue), Lane(spec.table.name, merge_keys=(alike,)))
+        await connections.queues.execute(submission)
+        if isinstance(submission.error, LinkRefused) or (
+            isinstance(submission.error, ConnectionBroken) and connections.queues.error
+        ):
+            raise submission.error
+        if submission.error is not None:
+            raise caused_by(LinkBroken(f"subscription {spec.subscription!r}: {submission.error}"), submission.error)
         if self._stores and queue.statements.schema[self.table.payload].textual:
             raise LinkRefused(
                 f"{spec}: column {self.table.payload!r} (payload) has a text type, but stored messages are binary; "

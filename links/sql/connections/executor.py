@@ -1,10 +1,10 @@
 """Queue operations for a shared connection, run them in batches, and replace the connection if it is lost.
 
-A batch is started by whoever submits a job, and completed by a callback. Waking a task in between would cost more than
+A batch is started by whoever submits a submission, and completed by a callback. Waking a task in between would cost more than
 the statements do.
 
-On a server, a batch is one job, or several that merge into one round trip, and `links.sql.connections.scheduling`
-chooses it. On a single-writer database, it is all waiting jobs.
+On a server, a batch is one submission, or several that merge into one round trip, and `links.sql.connections.scheduling`
+chooses it. On a single-writer database, it is all waiting submissions.
 """
 
 from __future__ import annotations
@@ -20,31 +20,31 @@ import trio
 
 from links.abc import log
 from links.errors import ConnectionBroken, LinkError, LinkRefused, OperationFailed
-from links.sql.connections.jobs import Job
 from links.sql.connections.pool import Pool
 from links.sql.connections.runner import Runner, busy_pause, too_slow
 from links.sql.connections.scheduling import CROWDED, PATIENCE, SlowTables, batch_from, may_start, next_job
+from links.sql.connections.submissions import Submission
 from links.sql.model.operation import Operation
 from links.sql.model.session import Busy, Disconnected, SessionError, StatementFailed, caused_by, is_read_only
 from links.sql.model.timing import TIMING, backoff
 
 _MAX_RESUMES: Final = 30
-"""A job that loses this many connections may be the cause, so the executor gives up."""
+"""A submission that loses this many connections may be the cause, so the executor gives up."""
 
 
 class _Batch:
-    """The jobs of one call of `Runner.start`. Its methods may run in a thread."""
+    """The submissions of one call of `Runner.start`. Its methods may run in a thread."""
 
-    def __init__(self, jobs: list[Job[Any]], runner: Runner, now: float, *, merged: bool) -> None:
-        self.jobs, self.runner, self._session, self.merged = jobs, runner, runner.session, merged
-        self.first: Operation = jobs[0].operation
-        self.lane = jobs[0].lane
+    def __init__(self, submissions: list[Submission[Any]], runner: Runner, now: float, *, merged: bool) -> None:
+        self.submissions, self.runner, self._session, self.merged = submissions, runner, runner.session, merged
+        self.first: Operation = submissions[0].operation
+        self.lane = submissions[0].lane
         self.ticks, self.stalled = 0, False
-        self.new = [job for job in jobs if job.started_at is None]
-        for job in self.new:
-            job.started_at = now
+        self.new = [submission for submission in submissions if submission.started_at is None]
+        for submission in self.new:
+            submission.started_at = now
         self.errors: list[Exception | None] = []
-        """The results of the jobs that have ended."""
+        """The results of the submissions that have ended."""
         self.begun = 0
         self.found_locked = False
 
@@ -55,12 +55,14 @@ class _Batch:
             await (self.run_merged() if self.merged else self.run())
 
     async def run_merged(self) -> None:
-        self._begin(len(self.jobs))
-        completed, untried = map(set, await self.first.run_merged(self._session, [job.operation for job in self.jobs]))
-        for job in self.jobs:
-            if job.operation not in completed and job.operation not in untried:
-                job.lane = job.lane._replace(merge_keys=job.lane.merge_keys[1:])
-        self.jobs = sorted(self.jobs, key=lambda job: job.operation not in completed)
+        self._begin(len(self.submissions))
+        completed, untried = map(
+            set, await self.first.run_merged(self._session, [submission.operation for submission in self.submissions])
+        )
+        for submission in self.submissions:
+            if submission.operation not in completed and submission.operation not in untried:
+                submission.lane = submission.lane._replace(merge_keys=submission.lane.merge_keys[1:])
+        self.submissions = sorted(self.submissions, key=lambda submission: submission.operation not in completed)
         self.errors.extend(None for _ in completed)
         self.begun = len(completed)
 
@@ -70,15 +72,17 @@ class _Batch:
         self.begun += count
 
     async def run(self) -> None:
-        # A job that has committed something cannot be replayed.
-        if len(self.new) == len(self.jobs) and not all(job.operation.reads_only for job in self.jobs):
+        # A submission that has committed something cannot be replayed.
+        if len(self.new) == len(self.submissions) and not all(
+            submission.operation.reads_only for submission in self.submissions
+        ):
             try:
                 if await self._session.run_combined(self._run_rest):
                     return
-            except Busy:  # the jobs that have ended have only read, so their results stand
+            except Busy:  # the submissions that have ended have only read, so their results stand
                 self._rewind()
                 raise
-            except BaseException:  # the jobs still count as begun, because their commit may have succeeded
+            except BaseException:  # the submissions still count as begun, because their commit may have succeeded
                 self.errors = []
                 self._reset_unfinished()
                 raise
@@ -86,21 +90,21 @@ class _Batch:
         await self._run_rest()
 
     def _reset_unfinished(self) -> None:
-        for job in self.jobs[len(self.errors) : self.begun]:
-            job.operation.reset()
+        for submission in self.submissions[len(self.errors) : self.begun]:
+            submission.operation.reset()
 
     def _rewind(self) -> None:
-        """After a rollback, treat the jobs without a result as if they had not begun."""
+        """After a rollback, treat the submissions without a result as if they had not begun."""
         self._reset_unfinished()
         self.begun = len(self.errors)
 
     async def _run_rest(self) -> None:
-        """Run the jobs without a result, each from its beginning."""
+        """Run the submissions without a result, each from its beginning."""
         self._rewind()
-        for job in self.jobs[self.begun :]:
+        for submission in self.submissions[self.begun :]:
             self._begin(1)
             try:
-                await job.operation.run(self._session)
+                await submission.operation.run(self._session)
             except (StatementFailed, LinkError) as error:
                 self.errors.append(error)
             else:
@@ -131,14 +135,14 @@ class WriterMutex:
 
 
 class Executor:
-    """Owns a queue of jobs, and borrows a connection for each batch.
+    """Owns a queue of submissions, and borrows a connection for each batch.
 
     Args:
         name: The database, for messages.
         pool: Its connections, which another executor may use too.
         mutex: Given for a single-writer database, which gets one connection. Held while a batch runs.
         failed: Called when a connection has been lost, or replaced because it was read-only.
-        reconnects: Whether to replace a lost connection. Then only the running job is affected, and no lease is lost.
+        reconnects: Whether to replace a lost connection. Then only the running submission is affected, and no lease is lost.
     """
 
     _nursery: trio.Nursery
@@ -154,7 +158,7 @@ class Executor:
     ) -> None:
         self._name, self._pool, self._mutex, self._reconnects = name, pool, mutex, reconnects
         self._failed = failed
-        self._pending: list[Job[Any]] = []
+        self._pending: list[Submission[Any]] = []
         self._running: list[_Batch] = []
         self._slow = SlowTables()
         self._connect_after = self._replace_after = -math.inf
@@ -167,14 +171,14 @@ class Executor:
         self._scope = trio.CancelScope(shield=True)
         self._bug: BaseException | None = None
         self.error: ConnectionBroken | None = None
-        """Why the executor accepts no more jobs."""
+        """Why the executor accepts no more submissions."""
 
     async def open(self) -> None:
         """Connect. Raises `LinkRefused` or `ConnectionBroken`. Cancellation: there is no connection."""
         self._pool.give_back(await self._pool.open())
 
     async def run(self) -> None:
-        """Serve until `close` or a failure, which `error` then gives. Raises any unexpected exception of a job.
+        """Serve until `close` or a failure, which `error` then gives. Raises any unexpected exception of a submission.
 
         Cancellation: shielded until the deadline that the owner passes to `abort`. A hanging thread is abandoned.
         """
@@ -186,8 +190,8 @@ class Executor:
                 await self._stopped.wait()
                 self._nursery.cancel_scope.cancel()
         abandoned, self._running = self._running, []
-        for job in (job for batch in abandoned for job in batch.jobs):
-            job.finish(
+        for submission in (submission for batch in abandoned for submission in batch.submissions):
+            submission.finish(
                 ConnectionBroken(
                     f"{self._name} was closed while the operation was still running; its result is unknown"
                 )
@@ -196,43 +200,45 @@ class Executor:
             raise self._bug
 
     def close(self) -> None:
-        """Stop once all jobs have ended."""
+        """Stop once all submissions have ended."""
         self._closing = True
         self._continue()
 
     def abort(self, deadline: float) -> None:
-        """Fail the waiting jobs, interrupt the running ones, and make `run` return by the deadline."""
+        """Fail the waiting submissions, interrupt the running ones, and make `run` return by the deadline."""
         self._scope.deadline = min(self._scope.deadline, deadline)
         self._stop(ConnectionBroken(f"{self._name} was closed"))
 
     @property
-    def has_waiting_jobs(self) -> bool:
-        """Whether a job has not started yet."""
+    def has_waiting_submissions(self) -> bool:
+        """Whether a submission has not started yet."""
         return bool(self._pending)
 
-    def submit(self, job: Job[Any]) -> None:
-        """Queue a job."""
+    def submit(self, submission: Submission[Any]) -> None:
+        """Queue a submission."""
         if self.error is not None:
-            job.finish(self.error)
+            submission.finish(self.error)
             return
-        self._pending.append(job)
-        if not self._running or (self._mutex is None and may_start(job, self._pending, self._running, self._slow)):
+        self._pending.append(submission)
+        if not self._running or (
+            self._mutex is None and may_start(submission, self._pending, self._running, self._slow)
+        ):
             self._continue()
 
-    def withdraw(self, job: Job[Any]) -> None:
-        """Fail a job, unless it has started. If it turns out not to have, as on a locked table, it fails then."""
-        job.withdrawn = True
-        if job.started_at is None and job in self._pending:
-            self._pending.remove(job)
-            job.finish(self._late(job))
+    def withdraw(self, submission: Submission[Any]) -> None:
+        """Fail a submission, unless it has started. If it turns out not to have, as on a locked table, it fails then."""
+        submission.withdrawn = True
+        if submission.started_at is None and submission in self._pending:
+            self._pending.remove(submission)
+            submission.finish(self._late(submission))
 
-    async def execute(self, job: Job[Any]) -> None:
-        """Submit a job and wait until it ends. Cancellation: it is withdrawn, or else continues in the background."""
-        self.submit(job)
+    async def execute(self, submission: Submission[Any]) -> None:
+        """Submit a submission and wait until it ends. Cancellation: it is withdrawn, or else continues in the background."""
+        self.submit(submission)
         try:
-            await job.done.wait()
+            await submission.done.wait()
         except trio.Cancelled:
-            self.withdraw(job)
+            self.withdraw(submission)
             raise
 
     def call_later(self, delay: float, callback: Callable[[], object]) -> None:
@@ -249,14 +255,16 @@ class Executor:
         if self.error is None:
             self._nursery.start_soon(task)
 
-    def _late(self, job: Job[Any]) -> OperationFailed:
-        job.late = True
+    def _late(self, submission: Submission[Any]) -> OperationFailed:
+        submission.late = True
         why = (
             "another connection has kept the database locked for"
             if self._database_locked
             else "the operation did not start within"
         )
-        return OperationFailed(f"{self._name}: {why} {trio.current_time() - job.created_at:.1f} s; nothing was changed")
+        return OperationFailed(
+            f"{self._name}: {why} {trio.current_time() - submission.created_at:.1f} s; nothing was changed"
+        )
 
     # --- starting
 
@@ -283,32 +291,32 @@ class Executor:
                 self._pauses += 1
                 self._mutex.acquire(partial(self._start_all, self._mutex))
                 continue
-            jobs = batch_from(index, self._pending, self._running, self._slow, trio.current_time())
-            for job in jobs:
-                self._pending.remove(job)
-            self._start(jobs)
+            submissions = batch_from(index, self._pending, self._running, self._slow, trio.current_time())
+            for submission in submissions:
+                self._pending.remove(submission)
+            self._start(submissions)
 
     def _stop(self, error: ConnectionBroken) -> None:
         self.error = self.error or error
         pending, self._pending = self._pending, []
-        for job in pending:
-            job.finish(self.error)
+        for submission in pending:
+            submission.finish(self.error)
         for batch in self._running:
             batch.runner.session.interrupt()
         if not self._running:
             self._stopped.set()
 
     def _start_all(self, mutex: WriterMutex) -> None:
-        jobs, self._pending = self._pending, []
-        if jobs:
-            self._start(jobs)
+        submissions, self._pending = self._pending, []
+        if submissions:
+            self._start(submissions)
         else:  # they were withdrawn while waiting for the mutex
             mutex.release()
         self._unpause()
 
-    def _start(self, jobs: list[Job[Any]]) -> None:
+    def _start(self, submissions: list[Submission[Any]]) -> None:
         runner, now = cast("Runner", self._pool.take()), trio.current_time()
-        batch = _Batch(jobs, runner, now, merged=self._mutex is None and len(jobs) > 1)
+        batch = _Batch(submissions, runner, now, merged=self._mutex is None and len(submissions) > 1)
         # Others need not wait to learn that the table is still slow.
         batch.stalled = batch.lane.share == 1 and self._slow.expects_stall(batch.lane.table, now)
         work = batch.run_merged if batch.merged else batch.run
@@ -340,11 +348,15 @@ class Executor:
         try:
             if batch.runner.session.read_only and failure is None and self.error is None and now >= self._replace_after:
                 self._pause_for(partial(self._replace, batch.runner))
-                if batch.first.atomic and not batch.jobs[0].resumes and any(map(is_read_only, batch.errors)):
-                    batch.jobs[0].resumes, batch.errors, batch.begun = 1, [], 0  # nothing was written, so run it again
-            for job, error in zip(batch.jobs, batch.errors, strict=False):
-                job.finish(error)
-            if failure is not None or len(batch.errors) < len(batch.jobs):
+                if batch.first.atomic and not batch.submissions[0].resumes and any(map(is_read_only, batch.errors)):
+                    batch.submissions[0].resumes, batch.errors, batch.begun = (
+                        1,
+                        [],
+                        0,
+                    )  # nothing was written, so run it again
+            for submission, error in zip(batch.submissions, batch.errors, strict=False):
+                submission.finish(error)
+            if failure is not None or len(batch.errors) < len(batch.submissions):
                 self._recover(batch, failure)
             elif batch.merged and self.error is None:
                 self._pause_for(_let_callers_return)
@@ -353,10 +365,10 @@ class Executor:
         except BaseException as bug:  # noqa: ASYNC103, BLE001 -- this runs outside any task; `run` raises it
             self._bug = bug
             self._stop(ConnectionBroken(f"{self._name}: the connection was closed after an unexpected internal error"))
-            for job in batch.jobs:
-                if not job.done.is_set():
-                    job.on_done = None
-                    job.finish(self.error)
+            for submission in batch.submissions:
+                if not submission.done.is_set():
+                    submission.on_done = None
+                    submission.finish(self.error)
 
     def _pause_for(self, work: Callable[[], Awaitable[None]]) -> None:
         async def task() -> None:
@@ -367,54 +379,54 @@ class Executor:
         self._nursery.start_soon(task)
 
     def _recover(self, batch: _Batch, failure: BaseException | None) -> None:
-        """Decide what becomes of the unfinished jobs of a batch."""
-        interrupted = batch.jobs[len(batch.errors) : batch.begun]
-        self._pending[:0] = unfinished = batch.jobs[len(batch.errors) :]
-        for job in batch.jobs[batch.begun :]:
-            if job in batch.new:
-                job.started_at = None
+        """Decide what becomes of the unfinished submissions of a batch."""
+        interrupted = batch.submissions[len(batch.errors) : batch.begun]
+        self._pending[:0] = unfinished = batch.submissions[len(batch.errors) :]
+        for submission in batch.submissions[batch.begun :]:
+            if submission in batch.new:
+                submission.started_at = None
         if failure is not None and not isinstance(failure, SessionError | trio.TooSlowError):
             raise failure
         if self.error is not None:
             self._stop(self.error)
         elif failure is None:
-            for job in [each for each in unfinished if each.withdrawn]:
-                self.withdraw(job)
+            for submission in [each for each in unfinished if each.withdrawn]:
+                self.withdraw(submission)
         elif isinstance(failure, Busy):
-            for job in unfinished:
-                if trio.current_time() >= job.deadline:
-                    self._fail(job, self._late(job))
+            for submission in unfinished:
+                if trio.current_time() >= submission.deadline:
+                    self._fail(submission, self._late(submission))
             self._pause_for(partial(trio.sleep, busy_pause()))
         elif isinstance(failure, trio.TooSlowError):
-            for job in interrupted:
-                self._fail(job, Disconnected(f"{self._name}: {too_slow()}"))
+            for submission in interrupted:
+                self._fail(submission, Disconnected(f"{self._name}: {too_slow()}"))
         else:
             self._after_loss(batch.runner, interrupted, failure)
 
-    def _after_loss(self, lost: Runner, interrupted: list[Job[Any]], failure: SessionError) -> None:
-        """Let the jobs of a lost connection resume on a new one if they can."""
-        if not self._reconnects or any(job.resumes >= _MAX_RESUMES for job in interrupted):
+    def _after_loss(self, lost: Runner, interrupted: list[Submission[Any]], failure: SessionError) -> None:
+        """Let the submissions of a lost connection resume on a new one if they can."""
+        if not self._reconnects or any(submission.resumes >= _MAX_RESUMES for submission in interrupted):
             self._stop(caused_by(ConnectionBroken(f"{self._name}: {failure}"), failure))
             return
         if interrupted:
             log.warning("%s: connection lost, reconnecting: %s", self._name, failure)
-        for job in interrupted:
-            job.resumes += 1
-            if not job.operation.resume():
-                self._fail(job, caused_by(Disconnected(f"{self._name}: {failure}"), failure))
+        for submission in interrupted:
+            submission.resumes += 1
+            if not submission.operation.resume():
+                self._fail(submission, caused_by(Disconnected(f"{self._name}: {failure}"), failure))
         self._connect_after = lost.created_at + TIMING.reconnect_interval
         self._failed()
         for runner in (lost, *self._pool.idle):  # trying each could take as long as this failure has
             self._pool.discard(runner)
 
-    def _fail(self, job: Job[Any], error: Exception) -> None:
-        self._pending.remove(job)
-        job.finish(error)
+    def _fail(self, submission: Submission[Any], error: Exception) -> None:
+        self._pending.remove(submission)
+        submission.finish(error)
 
     # --- connections
 
     async def _add_connection(self) -> None:
-        """Connect for a waiting job. Failing is fatal only if there is no other connection to wait for."""
+        """Connect for a waiting submission. Failing is fatal only if there is no other connection to wait for."""
         only, pause = not self._pool, 0.0
         failure: Exception | None = None
         with trio.move_on_after(TIMING.reconnect) as timeout:
@@ -433,7 +445,7 @@ class Executor:
         self._continue()
 
     async def _replace(self, runner: Runner) -> None:
-        """Look for a new primary. If there is none yet, keep the read-only connection, so that jobs fail promptly."""
+        """Look for a new primary. If there is none yet, keep the read-only connection, so that submissions fail promptly."""
         runner.session.read_only, self._replace_after, began = False, math.inf, trio.current_time()
         with trio.move_on_after(TIMING.reconnect), contextlib.suppress(ConnectionBroken, LinkRefused):
             new = await self._pool.open()
@@ -454,8 +466,8 @@ class Executor:
     def _tick(self) -> None:
         """In `_count_ticks`, the loop variables would keep a finished batch's payloads in memory."""
         self._slow.tick()
-        for job in self._pending:
-            job.ticks += 1
+        for submission in self._pending:
+            submission.ticks += 1
         for batch in self._running:
             batch.ticks += 1
             batch.stalled |= batch.ticks >= PATIENCE

@@ -99,7 +99,7 @@ class Connections:
             self._changed.unpark_all()
 
     async def _drain(self, deadline: float, close_timeout: float) -> None:
-        """Let the links close and the jobs end. Keep a tenth of the time for interrupting what is still running."""
+        """Let the links close and the operations end. Keep a tenth of the time for interrupting what still runs."""
         try:
             with trio.move_on_at(deadline - close_timeout / 10, shield=True):
                 while self._links and self.queues.error is None:

@@ -17,7 +17,7 @@ import trio
 
 from links.errors import LinkError
 from links.sql.connections.executor import Executor
-from links.sql.connections.jobs import Job
+from links.sql.connections.submissions import Submission
 from links.sql.consuming.store import QueueStore
 from links.sql.model.operation import Lane, Merged, Operation
 from links.sql.model.session import Query, Session, StatementFailed, union
@@ -162,11 +162,11 @@ class LookAhead:
         tend = self._woken or self._store.finished_rows.suspected or self._queues() == 1
         upcoming = Upcoming(queue, self._polled_at, peek=self._changed)
         self._outdated = self._woken = self._changed = False
-        self._executor.submit(Job(upcoming, lane, partial(self._on_done, tend=tend)))
+        self._executor.submit(Submission(upcoming, lane, partial(self._on_done, tend=tend)))
 
-    def _on_done(self, job: Job[Upcoming], *, tend: bool) -> None:
-        now, clock, upcoming = time.monotonic(), trio.current_time(), job.operation
-        took = 0.0 if job.started_at is None else clock - job.started_at
+    def _on_done(self, submission: Submission[Upcoming], *, tend: bool) -> None:
+        now, clock, upcoming = time.monotonic(), trio.current_time(), submission.operation
+        took = 0.0 if submission.started_at is None else clock - submission.started_at
         self._started = False
         self._not_before = now + pace(took, TIMING.look_ahead, TIMING.longest_look_ahead)
         self._next_routine = now + jitter(TIMING.routine_look_ahead * self._queues(), 0.5)
@@ -174,5 +174,5 @@ class LookAhead:
         new = {due: clock - (now - upcoming.read_at) + wait for due, wait in upcoming.waits.items() if due not in known}
         self._expected = known | new
         if tend and upcoming.read_at > -math.inf and not self._store.queue.catalog.cheap_fingerprint:
-            self._executor.submit(Job(Upkeep(self._store), Lane(job.lane.table, merge_keys=(Upkeep,))))
+            self._executor.submit(Submission(Upkeep(self._store), Lane(submission.lane.table, merge_keys=(Upkeep,))))
         self._found([*new.values()])

@@ -1,6 +1,6 @@
 """The link for the lease strategy.
 
-Every operation is a job of the broker's executor. A callback records each job's result even if nobody waits for it any
+Every operation is submitted to the broker's executor. A callback records each result even if nobody waits for it any
 more, so a cancellation leaves no row behind. While the queue is full, a settlement also claims the next rows, which the
 link keeps until `receive` asks for them. Large rows are freed before the next ones are claimed.
 """
@@ -17,18 +17,18 @@ import trio
 from links._runtime import LINK
 from links.abc import Received, Settlement, Verdict
 from links.errors import ConnectionBroken
-from links.sql.connections.jobs import Job
+from links.sql.connections.submissions import Submission
 from links.sql.consuming.link import LinkContext, SqlLink
 from links.sql.consuming.outages import Losses
 from links.sql.consuming.set_aside import Step
 from links.sql.leases.claims import Claim
-from links.sql.leases.jobs import LeaseJobs
 from links.sql.leases.key_turns import KeyTurns, OrderedClaim
 from links.sql.leases.releases import LeaseReleases
 from links.sql.leases.renewals import LeaseRenewals
 from links.sql.leases.rows import LeasedRow, LeasedRows, State, row_of
 from links.sql.leases.settler import Actions, LeaseSettler, lease_end
 from links.sql.leases.store import LeaseStore
+from links.sql.leases.submissions import LeaseSubmissions
 from links.sql.leases.transactions import LeaseTransactions
 from links.sql.leases.writes import Release, Settle
 from links.sql.model.codec import any_large
@@ -53,15 +53,15 @@ class LeaseLink(SqlLink[R]):
     def __init__(self, context: LinkContext, store: LeaseStore[Any, Any], losses: Losses) -> None:
         super().__init__(context)
         self._store, self._close_timeout = store, max(context.close_timeout, _MIN_CLOSE_TIMEOUT)
-        jobs = self._jobs = LeaseJobs(context.connections.queues, context.spec.table.name)
+        submissions = self._submissions = LeaseSubmissions(context.connections.queues, context.spec.table.name)
         rows = self._rows = LeasedRows(store.duration, self.aside)
         transactions = self._transactions = LeaseTransactions(context, store, rows, losses, self.aside)
-        releases = self._releases = LeaseReleases(context, store, jobs, rows, self.aside)
+        releases = self._releases = LeaseReleases(context, store, submissions, rows, self.aside)
         renewals = self._renewals = LeaseRenewals(
-            store, jobs, rows, self.aside, transactions=transactions, releases=releases
+            store, submissions, rows, self.aside, transactions=transactions, releases=releases
         )
         self._settler = LeaseSettler(
-            *(self, store, jobs, rows),
+            *(self, store, submissions, rows),
             transactions=transactions,
             renewals=renewals,
             releases=releases,
@@ -79,8 +79,8 @@ class LeaseLink(SqlLink[R]):
 
     def _running(self) -> set[Any]:
         committing = (each for each in self._rows.with_transactions if row_of(each).state is State.SETTLING)
-        # Weak, so that a finished job's payloads are freed before the next check.
-        return {weakref.ref(each) for each in (*self._jobs.running, *committing)}
+        # Weak, so that a finished submission's payloads are freed before the next check.
+        return {weakref.ref(each) for each in (*self._submissions.running, *committing)}
 
     # --- claiming
 
@@ -124,7 +124,7 @@ class LeaseLink(SqlLink[R]):
                 self.degraded(_CLAIMING, None)
 
         self._slow_claims += 1
-        self._jobs.executor.call_later(self._store.duration + 4 * seconds, withdraw)
+        self._submissions.executor.call_later(self._store.duration + 4 * seconds, withdraw)
         self.degraded(
             _CLAIMING,
             f"claiming {rows} row(s) took {seconds:.1f} s of a lease of {self._store.duration:g} s, so leases may "
@@ -148,41 +148,43 @@ class LeaseLink(SqlLink[R]):
     async def _claim(self, limit: int) -> list[Received[R]]:
         claimed: list[Received[R]] = []
 
-        def on_done(job: Job[Claim]) -> None:
-            found = self._on_claimed(job, job.operation, limit, succeeded=job.error is None)
-            (self._releases.release if job.withdrawn else claimed.extend)(found)
+        def on_done(submission: Submission[Claim]) -> None:
+            found = self._on_claimed(submission, submission.operation, limit, succeeded=submission.error is None)
+            (self._releases.release if submission.withdrawn else claimed.extend)(found)
 
-        spec, routine, lane = self.context.spec, not self._schedule.woken, self._jobs.lane
+        spec, routine, lane = self.context.spec, not self._schedule.woken, self._submissions.lane
         if (routine or spec.group is not None) and not (self._backlog or self._turns or "claim" in spec.custom):
             lane = lane._replace(merge_keys=((Claim, None if routine else spec.table.name),))
-        job = self._jobs.new(self._new_claim(limit), lane, on_done)
+        submission = self._submissions.new(self._new_claim(limit), lane, on_done)
         try:
-            await self._jobs.executor.execute(job)
+            await self._submissions.executor.execute(submission)
         except trio.Cancelled:
             self._releases.release(claimed)
             with trio.move_on_after(self._close_timeout, shield=True):
-                await job.done.wait()
-                for release in self._jobs.of(Release):
+                await submission.done.wait()
+                for release in self._submissions.of(Release):
                     await release.done.wait()
             raise
         if self._stopped:
             self._releases.release(claimed)
             return []
-        if self._read_only != is_read_only(job.error):
+        if self._read_only != is_read_only(submission.error):
             self._read_only = not self._read_only
-            self.degraded("writing to the database", str(job.error) if self._read_only else None)
+            self.degraded("writing to the database", str(submission.error) if self._read_only else None)
         if self._read_only and not claimed:  # a failure would restart the link, with ever longer pauses
             await trio.sleep(TIMING.reconnect_interval)
         elif not claimed:
-            job.check(f"claiming rows for {self.name!r}")
+            submission.check(f"claiming rows for {self.name!r}")
             self.degraded(LINK, None)
         return claimed
 
-    def _on_claimed(self, job: Job[Any], claim: Claim, room: int, *, succeeded: bool) -> list[Received[R]]:
+    def _on_claimed(
+        self, submission: Submission[Any], claim: Claim, room: int, *, succeeded: bool
+    ) -> list[Received[R]]:
         """Start holding the rows of a claim, and return those to deliver."""
-        expires, result = (job.started_at or 0.0) + self._store.duration, claim.result
+        expires, result = (submission.started_at or 0.0) + self._store.duration, claim.result
         read, owner = self.context.reader.read, self._transactions
-        rows = () if isinstance(job.error, ConnectionBroken) else result.rows
+        rows = () if isinstance(submission.error, ConnectionBroken) else result.rows
         found = {row.id: read(row, expires, LeasedRow(owner, row.id)) for row in rows}
         self._rows.claimed(found)
         successors = claim.search.request.successors  # they show nothing about other keys
@@ -218,13 +220,13 @@ class LeaseLink(SqlLink[R]):
             return self._new_claim(len(actions))
         return OrderedClaim(store, self._request(len(actions), self._rows.held)._replace(successors=True), turns)
 
-    def _on_settled(self, job: Job[Settle]) -> None:
-        settle = job.operation
+    def _on_settled(self, submission: Submission[Settle]) -> None:
+        settle = submission.operation
         if left := self._schedule.left_to_others():  # a waiting claim would no longer skip them as held
-            for search in (each.operation.search for each in self._jobs.of(Claim)):
+            for search in (each.operation.search for each in self._submissions.of(Claim)):
                 search.request = search.request.skipping(left)
         if settle.claim is not None:
-            claimed = self._on_claimed(job, settle.claim, settle.room, succeeded=settle.claimed)
+            claimed = self._on_claimed(submission, settle.claim, settle.room, succeeded=settle.claimed)
             self._ahead.extend(claimed)
             if self._turns and isinstance(settle.claim, OrderedClaim) and not settle.claim.searched:
                 self._turns.served({row.id: row.key for row in settle.claim.result.rows})
@@ -237,8 +239,8 @@ class LeaseLink(SqlLink[R]):
     def stop(self) -> None:
         """Claim no more, and release the rows that were claimed ahead."""
         self._stopped = self._releases.announces = True
-        for job in self._jobs.of(Claim):
-            self._jobs.executor.withdraw(job)
+        for submission in self._submissions.of(Claim):
+            self._submissions.executor.withdraw(submission)
         self._releases.release([*self._ahead])
         self._ahead.clear()
 

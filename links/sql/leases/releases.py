@@ -13,12 +13,12 @@ import trio
 
 from links.abc import Received
 from links.errors import OperationFailed
-from links.sql.connections.jobs import Job
+from links.sql.connections.submissions import Submission
 from links.sql.consuming.link import LinkContext
 from links.sql.consuming.set_aside import SetAside, Step
-from links.sql.leases.jobs import LeaseJobs
 from links.sql.leases.rows import LeasedRows, State, row_of
 from links.sql.leases.store import LeaseStore
+from links.sql.leases.submissions import LeaseSubmissions
 from links.sql.leases.writes import GONE, Deliveries, Release, RowLocked
 from links.sql.model.session import StatementFailed
 from links.sql.model.timing import TIMING
@@ -31,37 +31,52 @@ class LeaseReleases:
     """Its timers outlive the link, which a pause closes."""
 
     def __init__(
-        self, context: LinkContext, store: LeaseStore[Any, Any], jobs: LeaseJobs, rows: LeasedRows, aside: SetAside
+        self,
+        context: LinkContext,
+        store: LeaseStore[Any, Any],
+        submissions: LeaseSubmissions,
+        rows: LeasedRows,
+        aside: SetAside,
     ) -> None:
-        self._context, self._store, self._jobs, self._rows, self._aside = context, store, jobs, rows, aside
+        self._context, self._store, self._submissions, self._rows, self._aside = (
+            context,
+            store,
+            submissions,
+            rows,
+            aside,
+        )
         self._row_waited = store.queue.row_may_have_waited
-        self._latest: Job[Release] | None = None
+        self._latest: Submission[Release] | None = None
         self.announces = False
         """Whether the link has stopped, so that only other processes can take the rows."""
 
-    def release(self, deliveries: Sequence[Received[Any]]) -> Job[Release] | None:
+    def release(self, deliveries: Sequence[Received[Any]]) -> Submission[Release] | None:
         """Release rows, except that a renewal passes its own again when it has their new tokens.
 
-        They join a job that is waiting, since a drain returns them one by one.
+        They join a submission that is waiting, since a drain returns them one by one.
         """
         self._rows.move(deliveries, State.RELEASING)
         ready = [each for each in deliveries if each in self._rows.releasing and not row_of(each).renewing]
         if not (counted := {each: each.counts and not row_of(each).refused for each in ready}):
             return None
-        if (job := self._latest) is not None and job.started_at is None:
-            job.operation.add(counted)
-            job.deadline = trio.current_time() + TIMING.locked_database
+        if (submission := self._latest) is not None and submission.started_at is None:
+            submission.operation.add(counted)
+            submission.deadline = trio.current_time() + TIMING.locked_database
         else:
-            job = self._latest = self._jobs.new(Release(self._store, counted), self._jobs.urgent, self._on_released)
-            self._jobs.executor.submit(job)
-        return job
+            submission = self._latest = self._submissions.new(
+                Release(self._store, counted), self._submissions.urgent, self._on_released
+            )
+            self._submissions.executor.submit(submission)
+        return submission
 
-    def _on_released(self, job: Job[Release]) -> None:
-        if self._latest is job:
+    def _on_released(self, submission: Submission[Release]) -> None:
+        if self._latest is submission:
             self._latest = None
         context, aside = self._context, self._aside
-        results = {each: job.operation.results.get(each, job.error) for each in job.operation.tokens}
-        self._rows.doubt(job.operation.interrupted)
+        results = {
+            each: submission.operation.results.get(each, submission.error) for each in submission.operation.tokens
+        }
+        self._rows.doubt(submission.operation.interrupted)
         if ended := [each for each, result in results.items() if result is None or isinstance(result, GONE)]:
             self._rows.move(ended, State.ENDED)
             context.schedule.wake()
@@ -75,12 +90,14 @@ class LeaseReleases:
             quiet = 0.0 if any(map(self._row_waited, causes.values())) else _LONGEST_PAUSE
             aside.add(Step.RELEASE, causes, _FIRST_PAUSE, longest=_LONGEST_PAUSE, quiet=quiet)
             pause = min(aside.rows(Step.RELEASE)[row_id].pause for row_id in causes)
-            self._jobs.executor.call_later(pause, partial(self._repeat, [*blocked]))
+            self._submissions.executor.call_later(pause, partial(self._repeat, [*blocked]))
 
     def _repeat(self, deliveries: Deliveries) -> None:
         now = trio.current_time()
         self._rows.move([each for each in deliveries if (each.expires or 0.0) <= now], State.ENDED)
-        running = [job.operation.tokens for job in self._jobs.of(Release)]  # a second write could end another lease
+        running = [
+            submission.operation.tokens for submission in self._submissions.of(Release)
+        ]  # a second write could end another lease
         self.release([each for each in deliveries if not any(each in tokens for tokens in running)])
 
     async def give_back(self, unsettled: Sequence[Received[Any]]) -> None:
@@ -88,30 +105,30 @@ class LeaseReleases:
         try:
             await self._rows.until_renewed(unsettled)
         finally:  # even if cancelled, or this link would never claim them again
-            job = self.release(ours := [each for each in unsettled if row_of(each).state is State.HELD])
-        if job:
-            await job.done.wait()
-            job.check(doing := f"releasing rows for {self._context.spec.subscription!r}")
+            submission = self.release(ours := [each for each in unsettled if row_of(each).state is State.HELD])
+        if submission:
+            await submission.done.wait()
+            submission.check(doing := f"releasing rows for {self._context.spec.subscription!r}")
             for received in ours:
-                result = job.operation.results.get(received)
+                result = submission.operation.results.get(received)
                 if isinstance(result, StatementFailed) and not self._row_waited(result):
                     raise OperationFailed(f"{doing}, row {received.delivery.id}: {result}") from result.__cause__
 
     async def release_all(self, close_timeout: float) -> None:
         """Release all rows, and log any that remain. Cancellation: shielded for `close_timeout`."""
-        rows, jobs = self._rows, self._jobs
+        rows, submissions = self._rows, self._submissions
         with trio.move_on_after(close_timeout, shield=True):
-            await jobs.until_idle()
+            await submissions.until_idle()
             self.release([*rows.held.values(), *rows.releasing])
-            await jobs.until_idle()
-            while jobs.executor.error is None and any(  # noqa: ASYNC110 -- a failed executor sets no event
+            await submissions.until_idle()
+            while submissions.executor.error is None and any(  # noqa: ASYNC110 -- a failed executor sets no event
                 self._row_waited(row.cause) for row in self._aside.rows(Step.RELEASE).values()
             ):
                 await trio.sleep(_FIRST_PAUSE)
         remaining = {*rows.held.values(), *rows.releasing}
-        if not self._context.connections.dialect.single_writer:  # there, a running job commits only at its end
-            for job in jobs.of(Release):
-                remaining -= {each for each, failure in job.operation.results.copy().items() if failure is None}
+        if not self._context.connections.dialect.single_writer:  # there, a running submission commits only at its end
+            for submission in submissions.of(Release):
+                remaining -= {each for each, failure in submission.operation.results.copy().items() if failure is None}
         if remaining:
             self._store.queue.warn(
                 "%s: could not release %d row(s) before closing; they will be redelivered at the latest when their "

@@ -10,12 +10,12 @@ import trio
 
 from links.abc import Received
 from links.errors import ConnectionBroken, LinkError, LinkRefused, OperationFailed
-from links.sql.connections.jobs import Job
+from links.sql.connections.submissions import Submission
 from links.sql.consuming.set_aside import SetAside, Step
-from links.sql.leases.jobs import LeaseJobs
 from links.sql.leases.releases import LeaseReleases
 from links.sql.leases.rows import LeasedRows, State, row_of
 from links.sql.leases.store import LeaseStore
+from links.sql.leases.submissions import LeaseSubmissions
 from links.sql.leases.transactions import LeaseTransactions
 from links.sql.leases.writes import GONE, Deliveries, Extend, RowLocked
 from links.sql.model.session import caused_by
@@ -28,14 +28,14 @@ class LeaseRenewals:
     def __init__(
         self,
         store: LeaseStore[Any, Any],
-        jobs: LeaseJobs,
+        submissions: LeaseSubmissions,
         rows: LeasedRows,
         aside: SetAside,
         *,
         transactions: LeaseTransactions,
         releases: LeaseReleases,
     ) -> None:
-        self._store, self._jobs, self._rows, self._aside = store, jobs, rows, aside
+        self._store, self._submissions, self._rows, self._aside = store, submissions, rows, aside
         self._transactions, self._releases = transactions, releases
         self._row_waited = store.queue.row_may_have_waited
         self._pause = min(TIMING.settlement_turn, store.duration / 12)
@@ -65,19 +65,19 @@ class LeaseRenewals:
 
     async def _extend(self, held: Deliveries) -> Deliveries:
         """Return the deliveries whose leases are lost."""
-        executor, doing = self._jobs.executor, f"lease extension for {self._store.queue.spec.subscription!r}"
+        executor, doing = self._submissions.executor, f"lease extension for {self._store.queue.spec.subscription!r}"
         free = (each for each in held if (row := row_of(each)).state is not State.SETTLING and not row.renewing)
         if not (deliveries := [*filter(self._transactions.needs_extension, free)]) or self._closed:
             await trio.lowlevel.checkpoint()
             if executor.error is not None:
                 raise ConnectionBroken(f"{doing} failed: {executor.error}")
             return []
-        job = self._new_job(deliveries, [*filter(self._transactions.is_open, deliveries)])
-        await executor.execute(job)
-        if isinstance(job.error, LinkRefused):  # an unsuitable table ends the link at its next claim, not here
-            raise OperationFailed(f"{doing}: {job.error}") from job.error.__cause__
-        job.check(doing)
-        failures = {each: error for each, error in job.operation.results.items() if error is not None}
+        submission = self._new_submission(deliveries, [*filter(self._transactions.is_open, deliveries)])
+        await executor.execute(submission)
+        if isinstance(submission.error, LinkRefused):  # an unsuitable table ends the link at its next claim, not here
+            raise OperationFailed(f"{doing}: {submission.error}") from submission.error.__cause__
+        submission.check(doing)
+        failures = {each: error for each, error in submission.operation.results.items() if error is not None}
         lost = [each for each, error in failures.items() if isinstance(error, GONE)]
         if len(failures) == len(deliveries) and not (lost or any(map(self._row_waited, failures.values()))):
             raise caused_by(OperationFailed(f"{doing}: {failures[deliveries[0]]}"), failures[deliveries[0]])
@@ -90,22 +90,22 @@ class LeaseRenewals:
         return [each for each in old if each in self._rows and not row_of(each).renewing]
 
     def renew_due(self, deliveries: Iterable[Received[Any]]) -> None:
-        """Renew those in the background. They must not be in a job that settles them."""
+        """Renew those in the background. They must not be in a submission that settles them."""
         if due := self.due(deliveries):
-            self._jobs.executor.submit(self._new_job(due, []))
+            self._submissions.executor.submit(self._new_submission(due, []))
 
-    def _new_job(self, deliveries: Deliveries, in_transaction: Deliveries) -> Job[Extend]:
+    def _new_submission(self, deliveries: Deliveries, in_transaction: Deliveries) -> Submission[Extend]:
         self._rows.renewing(deliveries)
         ours = [each for each in deliveries if not row_of(each).maybe_ended]
         extend = Extend(self._store, deliveries, in_transaction, {each: row_of(each).maybe_renewed for each in ours})
-        return self._jobs.new(extend, self._jobs.urgent, self._on_extended)
+        return self._submissions.new(extend, self._submissions.urgent, self._on_extended)
 
-    def _on_extended(self, job: Job[Extend]) -> None:
-        extend, rows = job.operation, self._rows
-        results = extend.results.copy()  # the thread of an abandoned job may still change them
+    def _on_extended(self, submission: Submission[Extend]) -> None:
+        extend, rows = submission.operation, self._rows
+        results = extend.results.copy()  # the thread of an abandoned submission may still change them
         extended = {each: extend.renewed[each] for each, failure in results.items() if failure is None}
         rows.doubt(extend.interrupted)
-        rows.renewed(extend.tokens | extended, extended, job.started_at or 0.0)
+        rows.renewed(extend.tokens | extended, extended, submission.started_at or 0.0)
         rows.move([each for each, failure in results.items() if isinstance(failure, GONE)], State.ENDED)
         for received in extended:
             self._transactions.extended(received, self_locked=received in extend.self_locked)
@@ -115,4 +115,4 @@ class LeaseRenewals:
         self._releases.release([each for each in extend.tokens if each in rows.releasing])
         if failed and not self._repeating:
             self._repeating = True
-            self._jobs.executor.start_soon(self._repeat)
+            self._submissions.executor.start_soon(self._repeat)

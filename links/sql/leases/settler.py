@@ -12,18 +12,18 @@ import trio
 
 from links.abc import Received, Settlement, Verdict
 from links.errors import ConnectionBroken, LeaseLost, NotApplied, SettlementUnknown
-from links.sql.connections.jobs import Job
+from links.sql.connections.submissions import Submission
 from links.sql.consuming.handler_transactions import by_transaction, run_callbacks
 from links.sql.consuming.link import SqlLink
 from links.sql.consuming.moves import is_refused_dead_letter
 from links.sql.consuming.settle_deadline import SettleDeadline
 from links.sql.consuming.verdicts import RESULT_UNKNOWN
 from links.sql.leases.claims import Claim
-from links.sql.leases.jobs import LeaseJobs
 from links.sql.leases.releases import LeaseReleases
 from links.sql.leases.renewals import LeaseRenewals
 from links.sql.leases.rows import LeasedRows, State, row_of
 from links.sql.leases.store import LeaseStore
+from links.sql.leases.submissions import LeaseSubmissions
 from links.sql.leases.transactions import LeaseTransactions
 from links.sql.leases.writes import GONE, DestinationLocked, RowLocked, Settle
 from links.sql.model.session import Disconnected, caused_by
@@ -51,23 +51,23 @@ def _freeing(actions: Actions, last_turn: Actions) -> Actions:
 class LeaseSettler:
     """Applies settlements. One that fails affects no other, and its row stays held for another attempt.
 
-    `claim_ahead` may return a claim that refills the slots of some settlements, and `settled` is told of each job.
+    `claim_ahead` may return a claim that refills the slots of some settlements, and `settled` gets each result.
     """
 
     def __init__(
         self,
         link: SqlLink[Any],
         store: LeaseStore[Any, Any],
-        jobs: LeaseJobs,
+        submissions: LeaseSubmissions,
         rows: LeasedRows,
         *,
         transactions: LeaseTransactions,
         renewals: LeaseRenewals,
         releases: LeaseReleases,
         claim_ahead: Callable[[Actions], Claim | None],
-        settled: Callable[[Job[Settle]], None],
+        settled: Callable[[Submission[Settle]], None],
     ) -> None:
-        self._link, self._store, self._jobs, self._rows = link, store, jobs, rows
+        self._link, self._store, self._submissions, self._rows = link, store, submissions, rows
         self._transactions, self._renewals, self._releases = transactions, renewals, releases
         self._claim_ahead, self._settled = claim_ahead, settled
         self._doing = f"settlement for {link.name!r}"
@@ -135,36 +135,36 @@ class LeaseSettler:
 
         A turn that is still queued when its rows need a renewal gives way to that, unless it is `overdue`.
         """
-        turn, executor, gave_way = self._store.settlements.turn(remaining), self._jobs.executor, False
+        turn, executor, gave_way = self._store.settlements.turn(remaining), self._submissions.executor, False
         claim = self._claim_ahead(_freeing(actions, turn)) if len(turn) == len(remaining) else None
         large = self._link.overlap_from is not None and len(actions) >= self._link.overlap_from
-        lane = self._jobs.lane._replace(overlaps=True) if large else self._jobs.lane
-        job = self._jobs.new(Settle(self._store, turn, claim), lane, self._on_settled, deadline.duration)
+        lane = self._submissions.lane._replace(overlaps=True) if large else self._submissions.lane
+        submission = self._submissions.new(Settle(self._store, turn, claim), lane, self._on_settled, deadline.duration)
 
         def renew() -> None:
             nonlocal gave_way
-            queued = job.started_at is None and not job.done.is_set()
+            queued = submission.started_at is None and not submission.done.is_set()
             if queued and not (overdue or self._transactions.dialect.single_writer) and self._renewals.due(turn):
                 gave_way = True
-                executor.withdraw(job)
+                executor.withdraw(submission)
             self._renewals.renew_due(each for each in actions if each not in turn)
 
-        executor.submit(job)
-        if not (in_time := await deadline.wait(job.done, every=(self._store.duration / 6, renew))):
-            job.deadline = trio.current_time()  # the running attempt is the last
-            executor.withdraw(job)
-            wait = partial(deadline.wait, job.done, patient=True, every=(self._store.duration / 6, renew))
-            in_time = job.started_at is not None and await wait()
+        executor.submit(submission)
+        if not (in_time := await deadline.wait(submission.done, every=(self._store.duration / 6, renew))):
+            submission.deadline = trio.current_time()  # the running attempt is the last
+            executor.withdraw(submission)
+            wait = partial(deadline.wait, submission.done, patient=True, every=(self._store.duration / 6, renew))
+            in_time = submission.started_at is not None and await wait()
             with trio.move_on_after(deadline.grace, shield=True):
-                await job.done.wait()
-        if not job.done.is_set():
+                await submission.done.wait()
+        if not submission.done.is_set():
             self._rows.move(turn, State.RELEASING)  # nobody tries again, so `_on_settled` releases what is left
             return False, {each: deadline.expired(self._doing) for each in turn}
-        if isinstance(job.error, ConnectionBroken):
-            job.check(self._doing)
-        results = job.operation.results
-        if job.error is not None and not gave_way:
-            results = {each: results.get(each, job.error) for each in turn}
+        if isinstance(submission.error, ConnectionBroken):
+            submission.check(self._doing)
+        results = submission.operation.results
+        if submission.error is not None and not gave_way:
+            results = {each: results.get(each, submission.error) for each in turn}
         if not any(results.values()):
             return in_time, dict.fromkeys(results)
         return in_time, {each: None if x is None else self._verdict(each, turn[each], x) for each, x in results.items()}
@@ -187,10 +187,10 @@ class LeaseSettler:
             self._rows.refuse(received)
         return verdict
 
-    def _on_settled(self, job: Job[Settle]) -> None:
-        settle, rows, context = job.operation, self._rows, self._link.context
+    def _on_settled(self, submission: Submission[Settle]) -> None:
+        settle, rows, context = submission.operation, self._rows, self._link.context
         rows.doubt(settle.interrupted)
-        results = settle.results.copy()  # the thread of an abandoned job may still change them
+        results = settle.results.copy()  # the thread of an abandoned submission may still change them
         ended = [*results]
         if any(results.values()):
             ended = [each for each, result in results.items() if result is None or isinstance(result, GONE)]
@@ -199,8 +199,8 @@ class LeaseSettler:
             if not isinstance(results[received], LeaseLost) or row_of(received).maybe_ended:
                 action, table = settle.actions[received], context.spec.table.name
                 context.schedule.settled(action, received.token.id, table, context.wake)
-        self._settled(job)
+        self._settled(submission)
         if len(ended) < len(settle.actions):
-            if isinstance(job.error, Disconnected):  # reported as unknown, so nobody tries again
+            if isinstance(submission.error, Disconnected):  # reported as unknown, so nobody tries again
                 rows.move([each for each in settle.actions if each not in results], State.RELEASING)
             self._releases.release([each for each in settle.actions if each in rows.releasing])

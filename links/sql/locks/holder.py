@@ -13,9 +13,9 @@ from links._runtime import cleaning_up
 from links.errors import ConnectionBroken, LeaseLost, LinkRefused, NotApplied, OperationFailed
 from links.sql.connections.connector import Connector
 from links.sql.connections.executor import Executor
-from links.sql.connections.jobs import Call, Job
 from links.sql.connections.pool import Pool
 from links.sql.connections.runner import Runner
+from links.sql.connections.submissions import Call, Submission
 from links.sql.connections.transaction_pool import PooledTransaction, TransactionPool
 from links.sql.connections.writes import Settling, Transaction
 from links.sql.consuming.claims import ClaimRequest, ClaimResult
@@ -221,7 +221,7 @@ class DedicatedHolder:
 class SharedHolder:
     """A `LockHolder` for a single-writer database, whose advisory locks exist only in this process.
 
-    Its statements are jobs of the broker's executor. A handler's transaction locks the database, so it must end first.
+    The broker's executor runs its statements. A handler's transaction locks the database, so it must end first.
     """
 
     isolation: str | None = None
@@ -229,34 +229,34 @@ class SharedHolder:
     def __init__(self, executor: Executor, store: AdvisoryStore[Any, Any], pool: TransactionPool) -> None:
         self._executor, self._store, self._pool = executor, store, pool
         self._keys: dict[Any, Any] = {}
-        self._job: Job[Any] | None = None
+        self._submission: Submission[Any] | None = None
 
     def rest(self) -> None:
         pass
 
-    async def _execute(self, function: Callable[[Session], Awaitable[None]]) -> Job[Any]:
+    async def _execute(self, function: Callable[[Session], Awaitable[None]]) -> Submission[Any]:
         async def atomically(session: Session) -> None:
             async with session.atomic():
                 await function(session)
 
-        job = self._job = Job(Call(atomically))
-        await self._executor.execute(job)
-        return job
+        submission = self._submission = Submission(Call(atomically))
+        await self._executor.execute(submission)
+        return submission
 
     async def claim(self, request: ClaimRequest) -> ClaimResult:
         """Cancellation: a running claim is awaited for `TIMING.cancellation`, and its attempts are restored."""
         claim = _SharedClaim(self._store, self._keys, request)
-        job = self._job = Job(claim)
+        submission = self._submission = Submission(claim)
         try:
-            await self._executor.execute(job)
+            await self._executor.execute(submission)
         except trio.Cancelled:
             with cleaning_up(TIMING.cancellation):
-                await job.done.wait()  # noqa: ASYNC102 -- shielded, with a deadline
+                await submission.done.wait()  # noqa: ASYNC102 -- shielded, with a deadline
                 await self.release(dict.fromkeys(claim.result.rows, False), last=True)  # noqa: ASYNC102 -- the same
             raise
-        if job.error is not None:
+        if submission.error is not None:
             self.close()
-            job.check(f"claiming rows from table {self._store.queue.table.name!r}")
+            submission.check(f"claiming rows from table {self._store.queue.table.name!r}")
         return claim.result
 
     async def settle(self, progress: Progress, then: ClaimRequest | None) -> None:
@@ -268,10 +268,12 @@ class SharedHolder:
         actions, verdict = progress.of(rows), None
         if all(isinstance(action, PutBack) for action in actions.values()):
             await trio.lowlevel.checkpoint()
-        elif (job := await self._execute(partial(self._store.apply, actions))).error is not None:
-            if not (job.late or job.uncertain):
-                return job.error
-            verdict = NotApplied(str(job.error)) if job.late else unconfirmed("settlement", job.error)
+        elif (submission := await self._execute(partial(self._store.apply, actions))).error is not None:
+            if not (submission.late or submission.uncertain):
+                return submission.error
+            verdict = (
+                NotApplied(str(submission.error)) if submission.late else unconfirmed("settlement", submission.error)
+            )
         progress.verdicts.update(dict.fromkeys(rows, verdict))
         return None
 
@@ -281,9 +283,9 @@ class SharedHolder:
 
     async def _refund(self, rows: Sequence[ClaimedRow]) -> None:
         if self._store.queue.table.attempt and rows:
-            job = await self._execute(partial(self._store.refund, rows))
-            if job.error is not None:
-                self._store.refund_failed(job.error)
+            submission = await self._execute(partial(self._store.refund, rows))
+            if submission.error is not None:
+                self._store.refund_failed(submission.error)
 
     def _unlock(self, rows: Iterable[ClaimedRow]) -> None:
         self._store.forget([self._keys.pop(row.id) for row in rows if row.id in self._keys])
@@ -307,15 +309,15 @@ class SharedHolder:
 
     def close(self) -> None:
         keys, self._keys = self._keys, {}
-        job, self._job = self._job, None
+        submission, self._submission = self._submission, None
 
         def unlock(_: object = None) -> None:
             self._store.forget(keys.values())
 
-        if job is None or job.done.is_set():
+        if submission is None or submission.done.is_set():
             unlock()
         else:  # a thread is still working on the rows
-            job.on_done = unlock
+            submission.on_done = unlock
 
 
 class _SharedClaim(Operation):

@@ -272,12 +272,12 @@ class Outbox:
             raise PublishNotAccepted(f"{name!r}: {error}") from None
         database, new = self.broker.database, NewMessage(message, message.deliver_after)
         insert = Insert(database.writer(self.table.queue_table), name, [new], returning=True)
-        job = await database.execute(insert, insert.lane)
+        submission = await database.execute(insert, insert.lane)
         try:
-            check_inserted(job, f"writing an outbox record for {name!r} in table {self.table.table!r}")
+            check_inserted(submission, f"writing an outbox record for {name!r} in table {self.table.table!r}")
         except PublishNotAccepted as error:
             raise PublishNotAccepted(f"{error}; nothing was sent") from error.__cause__
-        return int(job.operation.id)
+        return int(submission.operation.id)
 
     # --- sending
 

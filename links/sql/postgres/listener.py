@@ -22,9 +22,9 @@ from links._runtime import CHECKING
 from links.abc import log
 from links.errors import ConnectionBroken, LinkError, LinkRefused
 from links.sql.connections.executor import Executor
-from links.sql.connections.jobs import Call, Job
 from links.sql.connections.notifier import Consumers, Notifier
 from links.sql.connections.runner import connect
+from links.sql.connections.submissions import Call, Submission
 from links.sql.connections.watch import Watch
 from links.sql.model.session import Disconnected, SessionError
 from links.sql.model.timing import TIMING, backoff, jitter
@@ -206,10 +206,10 @@ class Listener(Notifier):
 
     async def _listen(self) -> NoReturn:
         if not self._required:
-            job = Job(Call(partial(self._check_room, wanted=1), idempotent=True))
-            await self._publishing.execute(job)
-            if job.error is not None:
-                raise job.error
+            submission = Submission(Call(partial(self._check_room, wanted=1), idempotent=True))
+            await self._publishing.execute(submission)
+            if submission.error is not None:
+                raise submission.error
         try:
             with trio.CancelScope() as self._attempt:
                 with trio.fail_after(RESPONSE_TIMEOUT + PROBE_TIMEOUT):

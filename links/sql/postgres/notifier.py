@@ -14,7 +14,7 @@ import trio
 
 from links.errors import ConnectionBroken
 from links.sql.connections.executor import Executor
-from links.sql.connections.jobs import Call, Job
+from links.sql.connections.submissions import Call, Submission
 from links.sql.model.session import Query
 from links.sql.model.timing import TIMING, pace
 from links.sql.postgres.ddl import DDL
@@ -78,7 +78,7 @@ class Announcer:
             return
         if self._closing or (pause := self._not_before - trio.current_time()) <= 0:
             self._submitted = True
-            self._publishing.submit(Job(Call(self._send, idempotent=True), on_done=self._on_done))
+            self._publishing.submit(Submission(Call(self._send, idempotent=True), on_done=self._on_done))
         else:
             self._planned = True
             self._publishing.call_later(pause, self._resume)
@@ -91,14 +91,14 @@ class Announcer:
         self._sending |= self._unsent  # after a lost connection, it still has the earlier ones
         self._unsent = {}
         await session.batch(*(notification(*each) for each in self._sending))
-        self._hindered = self._publishing.has_waiting_jobs
+        self._hindered = self._publishing.has_waiting_submissions
 
-    def _on_done(self, job: Job[Any]) -> None:
+    def _on_done(self, submission: Submission[Any]) -> None:
         self._sending, now = {}, trio.current_time()
-        if isinstance(job.error, ConnectionBroken):  # the broker reports that, and replaces this object
+        if isinstance(submission.error, ConnectionBroken):  # the broker reports that, and replaces this object
             return
-        took = now - (job.started_at or now)
-        self._not_before = now + pause_after(took, hindered=self._hindered, failed=job.error is not None)
+        took = now - (submission.started_at or now)
+        self._not_before = now + pause_after(took, hindered=self._hindered, failed=submission.error is not None)
         self._submitted = False
-        self._report(job.error)
+        self._report(submission.error)
         self._plan()

@@ -14,7 +14,7 @@ from typing import Any
 from uuid import UUID
 
 from links.errors import PublishNotAccepted
-from links.sql.connections.jobs import Call
+from links.sql.connections.submissions import Call
 from links.sql.model.operation import Lane, Merged
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Session, StatementFailed

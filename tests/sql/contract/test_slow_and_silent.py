@@ -18,7 +18,7 @@ import trio
 from actors import BatchSubscription, LinkGaveUp, Subscription, connected, open_runtime
 from links.sql import Lease, SqlBroker, transaction
 from links.sql.connections.executor import Executor
-from links.sql.connections.jobs import Call, Job
+from links.sql.connections.submissions import Call, Submission
 from links.sql.consuming.settle_deadline import SettleDeadline
 from links.sql.leases.settlement_sizes import SettlementSizes
 from links.sql.leases.settler import LeaseSettler
@@ -684,7 +684,7 @@ async def test_renewals_that_keep_failing_do_not_postpone_a_settlement_forever(b
     def behind_a_slow_job(executor, job):
         if isinstance(job.operation, Settle):
             turns.append(job)
-            submit(executor, Job(Call(lambda session: session.sleep(0.2)), job.lane))
+            submit(executor, Submission(Call(lambda session: session.sleep(0.2)), job.lane))
             for each in job.operation.actions:
                 each.expires = trio.current_time() + 1000
         submit(executor, job)

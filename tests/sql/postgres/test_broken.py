@@ -14,7 +14,7 @@ from psycopg.conninfo import conninfo_to_dict
 from actors import Subscription, open_runtime
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFailed
 from links.sql import AdvisoryLock, SqlBroker
-from links.sql.connections.jobs import Job
+from links.sql.connections.submissions import Submission
 from links.sql.model.session import Disconnected
 from links.sql.model.timing import TIMING
 from links.sql.postgres.dialect import PostgresDialect
@@ -149,7 +149,7 @@ async def test_a_failed_schema_check_during_disconnect_raises_link_broken(
         async with queue.broker.connect():
             queues: Any = broker_of(queue)._database.connections.queues
 
-            async def execute(job: Job[Any]) -> None:
+            async def execute(job: Submission[Any]) -> None:
                 await trio.lowlevel.checkpoint()
                 job.finish(Disconnected("its connection broke"))
                 queues._stop(ConnectionBroken("over"))

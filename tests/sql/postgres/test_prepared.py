@@ -109,7 +109,7 @@ async def test_a_claim_is_not_planned_each_time(database: str) -> None:
             received = await link.receive(3)
             assert list(await link.settle([settlement_for(each, Finish()) for each in received])) == [None] * 3
         query = "SELECT custom_plans, generic_plans FROM pg_prepared_statements WHERE statement LIKE '%due AS MAT%'"
-        connection: TrioConnection = [*cast("Any", link)._jobs.executor._pool.idle][-1].session.connection
+        connection: TrioConnection = [*cast("Any", link)._submissions.executor._pool.idle][-1].session.connection
         ((custom_plans, generic_plans),) = await (await connection.execute(query.encode())).fetchall()
     assert custom_plans == 5, "PostgreSQL uses custom plans for the first five executions"
     assert generic_plans > 0

@@ -9,7 +9,7 @@ import trio.testing
 
 from links.errors import ConnectionBroken, LinkBroken, PublishNotAccepted
 from links.sql import Table
-from links.sql.connections.jobs import Call
+from links.sql.connections.submissions import Call
 from links.sql.model.operation import Lane
 from links.sql.model.session import Session
 from links.sql.model.timing import TIMING

@@ -32,13 +32,13 @@ class Call(Operation, Generic[T]):
         return self._idempotent
 
 
-class Job(Generic[P]):
+class Submission(Generic[P]):
     """An operation in an executor's queue.
 
     Args:
         operation: What to run.
         lane: How it is scheduled.
-        on_done: Called in trio when the job has ended, even if nobody waits for it.
+        on_done: Called in trio when the submission has ended, even if nobody waits for it.
         timeout: How long to wait for a locked database.
     """
 
@@ -46,7 +46,7 @@ class Job(Generic[P]):
         self,
         operation: P,
         lane: Lane = Lane(),
-        on_done: Callable[[Job[P]], None] | None = None,
+        on_done: Callable[[Submission[P]], None] | None = None,
         timeout: float | None = None,
     ) -> None:
         self.operation, self.lane, self.on_done = operation, lane, on_done
@@ -65,7 +65,7 @@ class Job(Generic[P]):
         self.done = trio.Event()
 
     def finish(self, error: Exception | None) -> None:
-        """End the job."""
+        """End the submission."""
         self.error = error
         if self.on_done is not None:
             self.on_done(self)
@@ -73,11 +73,11 @@ class Job(Generic[P]):
 
     @property
     def uncertain(self) -> bool:
-        """Whether the job failed in a way that leaves its effect unknown."""
+        """Whether the submission failed in a way that leaves its effect unknown."""
         return self.started_at is not None and isinstance(self.error, Disconnected | ConnectionBroken)
 
     def check(self, doing: str) -> None:
-        """Raise a new `LinkError` if the job failed."""
+        """Raise a new `LinkError` if the submission failed."""
         if self.error is not None:
             kind = type(self.error) if isinstance(self.error, LinkError) else OperationFailed
             raise kind(f"{doing}: {self.error}") from self.error.__cause__
