@@ -10,7 +10,7 @@ from typing import Any, TypeAlias, TypeVar
 
 import trio
 
-from links._runtime import CHECKING, PROBLEMS, connection_of
+from links._runtime import CHECKING, PROBLEMS, Problems, connection_of
 from links.abc import Broker, ConnectionState, log
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFailed
 from links.sql.connections.shared import Connections
@@ -26,6 +26,7 @@ from links.sql.model.session import Disconnected, Session, SessionError, is_cont
 from links.sql.model.timing import TIMING, backoff, jitter
 from links.sql.table import Table
 from links.sql.tables.prepared import retrying
+from links.sql.writing.long_waits import LongWaits
 from links.sql.writing.publish import TableWriter
 from settlement.sql import Lease
 
@@ -49,6 +50,9 @@ class Database:
         self.pool = TransactionPool(dialect, 1 if dialect.single_writer else pool_size, durable=True)
         """For inboxes and `SqlBroker.transaction`."""
         self._attached: _Attached = {}
+        self._problems: dict[tuple[str, PollSchedule], Problems | None] = {}
+        """Where each attached link's subscription takes reports, by the link's table and schedule."""
+        self._long_waits = LongWaits(dialect.name)
         self._probe: Submission[Any] | None = None
         self._writers: dict[Table[Any], TableWriter] = {}
         self._next_polls: dict[float, float] = {}
@@ -91,9 +95,20 @@ class Database:
             if error := self_deadlock(self.dialect):
                 submission.finish(error)
                 return submission
-            await self.connections.publishing.execute(submission)
+            submission.on_long_wait = partial(self._report_long_wait, PROBLEMS.get())
+            try:
+                await self.connections.publishing.execute(submission)
+            finally:
+                submission.on_long_wait = None
+                self._long_waits.end(submission)
             if not isinstance(submission.error, ConnectionBroken) or (submission.uncertain and not operation.resume()):
                 return submission
+
+    def _report_long_wait(self, caller: Problems | None, submission: Submission[Any]) -> None:
+        """Degrade the subscription whose handler has made the call, or else one that consumes its table."""
+        table = self.dialect.canonical(submission.lane.table or "")
+        consumers = (problems for (name, _), problems in self._problems.items() if name == table)
+        self._long_waits.report(submission, caller or next(consumers, None))
 
     async def call(
         self, function: Callable[[Any], Awaitable[T]], doing: str, *, idempotent: bool = True, table: str | None = None
@@ -103,7 +118,7 @@ class Database:
         The function is repeated after a conflict, so it must not do that itself.
         """
         call = Call(lambda session: retrying(session, partial(function, session)), idempotent=idempotent)
-        return await self.result_of(call, Lane(table, share=2), doing)
+        return await self.result_of(call, Lane(table, max_connections=2, may_only_read=True), doing)
 
     async def result_of(self, call: Call[T], lane: Lane, doing: str) -> T:
         """Like `execute`, but return a call's result or raise a `LinkError` that starts with `doing`."""
@@ -171,6 +186,7 @@ class Database:
                 f"{other!r}; raise that subscription's concurrency, or use a second SqlBroker"
             )
         attached[name, group] = (spec.subscription, schedule)
+        self._problems[name, schedule] = PROBLEMS.get()
         store.waits = self._lock_waits[name]
         if spec.dead_letter is not None:
             store.dead_waits = self._lock_waits[self.dialect.canonical(spec.dead_letter)]
@@ -187,6 +203,7 @@ class Database:
             look_ahead.close()
             schedule.look_ahead = None
             del attached[name, group]
+            del self._problems[name, schedule]
 
     def catch_up(self, table: str) -> None:
         """See `Consumers.catch_up`."""

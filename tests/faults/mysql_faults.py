@@ -140,14 +140,14 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
     def lost(session: MysqlSession, faults: Faults) -> pymysql.OperationalError:
         faults.broken.add(session.connection_id)
         session.close()
-        session._completed = 0  # no result was received
+        session.completed = 0  # no result was received
         return pymysql.OperationalError(2013, "the answer was lost (by the test)")
 
     def deadlock(session: MysqlSession, faults: Faults) -> pymysql.OperationalError:
         """Roll back as the server does for a deadlock victim."""
         faults.broken.add(session.connection_id)
         send(session, ["ROLLBACK"])
-        session._completed = 0
+        session.completed = 0
         return pymysql.OperationalError(1213, "deadlock (by the test)")
 
     def shut(session: MysqlSession, faults: Faults, how: int) -> None:

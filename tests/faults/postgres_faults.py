@@ -7,18 +7,18 @@ postgres_world.py. The audit identifies the broker under test by its application
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncGenerator, Generator, Mapping
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakSet
 
 import psycopg
 import pytest
-from psycopg.pq import PipelineStatus
 from psycopg.waiting import Ready, Wait
 
 from links.sql.locks.claims import LockClaim
 from links.sql.postgres.claims import PostgresLeases
+from links.sql.postgres.pipeline import Pipeline
 from links.sql.postgres.session import PostgresSession
 from links.sql.postgres.trio_connection import TrioConnection
 
@@ -178,44 +178,32 @@ def _finishes(query: bytes) -> bool:
 @contextmanager
 def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, None]:
     """Inject faults into the connections of `links.sql` to the named databases."""
-    execute: Any = psycopg.AsyncCursor.execute
-    pipeline: Any = TrioConnection.pipeline
+    run = Pipeline.run
     send: Any = PostgresSession._simple_query
     init_claim, settle_and_claim = LockClaim.__init__, PostgresLeases.settle_and_claim
     dedicated: WeakSet[PostgresSession] = WeakSet()
-    finishing: WeakKeyDictionary[TrioConnection, bool] = WeakKeyDictionary()
-    """Whether each connection's pipeline contains a statement that finishes a row."""
 
     def breaks(connection: TrioConnection, faults: Faults, what: str) -> psycopg.OperationalError:
         faults.broken.add(connection.info.backend_pid)
         connection.finish()
         return psycopg.OperationalError(f"{what} (by the test)")
 
-    @asynccontextmanager
-    async def patched_pipeline(connection: TrioConnection) -> AsyncGenerator[Any, None]:
-        async with pipeline(connection) as opened:
-            yield opened
-        faults = watched.get(connection.info.dbname)
-        finishes = finishing.pop(connection, False)
-        if faults and (faults.should_inject("lose_answer") or (finishes and faults.should_inject("lose_verdict"))):
-            raise breaks(connection, faults, "the answers were lost")
-
-    async def patched_execute(cursor: Any, query: Any, *arguments: Any, **options: Any) -> Any:
-        connection = cursor.connection
+    async def patched_run(pipeline: Pipeline, steps: Any, **options: Any) -> Any:
+        connection = pipeline._connection
         faults = None if connection.closed else watched.get(connection.info.dbname)
-        if faults is None or not _writes(query):
-            return await execute(cursor, query, *arguments, **options)
+        queries = [sql.encode() for sql, *_ in steps]
+        if faults is None or not any(map(_writes, queries)):
+            return await run(pipeline, steps, **options)
+        pipeline.completed = 0
         if faults.should_inject("sever"):
             raise breaks(connection, faults, "severed")
         if faults.should_inject("deadlock"):
             raise psycopg.errors.DeadlockDetected("deadlock (by the test)")
-        await execute(cursor, query, *arguments, **options)
-        if connection.pgconn.pipeline_status != PipelineStatus.OFF:  # results arrive when the pipeline ends
-            finishing[connection] = _finishes(query) or finishing.get(connection, False)
-            return cursor
-        if faults.should_inject("lose_answer") or (_finishes(query) and faults.should_inject("lose_verdict")):
-            raise breaks(connection, faults, "the answer was lost")
-        return cursor
+        results = await run(pipeline, steps, **options)
+        finishes = any(map(_finishes, queries))
+        if faults.should_inject("lose_answer") or (finishes and faults.should_inject("lose_verdict")):
+            raise breaks(connection, faults, "the answers were lost")
+        return results
 
     async def patched_settle_and_claim(store: Any, session: PostgresSession, actions: Any, *arguments: Any) -> Any:
         faults = watched[session.url.parameters["dbname"]]
@@ -241,7 +229,7 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
             faults.broken.add(pid)
             with suppress(psycopg.Error):  # an error reply is lost too
                 yield from send(session, text, [])
-            session._completed = 0
+            session.completed = 0
             raise breaks(connection, faults, "the answer was lost")
         sql = _with_disconnect(text, faults)
         if sql != text:
@@ -257,6 +245,5 @@ def faulty_connections(watched: Mapping[str, Faults]) -> Generator[None, None, N
         patch.setattr(PostgresSession, "_simple_query", patched_send)
         patch.setattr(LockClaim, "__init__", patched_init_claim)
         patch.setattr(PostgresLeases, "settle_and_claim", patched_settle_and_claim)
-        patch.setattr(psycopg.AsyncCursor, "execute", patched_execute)
-        patch.setattr(TrioConnection, "pipeline", patched_pipeline)
+        patch.setattr(Pipeline, "run", patched_run)
         yield

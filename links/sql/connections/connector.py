@@ -66,6 +66,7 @@ class Connector(ABC):
         """Open a watched `session`. Raises `LinkRefused` or `ConnectionBroken`. Cancellation: there is none."""
         session = self.session(durable=durable, exclusive=exclusive)
         session.for_user = for_user
+        session.for_executor = not dedicated
         if self.single_writer:
             return await connect(session, self.name)
         with self.watch.connecting() if dedicated else nullcontext():  # an executor has a limit of its own

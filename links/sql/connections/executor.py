@@ -1,10 +1,8 @@
-"""Queue operations for a shared connection, run them in batches, and replace the connection if it is lost.
+"""Give a broker's shared connections their work, and replace a connection that is lost.
 
-A batch is started by whoever submits a submission, and completed by a callback. Waking a task in between would cost more than
-the statements do.
-
-On a server, a batch is one submission, or several that merge into one round trip, and `links.sql.connections.scheduling`
-chooses it. On a single-writer database, it is all waiting submissions.
+`links.sql.connections.scheduling` decides what runs when, and `links.sql.connections.batches` runs it. A batch is
+started by whoever submits an operation, and completed by a callback. Waking a task in between would cost more than the
+statements do.
 """
 
 from __future__ import annotations
@@ -19,96 +17,17 @@ from typing import Any, Final, cast
 import trio
 
 from links.abc import log
-from links.errors import ConnectionBroken, LinkError, LinkRefused, OperationFailed
+from links.errors import ConnectionBroken, LinkRefused, OperationFailed
+from links.sql.connections.batches import BatchRun, Group, ServerRun, SingleWriterRun
 from links.sql.connections.pool import Pool
 from links.sql.connections.runner import Runner, busy_pause, too_slow
-from links.sql.connections.scheduling import CROWDED, PATIENCE, SlowTables, batch_from, may_start, next_job
+from links.sql.connections.scheduling import Scheduler, Setback, SingleWriterScheduler
 from links.sql.connections.submissions import Submission
-from links.sql.model.operation import Operation
-from links.sql.model.session import Busy, Disconnected, SessionError, StatementFailed, caused_by, is_read_only
+from links.sql.model.session import Busy, Disconnected, SessionError, caused_by, is_read_only
 from links.sql.model.timing import TIMING, backoff
 
 _MAX_RESUMES: Final = 30
 """A submission that loses this many connections may be the cause, so the executor gives up."""
-
-
-class _Batch:
-    """The submissions of one call of `Runner.start`. Its methods may run in a thread."""
-
-    def __init__(self, submissions: list[Submission[Any]], runner: Runner, now: float, *, merged: bool) -> None:
-        self.submissions, self.runner, self._session, self.merged = submissions, runner, runner.session, merged
-        self.first: Operation = submissions[0].operation
-        self.lane = submissions[0].lane
-        self.ticks, self.stalled = 0, False
-        self.new = [submission for submission in submissions if submission.started_at is None]
-        for submission in self.new:
-            submission.started_at = now
-        self.errors: list[Exception | None] = []
-        """The results of the submissions that have ended."""
-        self.begun = 0
-        self.found_locked = False
-
-    async def run_unless_locked(self) -> None:
-        table = self.lane.table
-        self.found_locked = table is not None and await self._session.is_locked(table)
-        if not self.found_locked:
-            await (self.run_merged() if self.merged else self.run())
-
-    async def run_merged(self) -> None:
-        self._begin(len(self.submissions))
-        completed, untried = map(
-            set, await self.first.run_merged(self._session, [submission.operation for submission in self.submissions])
-        )
-        for submission in self.submissions:
-            if submission.operation not in completed and submission.operation not in untried:
-                submission.lane = submission.lane._replace(merge_keys=submission.lane.merge_keys[1:])
-        self.submissions = sorted(self.submissions, key=lambda submission: submission.operation not in completed)
-        self.errors.extend(None for _ in completed)
-        self.begun = len(completed)
-
-    def _begin(self, count: int) -> None:
-        if self._session.is_lost():
-            raise Disconnected("the connection was closed")
-        self.begun += count
-
-    async def run(self) -> None:
-        # A submission that has committed something cannot be replayed.
-        if len(self.new) == len(self.submissions) and not all(
-            submission.operation.reads_only for submission in self.submissions
-        ):
-            try:
-                if await self._session.run_combined(self._run_rest):
-                    return
-            except Busy:  # the submissions that have ended have only read, so their results stand
-                self._rewind()
-                raise
-            except BaseException:  # the submissions still count as begun, because their commit may have succeeded
-                self.errors = []
-                self._reset_unfinished()
-                raise
-            self.errors = []
-        await self._run_rest()
-
-    def _reset_unfinished(self) -> None:
-        for submission in self.submissions[len(self.errors) : self.begun]:
-            submission.operation.reset()
-
-    def _rewind(self) -> None:
-        """After a rollback, treat the submissions without a result as if they had not begun."""
-        self._reset_unfinished()
-        self.begun = len(self.errors)
-
-    async def _run_rest(self) -> None:
-        """Run the submissions without a result, each from its beginning."""
-        self._rewind()
-        for submission in self.submissions[self.begun :]:
-            self._begin(1)
-            try:
-                await submission.operation.run(self._session)
-            except (StatementFailed, LinkError) as error:
-                self.errors.append(error)
-            else:
-                self.errors.append(None)
 
 
 class WriterMutex:
@@ -142,7 +61,7 @@ class Executor:
         pool: Its connections, which another executor may use too.
         mutex: Given for a single-writer database, which gets one connection. Held while a batch runs.
         failed: Called when a connection has been lost, or replaced because it was read-only.
-        reconnects: Whether to replace a lost connection. Then only the running submission is affected, and no lease is lost.
+        reconnects: Whether to replace a lost connection. Then only its batch is affected, and no lease is lost.
     """
 
     _nursery: trio.Nursery
@@ -158,13 +77,13 @@ class Executor:
     ) -> None:
         self._name, self._pool, self._mutex, self._reconnects = name, pool, mutex, reconnects
         self._failed = failed
-        self._pending: list[Submission[Any]] = []
-        self._running: list[_Batch] = []
-        self._slow = SlowTables()
+        self._scheduler: Scheduler[Submission[Any]] = Scheduler() if mutex is None else SingleWriterScheduler()
+        self._running: dict[BatchRun, Runner] = {}
         self._connect_after = self._replace_after = -math.inf
         self._pauses = 1
         """No batch starts until `_unpause` has been called this many times."""
-        self._ticker = trio.lowlevel.ParkingLot()
+        self._idle_clock = trio.lowlevel.ParkingLot()
+        """Where `_keep_time` waits while there are no operations."""
         self._connecting = False
         self._database_locked = self._closing = False
         self._stopped = trio.Event()
@@ -185,12 +104,13 @@ class Executor:
         with self._scope:
             async with trio.open_nursery() as self._nursery:
                 if self._mutex is None:
-                    self._nursery.start_soon(self._count_ticks)
+                    self._nursery.start_soon(self._keep_time)
                 self._unpause()
                 await self._stopped.wait()
                 self._nursery.cancel_scope.cancel()
-        abandoned, self._running = self._running, []
-        for submission in (submission for batch in abandoned for submission in batch.submissions):
+        abandoned = [submission for run in self._running for submission in run.batch.operations]
+        self._running = {}
+        for submission in abandoned:
             submission.finish(
                 ConnectionBroken(
                     f"{self._name} was closed while the operation was still running; its result is unknown"
@@ -211,29 +131,24 @@ class Executor:
 
     @property
     def has_waiting_submissions(self) -> bool:
-        """Whether a submission has not started yet."""
-        return bool(self._pending)
+        """Whether an operation is ready, and waits only for a connection."""
+        return bool(self._scheduler.ready)
 
     def submit(self, submission: Submission[Any]) -> None:
-        """Queue a submission."""
+        """Queue an operation."""
         if self.error is not None:
             submission.finish(self.error)
-            return
-        self._pending.append(submission)
-        if not self._running or (
-            self._mutex is None and may_start(submission, self._pending, self._running, self._slow)
-        ):
+        elif self._scheduler.add(submission, submission.created_at):
             self._continue()
 
     def withdraw(self, submission: Submission[Any]) -> None:
-        """Fail a submission, unless it has started. If it turns out not to have, as on a locked table, it fails then."""
+        """Fail an operation, unless it has started. If it comes back to the queue without effect, it fails then."""
         submission.withdrawn = True
-        if submission.started_at is None and submission in self._pending:
-            self._pending.remove(submission)
-            submission.finish(self._late(submission))
+        if submission.started_at is None:
+            self._give_up(submission)
 
     async def execute(self, submission: Submission[Any]) -> None:
-        """Submit a submission and wait until it ends. Cancellation: it is withdrawn, or else continues in the background."""
+        """Submit an operation and wait until it ends. Cancellation: it is withdrawn, or continues in the background."""
         self.submit(submission)
         try:
             await submission.done.wait()
@@ -255,120 +170,114 @@ class Executor:
         if self.error is None:
             self._nursery.start_soon(task)
 
-    def _late(self, submission: Submission[Any]) -> OperationFailed:
+    def _give_up(self, submission: Submission[Any]) -> None:
+        """Fail an operation because it has waited for too long, if it is in the queue."""
+        if not self._scheduler.remove(submission):
+            return
+        waited = f"{trio.current_time() - submission.created_at:.1f} s"
+        if self._database_locked:
+            why = f"another connection has kept the database locked for {waited}"
+        elif submission.blocked_at is not None:
+            why = f"gave up after waiting {waited} for {submission.awaited_lock}; end that transaction and try again"
+        else:
+            why = f"the operation did not start within {waited}"
         submission.late = True
-        why = (
-            "another connection has kept the database locked for"
-            if self._database_locked
-            else "the operation did not start within"
-        )
-        return OperationFailed(
-            f"{self._name}: {why} {trio.current_time() - submission.created_at:.1f} s; nothing was changed"
-        )
+        submission.finish(OperationFailed(f"{self._name}: {why}; nothing was changed"))
 
     # --- starting
-
-    def _next(self) -> int | None:
-        if self._mutex is not None:
-            return 0 if self._pending and not self._running else None
-        return next_job(self._pending, self._running, self._slow)
 
     def _unpause(self) -> None:
         self._pauses -= 1
         self._continue()
 
     def _continue(self) -> None:
-        if not (self._pending or self._running) and (self.error is not None or (self._closing and not self._pauses)):
-            self._stop(ConnectionBroken(f"{self._name} was closed"))
-        while self._pending and not self._pauses and (index := self._next()) is not None:
+        """Start every batch that can start, or stop if the executor is closing and has nothing left to do."""
+        if self._scheduler.idle:
+            if self.error is not None or (self._closing and not self._pauses):
+                self._stop(ConnectionBroken(f"{self._name} was closed"))
+            return
+        while not self._pauses and self._scheduler.wants_connection:
             if not self._pool.idle:
                 self._pool.when_idle(self._continue)
                 if not self._connecting:
                     self._connecting = True
                     self._nursery.start_soon(self._add_connection)
                 return
-            if self._mutex is not None:
+            if self._mutex is None:
+                self._start()
+            else:
                 self._pauses += 1
-                self._mutex.acquire(partial(self._start_all, self._mutex))
-                continue
-            submissions = batch_from(index, self._pending, self._running, self._slow, trio.current_time())
-            for submission in submissions:
-                self._pending.remove(submission)
-            self._start(submissions)
+                self._mutex.acquire(partial(self._start_with_mutex, self._mutex))
 
     def _stop(self, error: ConnectionBroken) -> None:
         self.error = self.error or error
-        pending, self._pending = self._pending, []
-        for submission in pending:
+        for submission in self._scheduler.remove_all():
             submission.finish(self.error)
-        for batch in self._running:
-            batch.runner.session.interrupt()
+        for runner in self._running.values():
+            runner.session.interrupt()
         if not self._running:
             self._stopped.set()
 
-    def _start_all(self, mutex: WriterMutex) -> None:
-        submissions, self._pending = self._pending, []
-        if submissions:
-            self._start(submissions)
-        else:  # they were withdrawn while waiting for the mutex
+    def _start_with_mutex(self, mutex: WriterMutex) -> None:
+        if not self._start():  # the operations were withdrawn during the wait for the mutex
             mutex.release()
         self._unpause()
 
-    def _start(self, submissions: list[Submission[Any]]) -> None:
-        runner, now = cast("Runner", self._pool.take()), trio.current_time()
-        batch = _Batch(submissions, runner, now, merged=self._mutex is None and len(submissions) > 1)
-        # Others need not wait to learn that the table is still slow.
-        batch.stalled = batch.lane.share == 1 and self._slow.expects_stall(batch.lane.table, now)
-        work = batch.run_merged if batch.merged else batch.run
-        if len(self._running) >= CROWDED:
-            work = batch.run_unless_locked
-        self._running.append(batch)
-        runner.bulky = not batch.first.monitored
-        if self._ticker:
-            self._ticker.unpark()
-        runner.start(self._nursery, work, partial(self._on_batch_done, batch))
+    def _start(self) -> bool:
+        """Run the next batch on an idle connection. Returns False if there is no batch."""
+        now = trio.current_time()
+        if (batch := self._scheduler.start(now)) is None:
+            return False
+        runner = cast("Runner", self._pool.take())
+        run = (ServerRun if self._mutex is None else SingleWriterRun)(batch, runner.session)
+        for submission in run.new:
+            submission.started_at = now
+        self._running[run] = runner
+        runner.bulky = not batch.operations[0].operation.monitored
+        if self._idle_clock:
+            self._idle_clock.unpark()
+        runner.start(self._nursery, run.run, partial(self._on_batch_done, run))
+        return True
 
     # --- completing
 
-    def _on_batch_done(self, batch: _Batch, failure: BaseException | None) -> None:
+    def _on_batch_done(self, run: BatchRun, failure: BaseException | None) -> None:
         if self._mutex is not None:
             self._mutex.release()
-        if batch not in self._running:  # abandoned
+        if (runner := self._running.pop(run, None)) is None:  # it was abandoned
             return
-        self._running.remove(batch)
-        now, batch.runner.bulky = trio.current_time(), False
+        runner.bulky = False
         self._database_locked = isinstance(failure, Busy)
-        if batch.found_locked:
-            self._slow.found_locked(batch.lane.table, now)
-        elif batch.ticks >= PATIENCE:
-            self._slow.stalled(batch.lane.table, now)
-        else:
-            self._slow.was_quick(batch.lane, now)
         self._pauses += 1
         try:
-            if batch.runner.session.read_only and failure is None and self.error is None and now >= self._replace_after:
-                self._pause_for(partial(self._replace, batch.runner))
-                if batch.first.atomic and not batch.submissions[0].resumes and any(map(is_read_only, batch.errors)):
-                    batch.submissions[0].resumes, batch.errors, batch.begun = (
-                        1,
-                        [],
-                        0,
-                    )  # nothing was written, so run it again
-            for submission, error in zip(batch.submissions, batch.errors, strict=False):
-                submission.finish(error)
-            if failure is not None or len(batch.errors) < len(batch.submissions):
-                self._recover(batch, failure)
-            elif batch.merged and self.error is None:
-                self._pause_for(_let_callers_return)
-            self._pool.give_back(batch.runner)
+            self._complete(run, runner, failure)
+            self._pool.give_back(runner)
             self._unpause()
         except BaseException as bug:  # noqa: ASYNC103, BLE001 -- this runs outside any task; `run` raises it
             self._bug = bug
             self._stop(ConnectionBroken(f"{self._name}: the connection was closed after an unexpected internal error"))
-            for submission in batch.submissions:
+            for submission in run.batch.operations:
                 if not submission.done.is_set():
                     submission.on_done = None
                     submission.finish(self.error)
+
+    def _complete(self, run: BatchRun, runner: Runner, failure: BaseException | None) -> None:
+        """Report the results of a batch, and queue the operations that have none."""
+        now = trio.current_time()
+        if runner.session.read_only and failure is None and self.error is None and now >= self._replace_after:
+            self._pause_for(partial(self._replace, runner))
+            _discard_read_only_errors(run)
+        unfinished = [submission for submission in run.batch.operations if submission not in run.results]
+        self._scheduler.end(run.batch, _setbacks(run, unfinished), now)
+        for submission in unfinished:
+            if submission in run.new and submission not in run.under_way and not submission.operation.has_progress:
+                submission.started_at = None
+        for submission, error in run.results.items():
+            submission.finish(error)
+        if failure is not None or unfinished:
+            self._recover(run, runner, unfinished, failure)
+        elif len(run.results) > 1 and self._mutex is None and self.error is None:
+            self._pause_for(_let_callers_return)
 
     def _pause_for(self, work: Callable[[], Awaitable[None]]) -> None:
         async def task() -> None:
@@ -378,30 +287,29 @@ class Executor:
         self._pauses += 1
         self._nursery.start_soon(task)
 
-    def _recover(self, batch: _Batch, failure: BaseException | None) -> None:
-        """Decide what becomes of the unfinished submissions of a batch."""
-        interrupted = batch.submissions[len(batch.errors) : batch.begun]
-        self._pending[:0] = unfinished = batch.submissions[len(batch.errors) :]
-        for submission in batch.submissions[batch.begun :]:
-            if submission in batch.new:
-                submission.started_at = None
+    def _recover(self, run: BatchRun, runner: Runner, unfinished: Group, failure: BaseException | None) -> None:
+        """Fail those of a batch's unfinished operations that must not run again."""
+        interrupted = [submission for submission in unfinished if submission in run.under_way]
         if failure is not None and not isinstance(failure, SessionError | trio.TooSlowError):
             raise failure
         if self.error is not None:
             self._stop(self.error)
         elif failure is None:
-            for submission in [each for each in unfinished if each.withdrawn]:
-                self.withdraw(submission)
+            for submission in unfinished:
+                if submission.withdrawn:
+                    self.withdraw(submission)
+            self._review_lock_waits(unfinished)
         elif isinstance(failure, Busy):
             for submission in unfinished:
                 if trio.current_time() >= submission.deadline:
-                    self._fail(submission, self._late(submission))
+                    self._give_up(submission)
             self._pause_for(partial(trio.sleep, busy_pause()))
         elif isinstance(failure, trio.TooSlowError):
+            self._pool.discard(runner)  # its transaction may still be open
             for submission in interrupted:
                 self._fail(submission, Disconnected(f"{self._name}: {too_slow()}"))
         else:
-            self._after_loss(batch.runner, interrupted, failure)
+            self._after_loss(runner, interrupted, failure)
 
     def _after_loss(self, lost: Runner, interrupted: list[Submission[Any]], failure: SessionError) -> None:
         """Let the submissions of a lost connection resume on a new one if they can."""
@@ -420,18 +328,18 @@ class Executor:
             self._pool.discard(runner)
 
     def _fail(self, submission: Submission[Any], error: Exception) -> None:
-        self._pending.remove(submission)
-        submission.finish(error)
+        if self._scheduler.remove(submission):
+            submission.finish(error)
 
     # --- connections
 
     async def _add_connection(self) -> None:
-        """Connect for a waiting submission. Failing is fatal only if there is no other connection to wait for."""
+        """Connect for a batch. Failing is fatal only if there is no other connection to wait for."""
         only, pause = not self._pool, 0.0
         failure: Exception | None = None
         with trio.move_on_after(TIMING.reconnect) as timeout:
             await trio.sleep_until(self._connect_after)
-            while not self._pool.idle and self._next() is not None:
+            while not self._pool.idle and self._scheduler.wants_connection:
                 try:
                     await self.open()
                     break
@@ -445,7 +353,7 @@ class Executor:
         self._continue()
 
     async def _replace(self, runner: Runner) -> None:
-        """Look for a new primary. If there is none yet, keep the read-only connection, so that submissions fail promptly."""
+        """Look for a new primary. If there is none yet, keep the read-only connection, so that writes fail soon."""
         runner.session.read_only, self._replace_after, began = False, math.inf, trio.current_time()
         with trio.move_on_after(TIMING.reconnect), contextlib.suppress(ConnectionBroken, LinkRefused):
             new = await self._pool.open()
@@ -455,25 +363,51 @@ class Executor:
             log.info("%s: reconnected, because the server was read-only", self._name)
         self._replace_after = trio.current_time() + TIMING.reconnect_interval
 
-    async def _count_ticks(self) -> None:
+    # --- time
+
+    async def _keep_time(self) -> None:
         while True:
-            if not self._running:
-                await self._ticker.park()
-            await trio.sleep(TIMING.tick)
-            self._tick()
+            if self._scheduler.idle:
+                await self._idle_clock.park()
+            await trio.sleep(TIMING.age_step)
+            self._scheduler.grow_older()
+            self._review_lock_waits(self._scheduler.blocked)
             self._continue()
 
-    def _tick(self) -> None:
-        """In `_count_ticks`, the loop variables would keep a finished batch's payloads in memory."""
-        self._slow.tick()
-        for submission in self._pending:
-            submission.ticks += 1
-        for batch in self._running:
-            batch.ticks += 1
-            batch.stalled |= batch.ticks >= PATIENCE
+    def _review_lock_waits(self, submissions: Group) -> None:
+        """Report the operations that have waited long for a lock, and fail those that have reached their limit."""
+        now = trio.current_time()
+        for submission in submissions:
+            if submission.blocked_at is None or submission.done.is_set():
+                continue
+            if now >= submission.blocked_at + TIMING.statement:
+                self._give_up(submission)
+            elif now >= submission.blocked_at + TIMING.stall_report and submission.on_long_wait is not None:
+                submission.on_long_wait(submission)
+                submission.on_long_wait = None
+
+
+def _discard_read_only_errors(run: BatchRun) -> None:
+    """Let the operations that a read-only server has refused run once more, if they have written nothing."""
+    for submission, error in [*run.results.items()]:
+        if is_read_only(error) and submission.operation.atomic and not submission.resumes:
+            submission.resumes = 1
+            del run.results[submission]
+
+
+def _setbacks(run: BatchRun, unfinished: Group) -> list[tuple[Setback, Group]]:
+    """Say for each unfinished operation of a batch why it is unfinished."""
+    if not unfinished:
+        return []
+    explained = {submission for _, group in run.setbacks for submission in group} | run.under_way
+    return [
+        *run.setbacks,
+        (Setback.NOT_SHARED, [*run.under_way]),  # one of them may be what has cost the connection
+        (Setback.UNTRIED, [submission for submission in unfinished if submission not in explained]),
+    ]
 
 
 async def _let_callers_return() -> None:
-    """Yield until the tasks that a merged batch has woken can submit again. The first would otherwise run alone."""
+    """Yield until the tasks that a batch has woken can submit again. The first would otherwise run alone."""
     for _ in range(4):
         await trio.lowlevel.checkpoint()

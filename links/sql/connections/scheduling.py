@@ -1,147 +1,411 @@
-"""Decide which waiting jobs an executor runs next on a server. No I/O; callers pass the current time.
+"""Decide when a waiting operation runs, with which others, and on which connection. No I/O; callers pass the time.
 
-One batch runs at a time, which lets jobs collect and share round trips. A job gets another connection only if it
-would otherwise wait too long: it has already waited for `PATIENCE`, or every running batch has taken that long.
+A broker has two executors, one for its queues and one for its publishers, and each has a scheduler. A *batch* is what
+one connection works on. Any connection of the pool can take any batch, so the connections below are only roles.
 
-Tables that are locked could occupy all connections. So once `CROWDED` batches are running, a further one first checks
-that its table is not locked. If it is, its jobs wait in the queue instead of on the server.
+**Whatever is ready shares its round trips.** The *main connection* runs one batch at a time, and meanwhile new
+operations collect. The next batch is the oldest of them, and all that can join it. Operations of one kind, such as
+inserts into one table, form a *group*, which a single statement serves. The groups of a batch, whatever their tables,
+share one transaction and its round trips. A group that spoils that transaction runs again alone, the others run again
+together, and its table is *kept apart* for a few seconds.
+
+**What meets a lock waits here, not on a connection.** A statement gives up on another transaction's lock almost at
+once. Its operation then waits for that table or row in this scheduler, and so does each new one that needs the same
+lock. One further connection tries the locks in turn, each with its oldest operation. It divides half a second among
+them, so while there are few, it is usually in the server's queue when one is released. When a try succeeds, everything
+that waited for that lock is ready again. If a whole group has met a locked row, it is not known whose row that is. A
+second further connection finds out, by trying ever smaller parts of the group.
+
+A server can also be slow without a lock. So an operation gets an *extra connection* if the main one is stalled, or if
+it has waited for as long as a stall takes. So does one whose `Lane` says that it is worth one.
+
+For example, the tables `mail` and `reports` each have an ack and a claim ready, when a migration locks `reports`:
+
+1. One batch sends both. After 50 ms, the statement for `reports` gives up, and the transaction is rolled back.
+2. The main connection sends those of `mail` again, and goes on with all other tables.
+3. Another connection runs those of `reports` alone, and finds the table locked. They now wait here. A renewal for
+   `reports` joins them without being tried, and leaves at once if it is cancelled.
+4. The ack is tried again and again, for half a second each time. It would fail after `TIMING.statement`.
+5. The migration commits, and the ack succeeds. The renewal is ready, and soon `reports` shares batches again.
+
+On SQLite, a writer locks the whole database. There, one batch runs at a time, and takes all waiting operations.
 """
 
 from __future__ import annotations
 
+import enum
 import math
-from collections.abc import Hashable, Sequence
-from typing import Final, Protocol, TypeVar
+from collections import Counter
+from collections.abc import Hashable, Iterable, Sequence
+from operator import attrgetter
+from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
+from links.sql.model.bad_rows import split
 from links.sql.model.operation import Lane
 from links.sql.model.timing import TIMING
 
-MAX_BATCHES: Final = 6
-CROWDED: Final = 4
-PATIENCE: Final = 3
-"""It is counted in ticks of a task, so that a blocked event loop does not look like a slow server."""
-_MAX_MERGED: Final = 200
-_LOCK_CHECKS_APART: Final = 10
-"""The fewest ticks between two checks of a locked table. With more tables than that, there is one check per tick."""
+MAX_CONNECTIONS: Final = 6
+STALLED_AGE: Final = 3
+"""The age at which a batch is stalled. Ages are counted by a task, so a blocked event loop does not look like that."""
+MAX_OPERATIONS: Final = 200
+"""The most operations in one batch."""
+_MAX_PARALLEL: Final = 4
+"""How many connections serve `Lane.parallel` operations."""
 
 
 class Waiting(Protocol):
-    """A job that has not started, and its age."""
+    """An operation that has not ended.
+
+    Attributes:
+        lane: How it is scheduled. A setback can change that.
+        number: Its place in the order of arrival.
+        age: How often `Scheduler.grow_older` has found it ready.
+        blocked_at: When it first had to wait for a lock.
+    """
 
     lane: Lane
-    ticks: int
-
-
-class Running(Waiting, Protocol):
-    """A batch, with the lane of its first job. It is `stalled` if it is known or expected to take long."""
-
-    stalled: bool
+    number: int
+    age: int
+    blocked_at: float | None
 
 
 W = TypeVar("W", bound=Waiting)
 
 
-class SlowTables:
-    """What recent batches have shown about their tables."""
+class Setback(enum.Enum):
+    """Why a batch has ended without completing some operations of a group.
+
+    Attributes:
+        UNTRIED: The reason had nothing to do with them.
+        NOT_MERGED: The statement of their group could not serve them.
+        NOT_SHARED: They need a transaction of their own.
+        SPOILED: Their statement failed in a shared transaction, or was too slow for it.
+        TABLE_LOCKED: Their table is locked.
+        ROW_LOCKED: They have met some other lock.
+    """
+
+    UNTRIED = enum.auto()
+    NOT_MERGED = enum.auto()
+    NOT_SHARED = enum.auto()
+    SPOILED = enum.auto()
+    TABLE_LOCKED = enum.auto()
+    ROW_LOCKED = enum.auto()
+
+
+class _TableLock(NamedTuple):
+    """Identifies the lock on a whole table."""
+
+    table: str | None
+
+
+class _Part:
+    """Stands for the lock of operations that may need none, because they are a part of a group that has met one."""
+
+
+def _row_lock(operation: Waiting) -> Hashable:
+    """Identify the lock that an operation has met, if its table was not locked."""
+    lane = operation.lane
+    if lane.ordered:  # the table's later operations must stay behind it
+        return "the order of", lane.table
+    return lane.row or operation
+
+
+class Batch(Generic[W]):
+    """The work of one connection.
+
+    Args:
+        groups: The operations. Several groups share a transaction.
+        lock_wait: The seconds for which a statement may wait for a lock.
+        lock: The lock that it tries, if its operations were waiting for one.
+    """
+
+    def __init__(self, groups: list[list[W]], lock_wait: float, lock: Hashable = None) -> None:
+        self.groups = groups
+        self.lock_wait = lock_wait
+        self.lock = lock
+        self.operations = [operation for group in groups for operation in group]
+        self.lane = self.operations[0].lane
+        self.tables = {operation.lane.table for operation in self.operations}
+        self.age = 0
+        self.slow = lock is not None
+        """Whether it is known or expected to take long, so that it does not count as the main connection."""
+        self.expects_locks = False
+        """Whether there have been signs of a lock, so that it is worth a round trip to check for one first."""
+
+    @property
+    def awaits_lock(self) -> bool:
+        """Whether it tries a lock that its operation has certainly met before."""
+        return self.lock is not None and not isinstance(self.lock, _Part)
+
+
+class Scheduler(Generic[W]):
+    """The operations of one executor on a server. Each is ready, waits for a lock, or is in a running batch."""
 
     def __init__(self) -> None:
-        self._stalled_at: dict[str | None, float] = {}
-        self._quick_again: dict[str | None, set[Hashable]] = {}
-        """For each table, the merge keys of the batches that were quick just after its latest stall."""
-        self.locked: dict[str | None, int] = {}
-        """For each table that was found locked, the ticks until it is checked again."""
+        self.ready: list[W] = []
+        """In the order of arrival."""
+        self.running: list[Batch[W]] = []
+        self._blocked: dict[Hashable, list[W]] = {}
+        """By lock, the operations that wait for it. The first lock is the next to be tried."""
+        self._age_of_last_try = 0
+        self._apart_until: dict[str | None, float] = {}
+        self._locks_expected_until = -math.inf
 
-    def stalled(self, table: str | None, now: float) -> None:
-        """Note that a batch has ended after more than `PATIENCE`."""
-        self._stalled_at[table] = now
-        self._quick_again[table] = set()
+    @property
+    def idle(self) -> bool:
+        """Whether there are no operations."""
+        return not (self.running or self.ready or self._blocked)
 
-    def was_quick(self, lane: Lane, now: float) -> None:
-        """Note that a batch has ended within `PATIENCE`."""
-        if self.seems_slow(lane, now):
-            self._quick_again[lane.table].add(lane.merge_key)
+    @property
+    def blocked(self) -> list[W]:
+        """The operations that wait for a lock."""
+        return [operation for waiting in self._blocked.values() for operation in waiting]
 
-    def seems_slow(self, lane: Lane, now: float) -> bool:
-        """Return whether a job's table has just been stalled, and no job of its kind has been quick since."""
-        return self.since_stall(lane.table, now) <= TIMING.tick and lane.merge_key not in self._quick_again[lane.table]
+    def add(self, operation: W, now: float) -> bool:
+        """Queue a new operation, and return whether it could start now."""
+        if self._blocked and self._joins_known_lock(operation, now):
+            return False
+        self.ready.append(operation)
+        return self._may_start(operation)
 
-    def found_locked(self, table: str | None, now: float) -> None:
-        """Note that a batch did not begin, because its table is locked."""
-        self.stalled(table, now)
-        self.locked[table] = max(_LOCK_CHECKS_APART, len(self.locked))
-
-    def tick(self) -> None:
-        """Let one tick pass."""
-        self.locked = {table: ticks - 1 for table, ticks in self.locked.items() if ticks > 1}
-
-    def since_stall(self, table: str | None, now: float) -> float:
-        """Return the seconds since a table was last stalled."""
-        return now - self._stalled_at.get(table, -math.inf)
-
-    def expects_stall(self, table: str | None, now: float) -> bool:
-        """Return whether a table was stalled so recently that it probably still is."""
-        return self.since_stall(table, now) < TIMING.spare_connection
-
-
-def _waits_its_turn(lane: Lane, running: Sequence[Running]) -> bool:
-    return lane.row is not None and any(batch.lane.row == lane.row for batch in running)
-
-
-def may_start(job: Waiting, pending: Sequence[Waiting], running: Sequence[Running], slow: SlowTables) -> bool:
-    """Return whether one of the pending jobs may start beside the running batches."""
-    if not running:
-        return True
-    lane = job.lane
-    if len(running) >= MAX_BATCHES or (len(running) >= CROWDED and lane.table in slow.locked):
+    def remove(self, operation: W) -> bool:
+        """Take an operation out of the queue. Returns False if it is running or has ended."""
+        if operation in self.ready:
+            self.ready.remove(operation)
+            return True
+        for lock, waiting in self._blocked.items():
+            if operation in waiting:
+                waiting.remove(operation)
+                if not waiting and all(batch.lock != lock for batch in self.running):
+                    del self._blocked[lock]
+                return True
         return False
-    if _waits_its_turn(lane, running):
+
+    def remove_all(self) -> list[W]:
+        """Take all operations out of the queue, and return them."""
+        waiting = [*self.ready, *self.blocked]
+        self.ready = []
+        self._blocked = {}
+        return waiting
+
+    def grow_older(self) -> None:
+        """Add one to every age. The executor calls this every `TIMING.age_step`, unless the scheduler is `idle`."""
+        self._age_of_last_try += 1
+        for operation in self.ready:
+            operation.age += 1
+        for batch in self.running:
+            batch.age += 1
+            batch.slow |= batch.age >= STALLED_AGE
+
+    # --- what starts next
+
+    @property
+    def wants_connection(self) -> bool:
+        """Whether a batch can `start`."""
+        return self._first_to_start() is not None or self._lock_to_try() is not None
+
+    def start(self, now: float) -> Batch[W] | None:
+        """Form the next batch, if one can start."""
+        if self._apart_until:
+            self._apart_until = {table: until for table, until in self._apart_until.items() if until > now}
+        first = self._first_to_start()
+        lock = self._lock_to_try()
+        # If the server allows no further connection, the locks still get one from time to time.
+        if lock is not None and (first is None or self._age_of_last_try >= STALLED_AGE):
+            batch = self._try_lock(lock)
+        elif first is not None:
+            batch = self._batch_from(first)
+        else:
+            return None
+        batch.expects_locks = now < self._locks_expected_until or any(each.slow for each in self.running)
+        self.running.append(batch)
+        return batch
+
+    def _first_to_start(self) -> W | None:
+        refused: set[Lane] = set()  # what is true of the oldest operation of a lane is true of the others
+        for operation in self.ready:
+            if operation.lane not in refused:
+                if self._may_start(operation):
+                    return operation
+                refused.add(operation.lane)
+        return None
+
+    def _may_start(self, operation: W) -> bool:
+        """Return whether a ready operation gets a connection."""
+        if not self.running:
+            return True
+        lane = operation.lane
+        kept_free = 1 if lane.table in self._apart_until else 0  # for the tables that are healthy
+        if len(self.running) >= MAX_CONNECTIONS - kept_free:
+            return False
+        # Only the first in line may overlap, or the others might never find both connections free.
+        if lane.overlaps and operation is self.ready[0] and [each.lane.overlaps for each in self.running] == [True]:
+            return True
+        if self._connections_by_table()[lane.table] >= lane.max_connections:
+            return False
+        if operation.age >= STALLED_AGE:
+            return True
+        quick = [batch for batch in self.running if not batch.slow]
+        if any(lane.table in batch.tables for batch in quick):
+            return False
+        if lane.parallel:
+            return len(quick) < _MAX_PARALLEL
+        return all(batch.lane.parallel for batch in quick)
+
+    def _connections_by_table(self) -> Counter[str | None]:
+        """Count the running batches, except the tries of locks.
+
+        Two that overlap count as one, so that their table's leases can still be renewed.
+        """
+        counts: Counter[str | None] = Counter()
+        overlapping: set[str | None] = set()
+        for batch in self.running:
+            if batch.lock is None:
+                (overlapping if batch.lane.overlaps else counts).update(batch.tables)
+        counts.update(overlapping)
+        return counts
+
+    def _batch_from(self, first: W) -> Batch[W]:
+        """Take a ready operation, and the later ones that can join it."""
+        groups = self._groups_from(first) if len(self.ready) > 1 else [[first]]
+        batch = Batch(groups, self._first_lock_wait)
+        batch.slow = first.lane.table in self._apart_until
+        for operation in batch.operations:
+            self.ready.remove(operation)
+        return batch
+
+    def _groups_from(self, first: W) -> list[list[W]]:
+        apart = first.lane.table in self._apart_until
+        shares = first.lane.sharing_key is not None and not apart
+        if not shares and first.lane.merge_key is None:
+            return [[first]]
+        connections = self._connections_by_table()
+        groups: dict[Hashable, list[W]] = {}
+        sharing_keys: set[Hashable] = set()
+        left_behind: set[str | None] = set()
+        """The tables that have an operation which does not join."""
+
+        def joins(lane: Lane) -> bool:
+            if lane.ordered and lane.table in left_behind:
+                return False
+            if lane.table != first.lane.table and (apart or lane.table in self._apart_until):
+                return False
+            if connections[lane.table] >= lane.max_connections:
+                return False
+            if lane.merge_key in groups:
+                return True
+            return shares and lane.sharing_key is not None and lane.sharing_key not in sharing_keys
+
+        count = 0
+        for operation in self.ready:
+            lane = operation.lane
+            if operation is first or (groups and joins(lane)):
+                groups.setdefault(lane.merge_key or operation, []).append(operation)
+                sharing_keys.add(lane.sharing_key)
+                count += 1
+                if count == MAX_OPERATIONS:
+                    break
+            else:
+                left_behind.add(lane.table)
+        return [*groups.values()]
+
+    # --- locks
+
+    @property
+    def _first_lock_wait(self) -> float:
+        """The wait for a lock that is not known yet. It shrinks, so that finding many takes little longer than one."""
+        return TIMING.first_lock_wait / (1 + len(self._blocked) + len(self._apart_until))
+
+    def _lock_to_try(self) -> Hashable:
+        """Return the next lock whose connection is free, or None. Parts of groups have a connection of their own."""
+        if not self._blocked or len(self.running) >= MAX_CONNECTIONS:
+            return None
+        in_use = {isinstance(batch.lock, _Part) for batch in self.running if batch.lock is not None}
+        return next((lock for lock in self._blocked if isinstance(lock, _Part) not in in_use), None)
+
+    def _try_lock(self, lock: Hashable) -> Batch[W]:
+        waiting = self._blocked[lock]
+        if isinstance(lock, _Part):
+            self._blocked[lock] = []
+            return Batch([waiting], self._first_lock_wait, lock)
+        return Batch([[waiting.pop(0)]], TIMING.lock_round / len(self._blocked), lock)
+
+    def _joins_known_lock(self, operation: W, now: float) -> bool:
+        """Let an operation wait for a lock that others have met, if it needs that one too."""
+        lane = operation.lane
+        locks = () if lane.may_only_read else (_TableLock(lane.table), _row_lock(operation))
+        for lock in locks:
+            if lock in self._blocked:
+                self._block([operation], lock, now)
+                return True
         return False
-    # Only the first in line may overlap, or the others might never find both connections free.
-    if lane.overlaps and job is pending[0] and [each.lane.overlaps for each in running] == [True]:
-        return True
-    if job.ticks < PATIENCE and not all(batch.stalled for batch in running):
-        return False
-    # Two that overlap count as one, so that the table's leases can still be renewed.
-    overlapping = [batch.lane.overlaps for batch in running if batch.lane.table == lane.table]
-    return overlapping.count(False) + any(overlapping) < lane.share
+
+    def _block(self, operations: Sequence[W], lock: Hashable, now: float) -> None:
+        self._blocked.setdefault(lock, []).extend(operations)
+        for operation in operations:
+            if operation.blocked_at is None:
+                operation.blocked_at = now
+
+    # --- what a batch has shown
+
+    def end(self, batch: Batch[W], setbacks: Iterable[tuple[Setback, Sequence[W]]], now: float) -> None:
+        """Free a batch's connection, and queue the operations that it has not completed."""
+        self.running.remove(batch)
+        changed = batch.lock is not None
+        if batch.lock is not None:
+            self._age_of_last_try = 0
+            # If the lock is still held, its setback puts these back, behind all other locks.
+            self.ready += self._blocked.pop(batch.lock, ())
+        elif batch.age >= STALLED_AGE and len(batch.tables) == 1:
+            self._apart_until[batch.lane.table] = now + TIMING.kept_apart
+        for setback, operations in setbacks:
+            if operations:
+                changed = True
+                self._set_back(setback, operations, now)
+        if changed:
+            self.ready.sort(key=attrgetter("number"))
+            if self._blocked:
+                self.ready = [each for each in self.ready if not self._joins_known_lock(each, now)]
+
+    def _set_back(self, setback: Setback, operations: Sequence[W], now: float) -> None:
+        first = operations[0]
+        table = first.lane.table
+        if setback in (Setback.SPOILED, Setback.TABLE_LOCKED, Setback.ROW_LOCKED):
+            self._locks_expected_until = now + TIMING.kept_apart
+            if any(operation.lane.table != table for operation in operations):  # any of them may be the cause
+                setback = Setback.NOT_MERGED
+        match setback:
+            case Setback.TABLE_LOCKED:
+                self._block(operations, _TableLock(table), now)
+            case Setback.ROW_LOCKED if len({*map(_row_lock, operations)}) == 1:
+                self._block(operations, _row_lock(first), now)
+            case Setback.ROW_LOCKED:
+                for part in split(operations):
+                    self._block(part, _Part(), now)
+            case Setback.NOT_MERGED:
+                for operation in operations:
+                    operation.lane = operation.lane._replace(merge_keys=operation.lane.merge_keys[1:])
+                self.ready += operations
+            case Setback.NOT_SHARED | Setback.SPOILED:
+                if setback is Setback.SPOILED:
+                    self._apart_until[table] = now + TIMING.kept_apart
+                for operation in operations:
+                    operation.lane = operation.lane._replace(sharing_key=None)
+                self.ready += operations
+            case Setback.UNTRIED:
+                self.ready += operations
 
 
-def next_job(pending: Sequence[Waiting], running: Sequence[Running], slow: SlowTables) -> int | None:
-    """Return the index of the first job that may start, if any."""
-    in_a_hurry = all(batch.stalled for batch in running)
-    refused: set[tuple[str | None, int]] = set()
-    for index, job in enumerate(pending):
-        if (kind := (job.lane.table, job.lane.share)) not in refused and not _waits_its_turn(job.lane, running):
-            if may_start(job, pending, running, slow):
-                return index
-            refused.add(kind)
-        if job.ticks < PATIENCE and not in_a_hurry:  # nor have those behind it waited for long
-            break
-    return None
+class SingleWriterScheduler(Scheduler[W]):
+    """The operations of one executor on SQLite."""
 
+    def _first_to_start(self) -> W | None:
+        return self.ready[0] if self.ready and not self.running else None
 
-def batch_from(index: int, pending: Sequence[W], running: Sequence[Running], slow: SlowTables, now: float) -> list[W]:
-    """Return a job and the later ones that merge with it. Slow ones stay apart, since together they could time out."""
-    jobs, lane = [pending[index]], pending[index].lane
-    table, key = lane.table, lane.merge_key
-    if key is None or slow.seems_slow(lane, now):
-        return jobs
-    # A batch that is merely running is no sign of a slow table: under a backlog, there always is one.
-    if any(batch.lane.merge_key == key and batch.ticks >= PATIENCE for batch in running):
-        return jobs
-    stalled = {batch.lane.table for batch in running if batch.ticks >= PATIENCE}
+    def _may_start(self, operation: W) -> bool:
+        return not self.running
 
-    def may_stall(table: str | None) -> bool:
-        return table in stalled or slow.expects_stall(table, now)
-
-    for job in pending[index + 1 :]:
-        other = job.lane
-        if other.merge_key == key:
-            alike = other.table == table or not (may_stall(table) or may_stall(other.table))
-            if alike and not _waits_its_turn(other, running):
-                jobs.append(job)
-        elif lane.ordered and other.table == table:
-            break
-        if len(jobs) == _MAX_MERGED:
-            break
-    return jobs
+    def _batch_from(self, first: W) -> Batch[W]:
+        batch = Batch([self.ready], lock_wait=0.0)
+        self.ready = []
+        return batch

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 import trio
 
@@ -14,6 +15,7 @@ from links.sql.model.timing import TIMING
 
 T = TypeVar("T")
 P = TypeVar("P", bound=Operation)
+_NUMBERS: Final = itertools.count()
 
 
 class Call(Operation, Generic[T]):
@@ -54,8 +56,12 @@ class Submission(Generic[P]):
         self.deadline = self.created_at + (TIMING.locked_database if timeout is None else timeout)
         self.started_at: float | None = None
         """A time before the operation's first write, or None while it has certainly written nothing."""
-        self.ticks = 0
-        """How long it has waited in the queue."""
+        # The next three belong to the scheduler; see `scheduling.Waiting`.
+        self.number = next(_NUMBERS)
+        self.age = 0
+        self.blocked_at: float | None = None
+        self.on_long_wait: Callable[[Submission[P]], None] | None = None
+        """Called once, if it has waited for a lock for `TIMING.stall_report`."""
         self.withdrawn = False
         self.resumes = 0
         self.error: Exception | None = None
@@ -70,6 +76,12 @@ class Submission(Generic[P]):
         if self.on_done is not None:
             self.on_done(self)
         self.done.set()
+
+    @property
+    def awaited_lock(self) -> str:
+        """Describes the lock that it has met, for a message. A key may be personal data, so it is left out."""
+        what = "a row that the operation needs" if self.lane.row is None else "the message's key or id"
+        return f"another transaction's lock on table {self.lane.table!r} or on {what}"
 
     @property
     def uncertain(self) -> bool:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from links.sql.consuming.store import QueueStore
 from links.sql.model.codec import ClaimedRow
-from links.sql.model.session import Failure, Session, StatementFailed
+from links.sql.model.session import Failure, Session, StatementFailed, lock_timeouts_fail
 from links.sql.model.timing import TIMING
 
 MAX_FAILURES: Final = 500
@@ -121,11 +122,16 @@ class ClaimSearch:
         if found.failed:
             self._failed.update(found.failed)
 
+    def _blaming_rows(self) -> AbstractContextManager[None]:
+        """Treat a lock timeout as a failure if one row's trigger may be the cause, so that other rows are tried."""
+        return lock_timeouts_fail(when=self._store.queue.statements.schema.rows_may_wait)
+
     async def together(self, session: Session, claim: Callable[[], Awaitable[ClaimResult]]) -> bool:
         """Claim several rows. Returns False if that has failed, and one of them may be the cause."""
         started = time.monotonic()
         try:
-            self.add(await claim())
+            with self._blaming_rows():
+                self.add(await claim())
         except StatementFailed as error:
             failure = error
         else:
@@ -166,7 +172,8 @@ class ClaimSearch:
     ) -> None:
         started = time.monotonic()
         try:
-            self.add(await take(candidate))
+            with self._blaming_rows():
+                self.add(await take(candidate))
         except StatementFailed as error:
             failure = error
         else:

@@ -20,7 +20,7 @@ from links.sql.connections.executor import Executor
 from links.sql.connections.submissions import Submission
 from links.sql.consuming.store import QueueStore
 from links.sql.model.operation import Lane, Merged, Operation
-from links.sql.model.session import Query, Session, StatementFailed, union
+from links.sql.model.session import Locked, Query, Session, StatementFailed, union
 from links.sql.model.timing import TIMING, jitter, pace
 from links.sql.tables.prepared import PreparedQueue
 
@@ -93,7 +93,7 @@ class Upkeep(Operation):
         self.store = store
 
     async def run(self, session: Session) -> None:
-        with contextlib.suppress(StatementFailed, LinkError):  # the next claim reports it
+        with contextlib.suppress(StatementFailed, LinkError, Locked):  # the next claim reports it
             await self.store.queue.refresh(session, max_age=TIMING.schema_cache / 2)
             await self.store.finished_rows.watch(session)
 
@@ -158,7 +158,12 @@ class LookAhead:
         if self._closed:
             return
         queue, table = self._store.queue, self._store.queue.table.name
-        lane = Lane(table, merge_keys=() if self._changed else (Upcoming, (Upcoming, table)))
+        lane = Lane(
+            table,
+            merge_keys=() if self._changed else (Upcoming, (Upcoming, table)),
+            sharing_key=Upcoming,
+            may_only_read=True,
+        )
         tend = self._woken or self._store.finished_rows.suspected or self._queues() == 1
         upcoming = Upcoming(queue, self._polled_at, peek=self._changed)
         self._outdated = self._woken = self._changed = False
@@ -174,5 +179,10 @@ class LookAhead:
         new = {due: clock - (now - upcoming.read_at) + wait for due, wait in upcoming.waits.items() if due not in known}
         self._expected = known | new
         if tend and upcoming.read_at > -math.inf and not self._store.queue.catalog.cheap_fingerprint:
-            self._executor.submit(Submission(Upkeep(self._store), Lane(submission.lane.table, merge_keys=(Upkeep,))))
+            self._executor.submit(
+                Submission(
+                    Upkeep(self._store),
+                    Lane(submission.lane.table, merge_keys=(Upkeep,), sharing_key=object(), may_only_read=True),
+                )
+            )
         self._found([*new.values()])

@@ -13,7 +13,7 @@ from links.sql.consuming.locked_head import find_missed_head
 from links.sql.leases.store import LeaseStore
 from links.sql.model.codec import ClaimedRow, body_of
 from links.sql.model.operation import Merged, Operation
-from links.sql.model.session import NoRowsAffected, Session, StatementFailed, union
+from links.sql.model.session import NoRowsAffected, Postponed, Session, StatementFailed, union
 from links.sql.model.timing import TIMING
 from links.sql.tables.prepared import retrying
 
@@ -36,17 +36,28 @@ class Claim(Operation):
     def __init__(self, store: LeaseStore[Any, Any], request: ClaimRequest) -> None:
         self.store, self.search = store, ClaimSearch(store, request)
         self._missed_head: Sequence[Any] | None = None
+        self._again_in: float | None = None
 
     @property
     def result(self) -> ClaimResult:
         """What has been found."""
         result = self.search.result
-        return result if self._missed_head is None else result._replace(missed_head=self._missed_head)
+        if self._missed_head is None and self._again_in is None:
+            return result
+        return result._replace(missed_head=self._missed_head, again_in=self._again_in)
 
     def reset(self) -> None:
         self.search.rows = []
 
     async def run(self, session: Session) -> None:
+        try:
+            await self._run(session)
+        except Postponed:
+            if not self.search.rows:  # otherwise their leases would run out during the wait
+                raise
+            self._again_in = 0.0
+
+    async def _run(self, session: Session) -> None:
         queue, search = self.store.queue, self.search
         await queue.refresh(session)
         await retrying(

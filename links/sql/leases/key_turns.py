@@ -128,7 +128,6 @@ class OrderedClaim(Claim):
     def __init__(self, store: LeaseStore[Any, Any], request: ClaimRequest, turns: KeyTurns) -> None:
         super().__init__(store, request)
         self._turns = turns
-        self._again_in: float | None = None
         self.searched = False
         """False if a settlement has made the claim, for `ClaimRequest.successors`."""
 

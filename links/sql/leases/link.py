@@ -53,7 +53,7 @@ class LeaseLink(SqlLink[R]):
     def __init__(self, context: LinkContext, store: LeaseStore[Any, Any], losses: Losses) -> None:
         super().__init__(context)
         self._store, self._close_timeout = store, max(context.close_timeout, _MIN_CLOSE_TIMEOUT)
-        submissions = self._submissions = LeaseSubmissions(context.connections.queues, context.spec.table.name)
+        submissions = self._submissions = LeaseSubmissions(context.connections.queues, store)
         rows = self._rows = LeasedRows(store.duration, self.aside)
         transactions = self._transactions = LeaseTransactions(context, store, rows, losses, self.aside)
         releases = self._releases = LeaseReleases(context, store, submissions, rows, self.aside)

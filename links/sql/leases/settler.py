@@ -138,23 +138,31 @@ class LeaseSettler:
         turn, executor, gave_way = self._store.settlements.turn(remaining), self._submissions.executor, False
         claim = self._claim_ahead(_freeing(actions, turn)) if len(turn) == len(remaining) else None
         large = self._link.overlap_from is not None and len(actions) >= self._link.overlap_from
-        lane = self._submissions.lane._replace(overlaps=True) if large else self._submissions.lane
+        lane = self._submissions.lane
+        if large:
+            lane = lane._replace(overlaps=True, sharing_key=None)
+        elif lane.sharing_key is None:
+            lane = lane._replace(parallel=True)
         submission = self._submissions.new(Settle(self._store, turn, claim), lane, self._on_settled, deadline.duration)
 
         def renew() -> None:
             nonlocal gave_way
-            queued = submission.started_at is None and not submission.done.is_set()
+            # A renewal would only have to wait for the same lock.
+            queued = submission.started_at is None and submission.blocked_at is None and not submission.done.is_set()
             if queued and not (overdue or self._transactions.dialect.single_writer) and self._renewals.due(turn):
                 gave_way = True
                 executor.withdraw(submission)
             self._renewals.renew_due(each for each in actions if each not in turn)
 
         executor.submit(submission)
-        if not (in_time := await deadline.wait(submission.done, every=(self._store.duration / 6, renew))):
+        wait = partial(deadline.wait, submission.done, every=(self._store.duration / 6, renew))
+        in_time = await wait()
+        if not in_time and submission.blocked_at is not None:  # the executor limits the wait for a lock
+            in_time = await wait(patient=True)
+        if not in_time:
             submission.deadline = trio.current_time()  # the running attempt is the last
             executor.withdraw(submission)
-            wait = partial(deadline.wait, submission.done, patient=True, every=(self._store.duration / 6, renew))
-            in_time = submission.started_at is not None and await wait()
+            in_time = submission.started_at is not None and await wait(patient=True)
             with trio.move_on_after(deadline.grace, shield=True):
                 await submission.done.wait()
         if not submission.done.is_set():

@@ -66,6 +66,19 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
         """The seconds for which a statement may wait for a lock, while all other work of the queue waits for it."""
         return self.waits.limit(min(TIMING.settlement_turn, self.duration / 6))
 
+    @property
+    def has_side_effects(self) -> bool:
+        """Whether a write may do more than the library's own SQL says, and so take long or wait for other rows."""
+        return bool(self.queue.statements.schema.has_side_effects or self.queue.spec.custom)
+
+    @property
+    def sharing_key(self) -> Hashable:
+        """The `Lane.sharing_key` of the queue's operations."""
+        queue = self.queue
+        if self.has_side_effects or (queue.dead is not None and queue.dead.triggers):
+            return None
+        return queue.statements.schema.location, queue.group
+
     @abstractmethod
     async def claim(self, session: N, request: ClaimRequest, only: Any = None) -> list[ClaimedRow] | None:
         """Lease rows in queue order, or `only` the row with that id.

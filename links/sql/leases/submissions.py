@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 from links.sql.connections.executor import Executor
 from links.sql.connections.submissions import Submission
+from links.sql.leases.store import LeaseStore
 from links.sql.model.operation import Lane, Operation
 
 P = TypeVar("P", bound=Operation)
@@ -15,11 +16,20 @@ P = TypeVar("P", bound=Operation)
 class LeaseSubmissions:
     """Creates submissions, and knows those that have not ended."""
 
-    def __init__(self, executor: Executor, table: str) -> None:
-        self.executor, self.lane = executor, Lane(table)
-        self.urgent = Lane(table, share=2)
-        """For renewals and releases. Behind a slow settlement, the leases could expire and cost each row an attempt."""
+    def __init__(self, executor: Executor, store: LeaseStore[Any, Any]) -> None:
+        self.executor = executor
+        self._store = store
         self.running: set[Submission[Any]] = set()
+
+    @property
+    def lane(self) -> Lane:
+        """The lane of claims and settlements."""
+        return Lane(self._store.queue.table.name, sharing_key=self._store.sharing_key)
+
+    @property
+    def urgent(self) -> Lane:
+        """The lane of renewals and releases. Behind a slow settlement, the leases could expire and cost an attempt."""
+        return self.lane._replace(max_connections=2)
 
     def new(
         self, operation: P, lane: Lane, on_done: Callable[[Submission[P]], None], timeout: float | None = None

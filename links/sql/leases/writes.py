@@ -26,7 +26,18 @@ from links.sql.leases.store import LeaseStore, batch_key
 from links.sql.model.bad_rows import isolate
 from links.sql.model.codec import Token
 from links.sql.model.operation import Operation
-from links.sql.model.session import Busy, Failure, NoRowsAffected, Query, Result, Session, StatementFailed
+from links.sql.model.session import (
+    Busy,
+    Failure,
+    Locked,
+    NoRowsAffected,
+    Postponed,
+    Query,
+    Result,
+    Session,
+    StatementFailed,
+    lock_timeouts_fail,
+)
 from links.sql.model.timing import TIMING, backoff
 from links.sql.tables.prepared import EveryRowFails, retrying
 from settlement.sql import Custom, Delay, PutBack, SettlementAction
@@ -117,7 +128,8 @@ async def _move_unless_locked(
         raise DestinationLocked(table)
     started = time.monotonic()
     try:
-        return await _LeasedDeadLettering(store, actions, session.limit_lock_waits(limit)).run(session)
+        with lock_timeouts_fail():
+            return await _LeasedDeadLettering(store, actions, session.limit_lock_waits(limit)).run(session)
     except StatementFailed as error:
         if store.dead_waits.note(error, started):
             raise DestinationLocked(table) from error.__cause__
@@ -163,6 +175,10 @@ class _RowOperation(Operation):
 
     def reset(self) -> None:
         self.results = {}
+
+    @property
+    def has_progress(self) -> bool:
+        return bool(self.results)
 
     def resume(self) -> bool:
         self.interrupted.update(self._writing)
@@ -227,7 +243,8 @@ class _RowOperation(Operation):
     async def _write_once(self, session: Session, batch: Batch) -> Collection[int]:
         self._writing = batch
         try:
-            return await self._write(session, batch)
+            with lock_timeouts_fail(when=self._store.has_side_effects):  # only some of the rows may need that lock
+                return await self._write(session, batch)
         except BaseException as error:
             self._do_not_repeat(batch, error)
             raise
@@ -272,6 +289,10 @@ class Settle(_RowOperation):
         self.room = self._slots = claim.search.request.limit if claim else 0
         self._turn_end = math.inf
 
+    @property
+    def has_progress(self) -> bool:
+        return self.claimed or super().has_progress
+
     def reset(self) -> None:
         super().reset()
         self.claimed = False
@@ -309,7 +330,7 @@ class Settle(_RowOperation):
         if claim is not None and self.room and not self.claimed:
             if failures:
                 claim.search.request = claim.search.request._replace(limit=self.room)
-            with contextlib.suppress(StatementFailed, LinkError):  # the link's next claim reports it
+            with contextlib.suppress(StatementFailed, LinkError, Postponed):  # the link's next claim meets it too
                 await claim.run(session)
                 self.claimed = True
 
@@ -326,6 +347,10 @@ class Settle(_RowOperation):
                 await self._write_together(session, quick, None)
         except (StatementFailed, LinkError) as error:  # the steps that follow report it
             store.waits.note(error, started)
+        except Locked as locked:
+            if not (slow or store.has_side_effects):  # otherwise the steps that follow may get past that lock
+                raise
+            store.waits.note(locked.failure, started)
         self._writing = ()
 
     def _moves_in_one_statement(self, moves: Deliveries) -> bool:

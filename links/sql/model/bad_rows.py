@@ -16,6 +16,12 @@ _PARTS: Final = 8
 """With fewer, the search has more levels, each of which may have to wait for a lock."""
 
 
+def split(rows: Sequence[T]) -> list[Sequence[T]]:
+    """Divide rows that have failed together into the parts to try next, in order."""
+    size = math.ceil(len(rows) / _PARTS)
+    return [rows[start : start + size] for start in range(0, len(rows), size)]
+
+
 async def isolate(
     rows: Sequence[T], attempt: Callable[[Sequence[T]], Awaitable[Exception | None]]
 ) -> dict[T, Exception]:
@@ -38,6 +44,5 @@ async def isolate(
         if len(part) == 1:
             failures[part[0]] = error
         else:
-            size = math.ceil(len(part) / _PARTS)
-            parts += reversed([part[start : start + size] for start in range(0, len(part), size)])
+            parts += reversed(split(part))
     return failures

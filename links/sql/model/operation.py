@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection, Hashable, Sequence
 from typing import Any, NamedTuple
 
-from links.sql.model.session import Session
+from links.sql.model.session import Row, Session
 
 
 class Lane(NamedTuple):
@@ -14,22 +14,28 @@ class Lane(NamedTuple):
 
     Attributes:
         table: The table that it uses.
-        share: It starts only while its table occupies fewer connections than this. With 1, it overtakes nothing.
+        max_connections: It waits while its table uses this many.
         merge_keys: Waiting operations whose first keys are equal may be passed to `Operation.run_merged`. One that has
             failed there continues with its next key, or alone.
-        ordered: Whether merging must keep the order of the table's operations.
+        sharing_key: If it can share a transaction with other operations, what identifies the rows that it may lock.
+            Operations with equal keys get different transactions, because no lock would keep them apart in one.
+        ordered: Whether it must not overtake the table's other operations.
         overlaps: Whether two such operations are worth an extra connection, so that the server works on one while the
             other's result is read.
-        row: Identifies a row whose lock it may have to wait for. Operations on one row take turns, so that they occupy
-            only one connection.
+        parallel: Whether it is worth an extra connection while other tables are being served.
+        may_only_read: Whether it may succeed although its table is locked against writes.
+        row: The row whose lock it may have to wait for.
     """
 
     table: str | None = None
-    share: int = 1
+    max_connections: int = 1
     merge_keys: tuple[Hashable, ...] = ()
+    sharing_key: Hashable = None
     ordered: bool = False
     overlaps: bool = False
-    row: object = None
+    parallel: bool = False
+    may_only_read: bool = False
+    row: Row | None = None
 
     @property
     def merge_key(self) -> Hashable:
@@ -56,10 +62,22 @@ class Operation(ABC):
 
     @abstractmethod
     async def run(self, session: Session) -> None:
-        """Do the work that remains. Raises `SessionError` or `LinkError`; any other exception is a bug."""
+        """Do the work that remains. Raises `SessionError` or `LinkError`; any other exception is a bug.
+
+        Any statement can raise `Busy`, and then this is called again. So record what a commit has achieved before the
+        next statement.
+        """
+
+    @property
+    def has_progress(self) -> bool:
+        """After `Busy`, whether it has results already, so that it can no longer be withdrawn."""
+        return False
 
     async def run_merged(self, session: Session, operations: Sequence[Any]) -> Merged:
-        """Serve operations at once, of which this is the first. Raises only `Disconnected`."""
+        """Serve operations at once, of which this is the first.
+
+        Raises only `Disconnected`, or `Busy` if nothing was written.
+        """
         raise NotImplementedError
 
     def reset(self) -> None:  # noqa: B027 -- optional

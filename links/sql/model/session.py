@@ -6,10 +6,10 @@ import enum
 import re
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from types import MappingProxyType
-from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import Any, ClassVar, Final, Generic, NamedTuple, Self, TypeAlias, TypeVar
 
 from links.sql.model.probe import Probe
 
@@ -40,6 +40,7 @@ class Failure(enum.Flag):
         DUPLICATE: A unique key is already in use.
         TRANSIENT: A lock, timeout or resource limit was the cause.
         LOCK_TIMEOUT: It waited too long for another transaction's lock.
+        TOO_SLOW: It reached a time limit of its own, such as that of `Session.lock_probes`.
         DENIED: The user lacks a privilege.
         READ_ONLY: The server accepts no writes.
     """
@@ -52,6 +53,7 @@ class Failure(enum.Flag):
     DUPLICATE = enum.auto()
     TRANSIENT = enum.auto()
     LOCK_TIMEOUT = enum.auto()
+    TOO_SLOW = enum.auto()
     DENIED = enum.auto()
     READ_ONLY = enum.auto()
 
@@ -89,7 +91,33 @@ class LockDisconnected(Disconnected):
 
 
 class Busy(SessionError):
-    """Another connection has locked the whole database, so the transaction did not begin."""
+    """A transaction cannot run now, and has had no effect. An executor runs its operation again later.
+
+    This class itself means that another connection has locked the whole database.
+    """
+
+
+class Postponed(Busy):
+    """A transaction on a server has been rolled back, so that it does not hold up a shared connection."""
+
+
+class Locked(Postponed):
+    """A statement has given up on another transaction's lock, in a session that has `Limits`."""
+
+    def __init__(self, failure: StatementFailed) -> None:
+        super().__init__(str(failure))
+        self.failure = failure
+
+
+@contextmanager
+def lock_timeouts_fail(*, when: bool = True) -> Generator[None, None, None]:
+    """Raise `StatementFailed` instead of `Locked`, for an operation that can go on without what is locked."""
+    try:
+        yield
+    except Locked as locked:
+        if when:
+            raise locked.failure from locked.__cause__
+        raise
 
 
 def caused_by(error: E, cause: BaseException | None) -> E:
@@ -115,6 +143,28 @@ class Result(NamedTuple):
     def value(self) -> Any:
         """The first column of the first row, or None if there are no rows."""
         return self.rows[0][0] if self.rows else None
+
+
+class Limits(NamedTuple):
+    """How many seconds a statement may wait for a lock, and optionally how many it may take in all."""
+
+    lock: float
+    statement: float | None = None
+
+
+class Request(NamedTuple):
+    """Statements that one operation adds to a round trip. If they are `prepared`, they run as in `Session.pipeline`."""
+
+    statements: Sequence[Statement]
+    prepared: bool = False
+    binary: bool = False
+
+
+class Row(NamedTuple):
+    """Identifies a row, which need not exist, by the columns and values of a unique index."""
+
+    table: str
+    values: tuple[tuple[str, Any], ...]
 
 
 def union(queries: Sequence[Query]) -> Query:
@@ -165,7 +215,7 @@ class Session(ABC):
     """The statement that begins a transaction in which each statement sees what others have committed."""
     waits_long: ClassVar[bool] = False
     """Whether a statement waits for a locked row indefinitely, unless that is limited."""
-    usual_lock_waits: ClassVar[Sequence[Query]] = ()
+    usual_lock_waits: Sequence[Query] = ()
     """Statements that undo `limit_lock_waits`, unless the end of the transaction does."""
 
     handler: HandlerHost[Any]
@@ -177,9 +227,18 @@ class Session(ABC):
     """Whether the server has turned out to be read-only. After a failover, a new connection may reach another."""
     for_user = False
     """Whether it belongs to a `TransactionPool`, so that the library keeps nothing in it between transactions."""
+    for_executor = False
+    """Whether only executors use it, so that it will be given `limits`. This is set before `open`."""
+    limits: Limits | None = None
+    """While this is set, a statement that meets a lock soon raises `Locked`."""
     _depth = 0
-    _completed = 0
-    """How many statements of the latest `batch` are known to have succeeded."""
+    completed = 0
+    """How many statements of the latest `batch` or `send_together` are known to have succeeded."""
+
+    @property
+    def underlying(self) -> Self:
+        """The session that owns the connection. Use it as a key, because a shared transaction passes stand-ins."""
+        return self
 
     @abstractmethod
     async def open(self) -> None:
@@ -232,11 +291,44 @@ class Session(ABC):
 
     @abstractmethod
     async def batch(self, *statements: Statement) -> list[Result]:
-        """Run statements in one round trip, stopping at the first failure, and update `_completed`."""
+        """Run statements in one round trip, stopping at the first failure, and update `completed`."""
 
-    async def pipeline(self, *statements: Query) -> list[Result]:
-        """Like `batch`, for statements that are worth preparing if the dialect can do that."""
+    async def pipeline(self, *statements: Query, binary: bool = False) -> list[Result]:
+        """Like `batch`, for statements that are worth preparing, and perhaps reading in binary, if the dialect can."""
         return await self.batch(*statements) if statements else []
+
+    async def pipeline_after(self, setup: Sequence[Query], *statements: Query, binary: bool = False) -> list[Result]:
+        """Like `pipeline`, after any `setup`, whose results are left out."""
+        return (await self.pipeline(*setup, *statements, binary=binary))[len(setup) :]
+
+    async def send_together(self, requests: Sequence[Request]) -> list[Result]:
+        """Like `batch`, for the statements of several operations. Only a connection to a server needs this."""
+        raise NotImplementedError
+
+    def _failed(self, message: str, failure: Failure) -> SessionError:
+        """Return the error for a statement that has failed on a usable connection."""
+        error = StatementFailed(message, failure)
+        # A trigger can raise the code of a lock timeout too.
+        if self.limits is not None and Failure.LOCK_TIMEOUT in failure and Failure.BAD_ROW not in failure:
+            return Locked(error)
+        return error
+
+    @contextmanager
+    def waiting_for_locks(self) -> Generator[None, None, None]:
+        """Lift `limits` for the transactions that begin in the block."""
+        limits = self.limits
+        self.limits = None
+        try:
+            yield
+        finally:
+            self.limits = limits
+
+    def lock_probes(self, seconds: float, table: str, rows: Sequence[Row]) -> Sequence[Query]:
+        """Return queries that fail as `Failure.TOO_SLOW` if a table or one of its rows stays locked for so long.
+
+        Only a server that cannot keep to short `limits` needs any.
+        """
+        return ()
 
     async def select_within(self, limit: float, sql: str, parameters: Parameters) -> Result:
         """Run a SELECT that the server abandons after `limit` seconds, even while it waits for a lock."""
@@ -310,13 +402,13 @@ class Session(ABC):
             raise Disconnected("the connection was closed")
         writes = [*opening, *before, *closing]
         restore = self.handler.restore_settings() if self.handler.modified else ()
-        self._completed = 0
+        self.completed = 0
         try:
             results = await self.batch(*writes, *restore, *after)
         finally:
-            if self._completed >= len(writes):
+            if self.completed >= len(writes):
                 confirm()
-            if self._completed >= len(writes) + len(restore):
+            if self.completed >= len(writes) + len(restore):
                 self.handler.modified = False
         return results[len(opening) : len(opening) + len(before)], results[len(writes) + len(restore) :]
 

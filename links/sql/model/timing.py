@@ -29,7 +29,17 @@ class Timing:
     reconnect_interval = 1.0
     """The minimum time between two connections, in case the server closes each one at once."""
     tick = 0.1
-    """The time between checks for stalled operations."""
+    """A short pause between two checks of a condition, and the time from which a wait counts as noticeable."""
+    age_step = 0.1
+    """The time in which the age of an executor's operations and batches grows by one."""
+    first_lock_wait = 0.05
+    """How long a shared connection waits for a lock that it meets, before the operation waits in the queue instead."""
+    lock_round = 0.5
+    """How long one connection takes to wait once for each of the locks for which operations are queued."""
+    shared_statement = 0.3
+    """How long a statement may take in a transaction that several tables share."""
+    kept_apart = 5.0
+    """How long a table shares no transaction after it was slow, or has made a shared one fail."""
     merged_poll = 0.25
     """How long one query may take to poll several tables. After that each is polled alone, in case one is locked."""
     silence = 2.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from typing import Any, Final, NamedTuple, Self
@@ -81,6 +81,17 @@ class _Stored(NamedTuple):
 
 class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
     """Leases. A settlement and the next claim share both round trips."""
+
+    @property
+    def sharing_key(self) -> Hashable:
+        """Two groups that a collation takes for equal must not share, or both claims would select the same rows."""
+        table = self.queue.table
+        group = self.queue.group or ""
+        if table.fifo or table.ordered:  # their claims release named locks after the commit
+            return None
+        if super().sharing_key is None or not (group.isascii() and group.isprintable()):
+            return None
+        return self.queue.statements.schema.location, group.lower().rstrip()
 
     def _parameters(self, **more: Any) -> Parameters:
         return {"group": self.queue.group, "lease": self.queue.statements.lease.time.offset(self.duration), **more}

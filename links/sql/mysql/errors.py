@@ -23,8 +23,6 @@ _CONFLICT: Final = {1020, 1205, 3572, *DEADLOCK}
 _READ_ONLY: Final = {1015, 1036, 1047, 1290, 1792, 1836, 1874, 1881, 3100, 3783, 3796, 3989}
 """The server is read-only, or a node of a cluster is not ready. A new connection may reach another."""
 LOST: Final = {1053, 1152, 1158, 1159, 1160, 1161, 1184, 1927, 2006, 2013, 2014, 2027, 2055, 4031}
-TOO_SLOW: Final = {1969, 3024}
-"""A statement has reached its own time limit."""
 INTERRUPTED: Final = 1317
 """MySQL sends this for `KILL QUERY`, and also just before it closes a connection for `KILL`."""
 _LIMITS: Final = {
@@ -45,6 +43,7 @@ _CODES: Final = {
     Failure.DUPLICATE: {1022, 1062, 1586},
     Failure.TRANSIENT: _LIMITS | _FAULTS | _CONFLICT | _READ_ONLY | LOST,
     Failure.LOCK_TIMEOUT: {1205},
+    Failure.TOO_SLOW: {1969, 3024},
     Failure.DENIED: {1044, 1045, 1142, 1143, 1227, 1370, 1410, 1449, 1820},
     Failure.READ_ONLY: _READ_ONLY,
 }

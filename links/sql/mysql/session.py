@@ -37,12 +37,15 @@ from links.sql.model.session import (
     HandlerHost,
     Parameters,
     Query,
+    Request,
     Result,
+    Row,
     Session,
     SessionError,
     Statement,
     StatementFailed,
     WritesFailed,
+    lock_timeouts_fail,
     result_of,
 )
 from links.sql.model.timing import TIMING
@@ -53,7 +56,6 @@ from links.sql.mysql.errors import (
     LOST,
     NO_SUCH_SAVEPOINT,
     OPTION_PREVENTS_STATEMENT,
-    TOO_SLOW,
     classify,
     code_of,
     connect_error,
@@ -67,10 +69,12 @@ from links.sql.mysql.pymysql_internals import (
     set_read_timeout,
 )
 from links.sql.mysql.read_only import BEGIN, CHECK_FAILED, Purpose, is_exempt, with_checks
+from links.sql.mysql.time_limits import lock_probes, within
 from links.sql.mysql.url import MysqlUrl, peek_greeting
-from links.sql.table import split_name
 
 _CONNECT_TIMEOUT: Final = 5.0
+_LOCK_CHECK: Final = 0.025
+"""A table counts as locked if a query for none of its rows takes so many seconds."""
 _OLDEST: Final = {"MySQL": (8, 0, 1), "MariaDB": (10, 6, 0)}
 """The first versions with SKIP LOCKED."""
 _JOIN_FROM: Final = "in_predicate_conversion_threshold"
@@ -199,7 +203,9 @@ class _Exchange:
 class MysqlSession(Session):
     """One connection."""
 
-    usual_lock_waits = ((f"SET SESSION lock_wait_timeout = {_SETTINGS['lock_wait_timeout']}", NO_PARAMETERS),)
+    usual_lock_waits: Sequence[Query] = (
+        (f"SET SESSION lock_wait_timeout = {_SETTINGS['lock_wait_timeout']}", NO_PARAMETERS),
+    )
     begin = BEGIN
     handler: MysqlHandlerHost
     probe: MysqlProbe
@@ -307,6 +313,9 @@ class MysqlSession(Session):
             if each and each not in _EXCLUDED_MODES
         )
         ours = {**_SETTINGS, "sql_mode": literal(",".join(modes))}
+        if self.for_executor:
+            ours["lock_wait_timeout"] = "1"  # the least that MySQL accepts
+            self.usual_lock_waits = ()
         secure_timestamp, join_from = of_mariadb or ("NO", None)
         if secure_timestamp == "NO":  # otherwise MariaDB may refuse even to unfreeze the clock
             ours["timestamp"] = "DEFAULT"
@@ -327,11 +336,11 @@ class MysqlSession(Session):
         Returns None if only the latter is refused, as by a server that runs with `skip_grant_tables`.
         """
         settings = [*self.handler.restore_settings(), _READ_COMMITTED]
-        self._completed = 0
+        self.completed = 0
         try:
             *_, grants = self.send([*settings, "SHOW GRANTS"])
         except pymysql.MySQLError:
-            if self._closed or self._completed < len(settings):
+            if self._closed or self.completed < len(settings):
                 raise
             return None
         return [line for (line,) in grants.rows]
@@ -410,34 +419,40 @@ class MysqlSession(Session):
         return first._replace(rowcount=sum(result.rowcount for result in results))
 
     async def batch(self, *statements: Statement) -> list[Result]:
-        self._completed = 0
+        self.completed = 0
         send = self._send_with_checks if self.exempt else self.send
         try:
             try:
                 return send([each if isinstance(each, str) else _inline(*each) for each in statements])
             finally:  # PyMySQL's own status is not updated by every reply
-                for statement in statements[: self._completed]:
+                for statement in statements[: self.completed]:
                     if statement in (self.begin, "COMMIT", "ROLLBACK"):
                         self._in_transaction = statement == self.begin
         except (pymysql.MySQLError, ValueError, OverflowError) as error:
             raise self._translate(error) from error
 
+    async def send_together(self, requests: Sequence[Request]) -> list[Result]:
+        statements = [each for request in requests for each in request.statements]
+        if self.limits is not None and (limit := self.limits.statement) is not None:
+            statements = [each if isinstance(each, str) else (within(limit, each[0]), each[1]) for each in statements]
+        return await self.batch(*statements)
+
     async def select_within(self, limit: float, sql: str, parameters: Parameters) -> Result:
-        """MariaDB executes the first comment, and MySQL reads the second as a hint."""
-        prefix = f"/*M! SET STATEMENT max_statement_time = {limit} FOR */"
-        hint = f"/*+ MAX_EXECUTION_TIME({math.ceil(limit * 1000)}) */"
-        return await self.execute(f"{prefix} SELECT {hint}{sql.removeprefix('SELECT')}", parameters)
+        with lock_timeouts_fail():
+            return await self.execute(within(limit, sql), parameters)
 
     def limit_lock_waits(self, seconds: float) -> Sequence[Query]:
         """This concerns locked tables. A locked row is waited for only a second anyway."""
         return [(f"SET SESSION lock_wait_timeout = {max(math.ceil(seconds), 1)}", NO_PARAMETERS)]
 
+    def lock_probes(self, seconds: float, table: str, rows: Sequence[Row]) -> Sequence[Query]:
+        return lock_probes(seconds, table, rows)
+
     async def is_locked(self, table: str) -> bool:
-        name = DDL.qualified(split_name(table)).replace("%", "%%")
         try:
-            await self.select_within(TIMING.tick / 4, f"SELECT 1 FROM {name} WHERE FALSE FOR UPDATE", {})  # noqa: S608 -- quoted
+            await self.batch(*lock_probes(_LOCK_CHECK, table, ()))
         except StatementFailed as error:
-            return code_of(error.__cause__) in TOO_SLOW
+            return Failure.TOO_SLOW in error.failure
         return False
 
     def _translate(self, error: Exception) -> SessionError:
@@ -448,7 +463,7 @@ class MysqlSession(Session):
                 if self._in_transaction and not self._transaction_survived(failure):
                     self._in_transaction, failure = False, failure | Failure.TX_ABORTED
                     self.handler.deadlocked |= self.handler.active
-                return StatementFailed(describe(error), failure)
+                return self._failed(describe(error), failure)
         self.close()
         return Disconnected(describe(error))
 
@@ -478,7 +493,7 @@ class MysqlSession(Session):
                 while not results or cursor.nextset():
                     columns = [column[0] for column in cursor.description] if cursor.description else ()
                     results.append(Result(cursor.fetchall(), cursor.rowcount, columns, cursor.lastrowid))
-                    self._completed += 1
+                    self.completed += 1
         except (OSError, AttributeError, ValueError, AssertionError) as error:  # it lost its socket, or read garbage
             self.close()
             raise pymysql.OperationalError(2013, f"connection lost: {error}") from error
@@ -498,8 +513,8 @@ class MysqlSession(Session):
         try:
             results = self.send([step.sql for step in steps])
         except pymysql.MySQLError as error:
-            failed = steps[min(self._completed, len(steps) - 1)]  # the connection can also fail after the last result
-            self._completed = failed.position
+            failed = steps[min(self.completed, len(steps) - 1)]  # the connection can also fail after the last result
+            self.completed = failed.position
             if failed.purpose is Purpose.CHECK_AFTER:
                 self.close()
             if failed.purpose is Purpose.REQUESTED or code_of(error) != CHECK_FAILED:
@@ -509,16 +524,16 @@ class MysqlSession(Session):
             if self._in_transaction:  # the server too rolls back when it refuses a COMMIT
                 self._send_uncounted("ROLLBACK")
             raise pymysql.OperationalError(OPTION_PREVENTS_STATEMENT, _READ_ONLY) from None
-        self._completed = len(statements)
+        self.completed = len(statements)
         return [result for step, result in zip(steps, results, strict=True) if step.purpose is Purpose.REQUESTED]
 
     def _send_uncounted(self, statement: str) -> None:
         """Send a statement after a batch has failed, and keep the record of how far that batch came."""
-        completed = self._completed
+        completed = self.completed
         try:
             self.send([statement])
         finally:
-            self._completed = completed
+            self.completed = completed
 
     def open_connection(self) -> pymysql.Connection[Any]:
         if self.connection is None or self._closed:

@@ -69,7 +69,7 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
     async def _check_plans(self, session: PostgresSession, request: ClaimRequest | None = None) -> None:
         await self._plans.check(session, request)
         if self._plans.must_replan(session):
-            session.forget_prepared()
+            session.replan(self.queue.statements.schema.sql)
 
     @property
     def _lease(self) -> float:
@@ -100,7 +100,8 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
             size = sum([_size(row.payload) for row in rows])
             self.rows_per_statement = max(_RESULT_BYTES * len(rows) // (size + 1), 1)
         if rows and statements.schema.after_update_triggers:
-            stored = await self.stored(session, [row.id for row in rows])
+            with session.waiting_for_locks():  # the leases are committed, so the claim cannot begin again
+                stored = await self.stored(session, [row.id for row in rows])
             for row in rows:
                 row.until = row.until if row.token in stored else None
         return rows
@@ -108,7 +109,7 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
     async def claim(self, session: PostgresSession, request: ClaimRequest, only: Any = None) -> list[ClaimedRow] | None:
         await self._check_plans(session, request)
         claim, binary = self._claim(request, only), self.queue.statements.binary
-        results = await session.pipeline_after(self._update_waits(session), *claim, binary=binary, reuse=True)
+        results = await session.pipeline_after(self._update_waits(session), *claim, binary=binary)
         self._plans.busy = len(results[-1].rows) == (1 if self.queue.table.fifo else request.limit)
         return await self._claimed(session, results)
 
@@ -151,8 +152,7 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
 
     def lock_waits(self, session: PostgresSession) -> Sequence[Query]:
         """The built-in statements skip locked rows, but a trigger, foreign key or custom statement would wait."""
-        queue = self.queue
-        if not (queue.statements.schema.has_side_effects or queue.spec.custom) or session.in_transaction:
+        if not self.has_side_effects or session.in_transaction:
             return ()
         return session.limit_lock_waits(self.wait_limit)
 
@@ -195,7 +195,7 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         else:
             claim = [] if request is None else self._claim(request)
         setup = () if hurry else self.lock_waits(session)
-        results = await session.pipeline_after(setup, *first, *writes, *claim, binary=statements.binary, reuse=True)
+        results = await session.pipeline_after(setup, *first, *writes, *claim, binary=statements.binary)
         del results[: len(first)]
         changed = [each[i] for each, result in zip(batches.values(), results, strict=False) for i in _changed(result)]
         with contextlib.suppress(StatementFailed):  # the settlement is committed; unverified leases just expire
@@ -341,7 +341,7 @@ class PostgresCustomLocks(PostgresAdvisoryLocks):
     """Advisory locks that the user's `lock` and `unlock` statements take and release."""
 
     async def acquire(self, session: PostgresSession, keys: dict[Any, Any], request: ClaimRequest) -> ClaimResult:
-        session.connection.prepare_threshold = None  # a stale plan must not be blamed on a row
+        session.stop_preparing()  # a stale plan must not be blamed on a row
         try:
             return await super().acquire(session, keys, request)
         except OperationFailed as error:  # the 'lock' statement may have taken its lock before it failed

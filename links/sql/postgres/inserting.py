@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from operator import length_hint
 from typing import Any, Final, TypeAlias
 
 import psycopg
@@ -64,8 +63,6 @@ _NEEDS_PLAIN_NOTIFY: Final = (
 """A rule can forbid RETURNING, and an operator these functions. Every insert then notifies in a further statement."""
 _MAX_MEAN_ELEMENT: Final = 500
 """The mean size in bytes up to which an array pays. psycopg escapes it as text, but sends a single value as it is."""
-_MAX_KEPT: Final = 65_536
-"""The size of the values that an idle session may keep in memory."""
 
 
 def _expression(schema: PostgresSchema, column: PostgresColumn, value: Any, placeholder: str) -> str:
@@ -214,8 +211,7 @@ class PostgresInserter(Inserter):
         end: str = "",
     ) -> Result:
         sql, parameters = _insert(schema, rows, once=once, returning=returning, end=end)
-        small = len(rows) == 1 and sum(map(length_hint, parameters.values())) < _MAX_KEPT
-        return await session.execute(sql, parameters, reuse=small)
+        return await session.execute(sql, parameters)
 
     def statement(self, row: ApplicationRow, style: Style, *, notify: bool = False) -> tuple[str, dict[str, Any]]:
         """Make a value of the wrong type a parse error. With `notify`, the statement announces the row that it writes.

@@ -51,18 +51,18 @@ _LATEST: Final = WeakKeyDictionary[PostgresSession, tuple[float, _Holder | None]
 
 
 async def _oldest(session: PostgresSession) -> _Holder | None:
-    asked_at, holder = _LATEST.get(session, (-math.inf, None))
+    asked_at, holder = _LATEST.get(session.underlying, (-math.inf, None))
     if (now := time.monotonic()) >= asked_at + TIMING.snapshot_check:
         rows = (await session.execute(_OLDEST)).rows
         holder = next((_Holder(what, xid, now - age) for what, xid, age in rows), None)
-        _LATEST[session] = now, holder
+        _LATEST[session.underlying] = now, holder
     return holder
 
 
 class DeadRows(FinishedRows):
     """Notices finished rows that slow down one queue's claims, and lets the claims start after them.
 
-    Times are monotonic. The async methods raise only `Disconnected`, and must not be called in a transaction.
+    Times are monotonic. The async methods raise no `StatementFailed`, and must not be called in a transaction.
     """
 
     def __init__(self, queue: PreparedQueue[Any]) -> None:

@@ -44,7 +44,7 @@ class PlanWatch:
     async def check(self, session: PostgresSession, request: ClaimRequest | None = None) -> None:
         """Make the checks that are due before a statement, which is a claim if it has a request.
 
-        Raises only `Disconnected`.
+        Raises only `Disconnected` or `Busy`.
         """
         if session.in_transaction:
             return
@@ -55,7 +55,6 @@ class PlanWatch:
             await self.dead_rows.advance(session, request)
 
     async def _look_for_burst(self, session: PostgresSession) -> None:
-        self._checked_at = time.monotonic()
         with contextlib.suppress(StatementFailed):  # the queue is only slower
             (found,) = await session.batch((_STATISTICS, {"oid": self._queue.statements.schema.oid}))
             for table, grown, rows, pages, owned in found.rows:
@@ -63,6 +62,7 @@ class PlanWatch:
                     self._replanned = WeakSet()
                 if owned and rows < _SMALL and (grown or 0 <= rows < pages):
                     await self._analyze(session, table.replace("%", "%%"))
+        self._checked_at = time.monotonic()  # not earlier, so that an operation that has to begin again repeats this
 
     async def _analyze(self, session: PostgresSession, table: str) -> None:
         sql = self._queue.statements
@@ -75,7 +75,7 @@ class PlanWatch:
 
     def must_replan(self, session: PostgresSession) -> bool:
         """Return True once for each session after the table has outgrown its statistics."""
-        if self._replanned is None or session in self._replanned:
+        if self._replanned is None or session.underlying in self._replanned:
             return False
-        self._replanned.add(session)
+        self._replanned.add(session.underlying)
         return True

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import ctypes
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache
 from operator import attrgetter
 from typing import Any, Final
@@ -22,12 +22,11 @@ from links.extras import unsupported_version
 
 __all__ = [
     "TOO_MANY_RESULTS",
+    "Adapters",
     "Ready",
     "Wait",
-    "clear_prepared",
     "error_of",
     "force_autocommit",
-    "rows_of",
     "set_verbosity",
     "wait_timeout",
 ]
@@ -40,8 +39,11 @@ _IN_PACKAGE: Final = (
     "errors.error_from_result",
     "adapt.Transformer.set_pgresult",
     "adapt.Transformer.load_rows",
+    "adapt.Transformer.dump_sequence",
+    "adapt.Transformer.types",
+    "adapt.Transformer.formats",
 )
-_IN_CONNECTION: Final = ("lock", "wait", "_autocommit", "_prepared.clear")
+_IN_CONNECTION: Final = ("lock", "wait", "_autocommit")
 TOO_MANY_RESULTS: Final = IndexError
 """What psycopg raises at the end of a pipeline that has more results than statements."""
 
@@ -61,18 +63,13 @@ def _check() -> None:
 
 _check()
 
-from psycopg.adapt import Transformer  # noqa: E402 -- after the check
+from psycopg.adapt import PyFormat, Transformer  # noqa: E402 -- after the check
 from psycopg.waiting import Ready, Wait  # noqa: E402 -- after the check
 
 
 def force_autocommit(connection: Any) -> None:
     """Stop psycopg from sending BEGIN. The public `set_autocommit` refuses to while a transaction is open."""
     connection._autocommit = True  # noqa: SLF001 -- checked on import
-
-
-def clear_prepared(connection: Any) -> None:
-    """Empty psycopg's cache of prepared statements; it deallocates them after the next statement."""
-    connection._prepared.clear()  # noqa: SLF001 -- checked on import
 
 
 def wait_timeout() -> Exception:
@@ -86,13 +83,26 @@ def error_of(result: Any) -> psycopg.Error:
     return psycopg.errors.error_from_result(result, encoding="utf-8")
 
 
-def rows_of(connection: psycopg.AsyncConnection[Any], result: Any) -> list[tuple[Any, ...]]:
-    """Convert the rows of a `PGresult` with the loaders of `connection`."""
-    if not (result.ntuples and result.nfields):
-        return [()] * int(result.ntuples)
-    loader = Transformer(connection)
-    loader.set_pgresult(result)
-    return loader.load_rows(0, result.ntuples, tuple)
+class Adapters:
+    """Converts values with the dumpers and loaders of a connection, and keeps those for the next statement."""
+
+    def __init__(self, connection: psycopg.AsyncConnection[Any]) -> None:
+        self._transformer = Transformer(connection)
+
+    def dump(self, values: Sequence[Any], formats: Sequence[PyFormat]) -> tuple[Any, tuple[int, ...], Any]:
+        """Return the values, types and formats of parameters, for libpq."""
+        dumped = self._transformer.dump_sequence(values, formats)
+        return dumped, self._transformer.types or (), self._transformer.formats
+
+    def load(self, result: Any) -> list[tuple[Any, ...]]:
+        """Return the rows of a `PGresult`, and free it. Otherwise a copy of every payload would stay in memory."""
+        if not (result.ntuples and result.nfields):
+            return [()] * int(result.ntuples)
+        try:
+            self._transformer.set_pgresult(result)
+            return self._transformer.load_rows(0, result.ntuples, tuple)
+        finally:
+            result.clear()
 
 
 def set_verbosity(pgconn: Any, level: int) -> None:

@@ -38,20 +38,24 @@ from links.sql.model.session import (
     Disconnected,
     Failure,
     HandlerHost,
+    Locked,
     Parameters,
     Query,
+    Request,
     Result,
     Session,
     SessionError,
     Statement,
     StatementFailed,
     WritesFailed,
+    lock_timeouts_fail,
 )
 from links.sql.model.timing import TIMING
 from links.sql.postgres.ddl import DDL
 from links.sql.postgres.dial import in_own_thread
 from links.sql.postgres.errors import classify, connect_error
-from links.sql.postgres.psycopg_internals import Ready, Wait, error_of, rows_of
+from links.sql.postgres.pipeline import Pipeline, Step
+from links.sql.postgres.psycopg_internals import Adapters, Ready, Wait, error_of
 from links.sql.postgres.trio_connection import TrioConnection, dispatch_notifications, flush
 from links.sql.postgres.url import PostgresUrl
 from links.sql.table import split_name
@@ -101,7 +105,9 @@ _AS_LOGIN: Final = "SET LOCAL ROLE NONE"
 _STATEMENTS: Final = "SELECT wait_event_type, extract(epoch FROM now() - query_start)::float8"
 _WORKING: Final = "wait_event_type IS DISTINCT FROM 'Client'"
 _FATAL_ERROR: Final = int(ExecStatus.FATAL_ERROR)
-_MAX_CURSORS: Final = 32
+_LIMIT_LOCK_WAITS: Final = "SELECT set_config('lock_timeout', %(lock)s, true)"
+_LIMIT_STATEMENTS: Final = f"{_LIMIT_LOCK_WAITS}, set_config('statement_timeout', %(statement)s, true)"
+_SHORTEST_OWN_WAIT: Final = 0.01
 _NOTHING: Final = Result([], 0)
 _ERRORS: Final = (psycopg.Error, ValueError, OverflowError)
 """Includes what binding a value can raise."""
@@ -158,6 +164,11 @@ def _literal(value: Any) -> str | None:
     return None
 
 
+def _milliseconds(seconds: float) -> str:
+    """Format a time limit for the server, to which 0 would mean no limit."""
+    return str(max(math.ceil(1000 * seconds), 1))
+
+
 class PostgresSession(Session):
     """One connection. `exclusive` refuses a pooler."""
 
@@ -167,6 +178,7 @@ class PostgresSession(Session):
     waits_long = True
     probe: PostgresProbe
     connection: TrioConnection
+    _pipeline: Pipeline
     listens = False
     """Whether it is the listener, which has a session of its own even behind a pooler in session mode."""
 
@@ -176,8 +188,6 @@ class PostgresSession(Session):
         self._prepared: dict[str, str] = {}
         """Maps statements to their EXECUTE."""
         self._prepared_count = 0
-        self._cursors: dict[tuple[str, int], tuple[bytes, psycopg.AsyncCursor[Any]]] = {}
-        """Those that are reused, by their statement and its position in a pipeline."""
         self.settings: Sequence[str] = [_UTF8]
         """The statements that follow RESET ALL."""
 
@@ -185,6 +195,7 @@ class PostgresSession(Session):
         self.connection, self.probe.logged_in = await self._connect(), True
         for name, loader in _LOADERS.items():
             self.connection.adapters.register_loader(name, loader)
+        self._pipeline = Pipeline(self.connection)
         try:
             with trio.fail_after(TIMING.statement):
                 await self._configure(self.url.name)
@@ -235,7 +246,7 @@ class PostgresSession(Session):
         await self.batch(*self.settings)
 
     def _check_pooler(self, name: str, unsuitable: dict[str, str]) -> None:
-        self.connection.prepare_threshold = None
+        self.stop_preparing()
         for setting, value in unsuitable.items():
             problem = f"{name}: {setting} is {value!r}, and the connection pooler does not preserve session settings"
             remedy = (
@@ -292,136 +303,94 @@ class PostgresSession(Session):
         if isinstance(error, psycopg.errors.LockNotAvailable) and error.diag.context:
             message += ", " + error.diag.context.partition("\n")[0]  # it names the table
         if isinstance(error, psycopg.errors.InvalidSqlStatementName):  # or it would fail on this connection for ever
-            self.forget_prepared()
+            self._prepared.clear()
+            self._pipeline.forget()
         self.read_only |= Failure.READ_ONLY in classify(error)
-        return Disconnected(message) if self.closed else StatementFailed(message, classify(error))
+        return Disconnected(message) if self.closed else self._failed(message, classify(error))
 
     # --- statements
 
-    async def execute(
-        self,
-        sql: str,
-        parameters: Parameters = NO_PARAMETERS,
-        *,
-        describe: bool = False,
-        binary: bool = False,
-        reuse: bool = False,
-    ) -> Result:
-        """With `reuse`, keep the cursor and its adapters for the next call. That also keeps the parameters."""
-        try:
-            return await self._result(await self._send(sql, parameters, 0, binary=binary, reuse=reuse), describe)
-        except _ERRORS as error:
-            raise self._translate(error) from error
-
-    def _send(
-        self, sql: str, parameters: Parameters, position: int, *, binary: bool, reuse: bool
-    ) -> Awaitable[psycopg.AsyncCursor[Any]]:
-        if not reuse:
-            prepare = False if sql.startswith("EXPLAIN") else None
-            return self.connection.execute(sql.encode(), parameters, prepare=prepare, binary=binary)
-        if (kept := self._cursors.get((sql, position))) is None:
-            if len(self._cursors) >= _MAX_CURSORS:
-                self._cursors.clear()
-            kept = self._cursors[sql, position] = sql.encode(), self.connection.cursor()
-        query, cursor = kept  # psycopg compares queries by identity
-        return cursor.execute(query, parameters, binary=binary)
+    async def execute(self, sql: str, parameters: Parameters = NO_PARAMETERS, *, binary: bool = False) -> Result:
+        """With `binary`, read the rows in binary format."""
+        return (await self._send([(sql, parameters, binary)]))[0]
 
     async def execute_custom(self, sql: str, parameters: Parameters) -> Result:
-        return await self.execute(sql, parameters, describe=True)
+        return (await self._send([(sql, parameters, False)], describe=True))[0]
 
-    @staticmethod
-    async def _result(cursor: psycopg.AsyncCursor[Any], describe: bool = False) -> Result:
-        if cursor.pgresult is None or cursor.pgresult.status != ExecStatus.TUPLES_OK:
-            return Result((), cursor.rowcount)
-        columns = [column.name for column in cursor.description or ()] if describe else ()
-        result = Result(await cursor.fetchall(), cursor.rowcount, columns)
-        cursor.pgresult.clear()  # a cursor that is reused would keep a copy of every payload
-        return result
+    async def pipeline(self, *statements: Query, binary: bool = False) -> list[Result]:
+        """Run prepared statements in one round trip and one transaction. Cancellation: see `Pipeline.run`."""
+        return await self._send([(sql, parameters, binary) for sql, parameters in statements]) if statements else []
 
-    async def pipeline(self, *statements: Query, binary: bool = False, reuse: bool = False) -> list[Result]:
-        """Run prepared statements in one round trip and one transaction. Cancellation: the connection is closed."""
-        if len(statements) <= 1:
-            return [await self.execute(*each, binary=binary, reuse=reuse) for each in statements]
+    async def send_together(self, requests: Sequence[Request]) -> list[Result]:
+        steps: list[Step] = []
+        self.completed = 0
+        for statements, prepared, binary in requests:
+            for each in statements:
+                if isinstance(each, str):
+                    steps.append((each, None, False))
+                elif prepared:
+                    steps.append((*each, binary))
+                else:
+                    steps.append((self._inline(*each), None, False))
+        return await self._send(steps)
+
+    def _limiting(self) -> list[Query]:
+        """Return what applies `limits` to the transaction that is about to begin. A pooler keeps no other setting."""
+        if self.limits is None or self.in_transaction:
+            return []
+        values = {"lock": _milliseconds(self.limits.lock)}
+        if self.limits.statement is None:
+            return [(_LIMIT_LOCK_WAITS, values)]
+        return [(_LIMIT_STATEMENTS, values | {"statement": _milliseconds(self.limits.statement)})]
+
+    async def _send(self, steps: Sequence[Step], *, describe: bool = False) -> list[Result]:
+        limiting = [(sql, values, False) for sql, values in self._limiting()]
         try:
-            return [await self._result(each) for each in await self._send_all(statements, binary=binary, reuse=reuse)]
+            return (await self._pipeline.run([*limiting, *steps], describe=describe))[len(limiting) :]
         except _ERRORS as error:
-            uncommitted = statements[0][0] == self.begin and self.in_transaction and not self.statement_running
-            if getattr(error, "pgresult", None) is None and not uncommitted:
-                self.close()  # after a client's error, what was already sent may have committed
+            self.completed = max(self._pipeline.completed - len(limiting), 0)
+            unreadable = self.completed == len(steps) and getattr(error, "pgresult", None) is None
+            if unreadable and len(steps) > 1 and not self.in_transaction:
+                self.close()  # the statements have committed, which `StatementFailed` would deny
             raise self._translate(error) from error
-
-    async def pipeline_after(
-        self, setup: Sequence[Query], *statements: Query, binary: bool = False, reuse: bool = False
-    ) -> list[Result]:
-        """Like `pipeline`, after any `setup`, whose results are left out.
-
-        That gets an explicit COMMIT. If it made a deferred trigger fail without one, psycopg would lose the connection.
-        """
-        pipeline = partial(self.pipeline, binary=binary, reuse=reuse)
-        if not setup:
-            return await pipeline(*statements)
-        begin, commit = (self.begin, NO_PARAMETERS), ("COMMIT", NO_PARAMETERS)
-        try:
-            return (await pipeline(begin, *setup, *statements, commit))[1 + len(setup) : -1]
-        except StatementFailed as error:
-            failure = error
-        await self.rollback()
-        self.forget_prepared()  # psycopg counts a statement as prepared even if the failed pipeline has skipped it
-        raise failure
-
-    async def _send_all(
-        self, statements: Sequence[Query], *, binary: bool, reuse: bool
-    ) -> list[psycopg.AsyncCursor[Any]]:
-        """Raise a server's error after the pipeline. Within it, psycopg would log that the rest was aborted."""
-        cursors: list[psycopg.AsyncCursor[Any]] = []
-        failure: psycopg.Error | None = None
-        try:
-            async with self.connection.pipeline():
-                try:
-                    cursors = [await self._send(*x, n, binary=binary, reuse=reuse) for n, x in enumerate(statements)]
-                except psycopg.Error as error:
-                    if error.pgresult is None:
-                        raise
-                    failure = error
-        except psycopg.Error:
-            if failure is None:
-                raise
-        if failure is not None:
-            raise failure
-        return cursors
 
     async def batch(self, *statements: Statement) -> list[Result]:
         """Read each result as it arrives, so that a COMMIT is known even if the next statement waits."""
-        self._completed, results = 0, list[Any]()
+        limiting = self._limiting()
+        self.completed = -len(limiting)
+        results: list[Any] = []
         try:
-            query = "; ".join([each if isinstance(each, str) else self._inline(*each) for each in statements]).encode()
+            texts = [each if isinstance(each, str) else self._inline(*each) for each in (*limiting, *statements)]
             async with self.connection.lock:
-                await self.connection.wait(self._simple_query(query, results))
+                await self.connection.wait(self._simple_query("; ".join(texts).encode(), results))
             return [
                 _NOTHING
                 if (count := result.command_tuples) is None and not result.nfields
-                else Result(rows_of(self.connection, result), count or 0)
-                for result in results
+                else Result(Adapters(self.connection).load(result), count or 0)
+                for result in results[len(limiting) :]
             ]
         except _ERRORS as error:
             raise self._translate(error) from error
 
     async def select_within(self, limit: float, sql: str, parameters: Parameters) -> Result:
-        return (await self.batch(f"SET LOCAL statement_timeout = {math.ceil(limit * 1000)}", (sql, parameters)))[-1]
+        with lock_timeouts_fail():
+            return (await self.batch(f"SET LOCAL statement_timeout = {_milliseconds(limit)}", (sql, parameters)))[-1]
 
     def limit_lock_waits(self, seconds: float) -> Sequence[Query]:
-        limit = max(math.ceil(1000 * seconds), 10)  # 0 would mean no limit
-        return [("SELECT set_config('lock_timeout', %(limit)s, true)", {"limit": str(limit)})]
+        return [(_LIMIT_LOCK_WAITS, {"lock": _milliseconds(max(seconds, _SHORTEST_OWN_WAIT))})]
 
     async def is_locked(self, table: str) -> bool:
         try:  # the two statements share a transaction, which LOCK requires
             await self.batch(f"LOCK TABLE {DDL.qualified(split_name(table))} IN ROW EXCLUSIVE MODE NOWAIT", "SELECT 1")
-        except StatementFailed as error:
+        except (StatementFailed, Locked) as error:
             return isinstance(error.__cause__, psycopg.errors.LockNotAvailable)
         return False
 
     def _inline(self, sql: str, parameters: Parameters) -> str:
-        return plain_sql(sql, parameters) or AsyncClientCursor(self.connection).mogrify(sql.encode(), parameters)
+        try:
+            return plain_sql(sql, parameters) or AsyncClientCursor(self.connection).mogrify(sql.encode(), parameters)
+        except _ERRORS as error:
+            raise self._translate(error) from error
 
     def _simple_query(self, query: bytes, results: list[Any]) -> Generator[Wait, Ready, None]:
         pgconn = self.connection.pgconn
@@ -438,7 +407,7 @@ class PostgresSession(Session):
                 failure = error_of(result)
             else:
                 results.append(result)
-                self._completed += 1
+                self.completed += 1
         dispatch_notifications(pgconn)
         if failure is not None:
             raise failure
@@ -463,7 +432,15 @@ class PostgresSession(Session):
 
     def forget_prepared(self) -> None:
         self._prepared.clear()
-        self.connection.unprepare()
+        self._pipeline.deallocate()
+
+    def replan(self, table: str) -> None:
+        """Discard the plans of the statements that `execute` and `pipeline` have run on a table, given as SQL."""
+        self._pipeline.deallocate(mentioning=table)
+
+    def stop_preparing(self) -> None:
+        """Let `execute` and `pipeline` use no prepared statements from now on."""
+        self._pipeline.prepares = False
 
     # --- transactions
 
@@ -481,6 +458,10 @@ class PostgresSession(Session):
 
     @asynccontextmanager
     async def _atomic(self, *, discard: bool) -> AsyncGenerator[None, None]:
+        if self.limits is not None:  # they must accompany BEGIN; an executor closes a connection that it has cancelled
+            async with super()._atomic(discard=discard):
+                yield
+            return
         try:
             async with self.connection.transaction(force_rollback=discard):
                 yield
@@ -596,7 +577,7 @@ class PostgresHandlerHost(HandlerHost[PostgresSession]):
     impatience = ("SET LOCAL lock_timeout = '1s'",)
 
     async def enter(self, *first: Statement) -> Sequence[Result]:
-        self.session.connection.prepare_threshold = None  # the handler may deallocate what psycopg has prepared
+        self.session.stop_preparing()  # the handler may deallocate what has been prepared
         begin = [] if self.session.in_transaction else [f"BEGIN ISOLATION LEVEL {self.isolation or 'READ COMMITTED'}"]
         results = await self.session.batch(*begin, *first, HANDLER_SAVEPOINT)
         self.active, self.modified, self.error = True, True, None

@@ -33,7 +33,6 @@ from links.sql.postgres.psycopg_internals import (
     TOO_MANY_RESULTS,
     Ready,
     Wait,
-    clear_prepared,
     error_of,
     force_autocommit,
     wait_timeout,
@@ -410,13 +409,6 @@ class TrioConnection(AsyncConnection[TupleRow]):
                 return
         self._give_up("could not exit pipeline mode")
 
-    def unprepare(self) -> None:
-        """Discard the prepared statements. The server is told after the next statement.
-
-        psycopg notices an explicit DEALLOCATE ALL only the first time.
-        """
-        clear_prepared(self)
-
     # --- LISTEN
 
     async def until_notified(self) -> list[str]:
@@ -459,7 +451,7 @@ class HandlerConnection(TrioConnection, BlockScoped):
         wrapper.runner = runner
         wrapper.lock = connection.lock  # so that the settlement waits for a statement that is still running
         force_autocommit(wrapper)  # a transaction is already open
-        wrapper.prepare_threshold = None  # the names would collide with the other object's
+        wrapper.prepare_threshold = None  # the names would collide with those of an earlier block
         return wrapper
 
     async def wait(self, gen: Generator[Wait, Ready, R], interval: float = 0.0, timeout: float | None = None) -> R:  # noqa: ASYNC109 -- psycopg's signature

@@ -281,10 +281,10 @@ class SqliteSession(Session):
         return self._run(sql, parameters, describe=True)
 
     async def batch(self, *statements: Statement) -> list[Result]:
-        self._completed, results = 0, list[Result]()
+        self.completed, results = 0, list[Result]()
         for statement in statements:
             results.append(self._control(statement) if isinstance(statement, str) else await self.execute(*statement))
-            self._completed += 1
+            self.completed += 1
         return results
 
     def _control(self, statement: str) -> Result:

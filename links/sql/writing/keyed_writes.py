@@ -17,7 +17,8 @@ from links.errors import PublishNotAccepted
 from links.sql.connections.submissions import Call
 from links.sql.model.operation import Lane, Merged
 from links.sql.model.schema import Column, TableSchema
-from links.sql.model.session import Failure, Session, StatementFailed
+from links.sql.model.session import Failure, Row, Session, StatementFailed
+from links.sql.table import Table
 from links.sql.tables.prepared import retrying, row_exists
 from links.sql.tables.validate import unique_key_problem
 from links.sql.writing.inserter import Binding, NewRow, SharedWrites, column_for, insert_suppressed
@@ -31,6 +32,15 @@ class _Late(StatementFailed):
 
 def _now(schema: TableSchema[Column], name: str, _: Binding) -> str:
     return time_column(schema, name).time.now
+
+
+def _row(table: Table[Any], group: str | None, column: str, value: Any) -> Row | None:
+    """Identify the row that has an id or a unique key. Only a key is unique within its group."""
+    if not isinstance(value, Hashable):
+        return None
+    if table.group and column != table.id:
+        return Row(table.name, ((table.group, group), (column, value)))
+    return Row(table.name, ((column, value),))
 
 
 async def _statements(
@@ -54,7 +64,7 @@ class _Identified(Insert):
     def __init__(self, writer: TableWriter, group: str | None, new: NewMessage, column: str, identity: Any) -> None:
         self._column, self.identity = column, identity
         super().__init__(writer, group, [new])
-        self.lane = self.lane._replace(row=(writer.table.name, group, column, identity))
+        self.lane = self.lane._replace(row=_row(writer.table, group, column, identity))
 
     def _merges_as(self) -> Hashable:
         """Shared writes are sorted, and do not keep the order of a FIFO table."""
@@ -98,7 +108,9 @@ class _Identified(Insert):
             results = await self._share(shared, session, schema, dict(sorted(rows.items()))) if rows else {}
         for identity, each in (done := {key: chosen[key] for key in chosen if key in results}).items():
             each.served(schema, inserted=results[identity])
-        return Merged(done.values(), later)
+        # Whatever the result of the first call for a key, the key is in use now, which answers the others.
+        copies = {each for each in later if self._call == KeyAction.KEEP.value and each.identity in done}
+        return Merged([*done.values(), *copies], [each for each in later if each not in copies])
 
 
 class InsertOnce(_Identified):
@@ -213,7 +225,13 @@ class Cancel(Call[bool]):
         )
         self._writer, self._group, self.key = writer, group, key
         table, merge_keys = writer.table, ((writer, Cancel, group),) if writer.inserter.shares("cancel") else ()
-        self.lane = Lane(table.name, 2, merge_keys, row=(table.name, group, table.unique_key, key))
+        self.lane = Lane(
+            table.name,
+            max_connections=2,
+            merge_keys=merge_keys,
+            sharing_key=writer.sharing_key,
+            row=_row(table, group, column_for(table, "unique_key"), key),
+        )
 
     async def _attempt(self, session: Session, schema: TableSchema[Column]) -> bool:
         sql = await _statements(self._writer, self._group, self.key, session, schema)

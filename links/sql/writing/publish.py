@@ -16,7 +16,7 @@ from links.sql.model.bad_rows import isolate
 from links.sql.model.codec import dump_headers, load_row
 from links.sql.model.operation import Lane, Merged, Operation
 from links.sql.model.schema import Column, TableSchema
-from links.sql.model.session import Disconnected, Failure, Session, StatementFailed
+from links.sql.model.session import Disconnected, Failure, Postponed, Session, StatementFailed
 from links.sql.table import Table
 from links.sql.tables.catalog import Catalog
 from links.sql.tables.prepared import check_cause, retrying
@@ -45,6 +45,9 @@ ROW_OVERHEAD: Final = 250
 """The bytes that a statement is assumed to need for a row, besides its body."""
 SMALL: Final = 256_000
 """The size limit of merged messages. Beyond it, sending takes longer than a round trip."""
+_SHARED_SIZE: Final = 16_000
+"""The size limit of an insert that shares a transaction, which can have very many of them."""
+_INSERT_CONNECTIONS: Final = 3
 
 
 class NewMessage(NamedTuple):
@@ -73,11 +76,19 @@ class Insert(Operation):
         self.culprit = ""
         """Names the message that was rejected, if there are several."""
         self.monitored = sum(len(new.message.body) for new in messages) < SMALL
+        size = sum(len(new.message.body) + ROW_OVERHEAD for new in messages)
         shapes: tuple[Hashable, ...] = ()
         if len(messages) == 1 and self.monitored and (kind := self._merges_as()) is not None:
             message, when, _ = messages[0]
             shapes = ((writer, kind, not message.headers, message.key is None, type(when), type(message.priority)),)
-        self.lane = Lane(writer.table.name, 1 if writer.table.fifo else 3, shapes, ordered=writer.table.fifo)
+        table = writer.table
+        self.lane = Lane(
+            table.name,
+            max_connections=1 if table.fifo else _INSERT_CONNECTIONS,  # a second one could reorder rows
+            merge_keys=shapes,
+            sharing_key=writer.sharing_key if size < _SHARED_SIZE else None,
+            ordered=table.fifo,
+        )
 
     def _merges_as(self) -> Hashable:
         """Return what inserts must have in common to share a statement, besides their columns, or None."""
@@ -117,8 +128,14 @@ class Insert(Operation):
                 operations[index].id = row_id
             return None
 
-        await isolate(range(len(rows)), attempt)
-        return Merged([each for each in operations if each.inserted], operations[len(rows) :])
+        untried = operations[len(rows) :]
+        try:
+            await isolate(range(len(rows)), attempt)
+        except Postponed:
+            if not any(each.inserted for each in operations):
+                raise
+            untried = [each for each in operations if not each.inserted]
+        return Merged([each for each in operations if each.inserted], untried)
 
     async def run(self, session: Session) -> None:
         single = len(self._messages) == 1
@@ -269,6 +286,12 @@ class TableWriter:
     def is_checked(self) -> bool:
         """Whether the table exists and has passed `check`, so that a rejection is due to a message."""
         return self._checked is not None and self._checked is self.cache.known
+
+    @property
+    def sharing_key(self) -> Hashable:
+        """The `Lane.sharing_key` of the table's writes. A trigger could be slow, or have effects that last."""
+        schema = self.cache.known
+        return None if schema is None or schema.suppresses_writes or schema.triggers else schema.location
 
     def check(self, schema: TableSchema[Column]) -> None:
         """Check what does not depend on the message."""

@@ -37,7 +37,7 @@ grouped = pytest.mark.parametrize("table_options", [{"grouped": True}], ids=["gr
 @pytest.fixture(autouse=True)
 def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Notice stalls sooner, and keep the statement timeout from rescuing a test."""
-    settings = {"tick": 0.03, "silence": 0.2, "stall_report": 0.1, "reconnect_interval": 0.05, "statement": 600.0}
+    settings = {"age_step": 0.03, "silence": 0.2, "stall_report": 0.1, "reconnect_interval": 0.05, "statement": 600.0}
     for name, value in settings.items():
         monkeypatch.setattr(TIMING, name, value)
 
@@ -45,9 +45,9 @@ def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def round_trips(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """What is sent to the server. Nothing counts as stalled, however slow the machine is."""
-    monkeypatch.setattr(TIMING, "tick", 600.0)
+    monkeypatch.setattr(TIMING, "age_step", 600.0)
     sent: list[str] = []
-    for owner, name in ((pymysql.Connection, "query"), (PostgresSession, "execute"), (PostgresSession, "batch")):
+    for owner, name in ((pymysql.Connection, "query"), (PostgresSession, "_send"), (PostgresSession, "batch")):
 
         def recording(*arguments: Any, original: Any = getattr(owner, name), **options: Any) -> Any:
             sent.append(str(arguments))
@@ -170,7 +170,8 @@ async def test_any_number_of_locked_tables_delays_no_other(backend: Backend, mon
                         for name in tables:
                             for number in range(3):
                                 nursery.start_soon(broker.publisher(backend.table(name)).publish_once, number + 1, b"a")
-                        await until(lambda: len(blocked(backend)) >= 8)
+                        await until(lambda: all(runtime.statistics()[name].degraded for name in tables))
+                        await until(lambda: len(blocked(backend)) <= 2)
                         await broker.publisher(backend.table()).publish(b"free")
                         received = await receive(link)
                         assert not await link.extend(received)

@@ -17,7 +17,6 @@ from links.sql.consuming.look_ahead import LookAhead
 from links.sql.leases.settler import LeaseSettler
 from links.sql.model.timing import TIMING
 from links.sql.postgres.session import PostgresSession
-from links.sql.postgres.trio_connection import TrioConnection
 from settlement import Ack, Backoff, DeadLetter, Policy
 from settlement.failures import FailureRecord
 from settlement.sql import MoveToTable, RecordFailure
@@ -170,7 +169,7 @@ async def test_the_round_trips_of_a_move_do_not_depend_on_its_size(backend, monk
             records = {each: FailureRecord("E", each.delivery.id, 1, "jobs", now) for each in received}
             settlements = [settlement_for(each, RecordFailure(records[each], MoveToTable("dead"))) for each in received]
             with monkeypatch.context() as patch:
-                methods = [(PostgresSession, "execute"), (PostgresSession, "batch"), (TrioConnection, "pipeline")]
+                methods = [(PostgresSession, "_send"), (PostgresSession, "batch")]
                 calls = [record_calls(patch, *each) for each in (*methods, (pymysql.Connection, "query"))]
                 assert not any(await link.settle(settlements))
                 counts.append(sum(map(len, calls)))

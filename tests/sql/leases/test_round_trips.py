@@ -50,9 +50,8 @@ async def test_cost_of_a_settlement_and_the_next_claim(
         sqlite = record_calls(monkeypatch, SqliteSession, "query")
         servers = [
             record_calls(monkeypatch, pymysql.Connection, "query"),
-            record_calls(monkeypatch, PostgresSession, "execute"),
+            record_calls(monkeypatch, PostgresSession, "_send"),
             record_calls(monkeypatch, PostgresSession, "batch"),
-            record_calls(monkeypatch, TrioConnection, "pipeline"),
             record_calls(monkeypatch, TrioConnection, "transaction"),
         ]
         for _ in range(CYCLES):

@@ -157,7 +157,7 @@ async def test_several_statements_in_one_round_trip(database: str) -> None:
         assert channels == ["jobs"]
         with pytest.raises(StatementFailed, match="division by zero"):
             await session.batch("SELECT 1", "SELECT 1 / 0")
-        assert session._completed == 1
+        assert session.completed == 1
 
 
 def test_flushing_reads_while_the_server_does_not() -> None:
@@ -460,15 +460,12 @@ async def test_other_tasks_go_first_only_if_the_connection_has_worked_without_wa
             await connection.wait(step_without_io())
 
 
-async def test_unprepare_and_executemany(database: str) -> None:
+async def test_prepared_statements_and_executemany(database: str) -> None:
     """Repeated statements are prepared automatically, and `executemany` uses a pipeline."""
     async with opened(database) as connection:
         await connection.execute(b"CREATE TABLE t (n int)")
         for number in range(10):
             assert await fetch_value(connection, "SELECT %s::int", number) == number
-        connection.unprepare()
-        await fetch_value(connection, "SELECT 1")
-        assert await fetch_value(connection, "SELECT count(*) FROM pg_prepared_statements") == 0
         cursor = connection.cursor()
         await cursor.executemany(b"INSERT INTO t VALUES (%s) RETURNING n", [(n,) for n in range(500)], returning=True)
         assert await fetch_value(connection, "SELECT count(*) FROM t") == 500

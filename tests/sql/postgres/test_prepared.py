@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any, cast
 
 import attrs
-import psycopg
 import pytest
 import trio
 
@@ -14,12 +13,14 @@ from actors import Subscription, open_runtime
 from links.errors import OperationFailed
 from links.sql.model.session import StatementFailed
 from links.sql.model.timing import TIMING
+from links.sql.postgres.psycopg_internals import Adapters
 from links.sql.postgres.session import temporary_session
 from links.sql.postgres.trio_connection import TrioConnection
 from links.sql.postgres.url import parse
 from settlement import Delivery
 from settlement.sql import Finish, MoveToTable, PutBack
 from tests.support.postgres_tables import PostgresTables
+from tests.support.sql_variants import record_calls
 from tests.support.sqlite_fixtures import broker_of, open_link, settlement_for, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
@@ -83,7 +84,7 @@ async def test_a_deallocated_statement_is_sent_again(database: str) -> None:
 
 
 async def test_a_missing_statement_for_the_schema_fails_only_one_claim(database: str, monkeypatch) -> None:
-    """The driver counts a statement as prepared even if a failed pipeline has skipped it, as on a full disk."""
+    """A proxy may have deallocated it."""
     monkeypatch.setattr(TIMING, "schema_cache", 0.0)
     tables = PostgresTables(database).create()
     tables.add(*[b"body"] * 3 * REPETITIONS)
@@ -161,32 +162,37 @@ async def test_a_prepared_claim_accepts_special_characters_in_the_group(grouped:
     assert seen == [b"%d" % number for number in range(6)]
 
 
-async def test_a_reused_cursor_gives_each_statement_its_own_result(database: str) -> None:
+async def test_a_pipeline_gives_each_statement_its_own_result(database: str) -> None:
     """Also when a statement repeats in a pipeline, after an error, and when a parameter changes its type."""
     sql = "SELECT 100 / %(n)s::numeric"
     async with temporary_session(parse(database)) as session:
         for numbers in ((1, 2), (4, 0), (5, 2**40), (0.5, 10)) * 4:
             try:
-                results = await session.pipeline(*((sql, {"n": each}) for each in numbers), reuse=True)
+                results = await session.pipeline(*((sql, {"n": each}) for each in numbers))
             except StatementFailed:
                 assert 0 in numbers
             else:
                 assert [float(each.value) for each in results] == pytest.approx([100 / each for each in numbers])
 
 
-async def test_a_reused_cursor_does_not_keep_its_rows(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_session_does_not_keep_its_rows(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise each connection would hold a copy of the payloads that it claimed last."""
-    cursors: list[Any] = []
-    execute = psycopg.AsyncCursor.execute
-
-    async def noted(cursor: Any, *arguments: Any, **options: Any) -> Any:
-        cursors.append(cursor)
-        return await execute(cursor, *arguments, **options)
-
     async with temporary_session(parse(database)) as session:
-        monkeypatch.setattr(psycopg.AsyncCursor, "execute", noted)
-        for _ in range(2):
-            assert (await session.execute("SELECT %(n)s::int", {"n": 7}, reuse=True)).value == 7
-        first, second = cursors
-        assert first is second
-        assert first.pgresult.ntuples == 0
+        loaded = record_calls(monkeypatch, Adapters, "load")
+        assert (await session.execute("SELECT %(n)s::int", {"n": 7})).value == 7
+        assert [call[-1].ntuples for call in loaded] == [0]
+
+
+async def test_a_failure_leaves_prepared_statements_usable_and_their_number_bounded(database: str, monkeypatch) -> None:
+    """The failures come before, during and after the round trips that prepare and deallocate."""
+    monkeypatch.setattr("links.sql.postgres.pipeline._MAX_KNOWN", 3)
+    async with temporary_session(parse(database)) as session:
+        for failing in range(10):
+            for use in range(10):
+                statements = ("SELECT 1 / %(n)s", {"n": int(use != failing)}), (f"SELECT {failing}", {})
+                if use == failing:
+                    with pytest.raises(StatementFailed, match="division by zero"):
+                        await session.pipeline(*statements)
+                else:
+                    assert [each.value for each in await session.pipeline(*statements)] == [1, failing]
+        assert (await session.batch("SELECT count(*) FROM pg_prepared_statements"))[0].value == 3
