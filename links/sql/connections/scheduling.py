@@ -59,13 +59,13 @@ class Waiting(Protocol):
     Attributes:
         lane: How it is scheduled. A setback can change that.
         number: Its place in the order of arrival.
-        age: How often `Scheduler.grow_older` has found it ready.
+        arrival: The age of the scheduler when it arrived.
         blocked_at: When it first had to wait for a lock.
     """
 
     lane: Lane
     number: int
-    age: int
+    arrival: int
     blocked_at: float | None
 
 
@@ -147,7 +147,9 @@ class Scheduler(Generic[W]):
         self.running: list[Batch[W]] = []
         self._blocked: dict[Hashable, list[W]] = {}
         """By lock, the operations that wait for it. The first lock is the next to be tried."""
-        self._age_of_last_try = 0
+        self._age = 0
+        self._last_try = 0
+        """The scheduler's age when the latest try of a lock ended."""
         self._apart_until: dict[str | None, float] = {}
         self._locks_expected_until = -math.inf
 
@@ -163,6 +165,7 @@ class Scheduler(Generic[W]):
 
     def add(self, operation: W, now: float) -> bool:
         """Queue a new operation, and return whether it could start now."""
+        operation.arrival = self._age
         if self._blocked and self._joins_known_lock(operation, now):
             return False
         self.ready.append(operation)
@@ -190,9 +193,7 @@ class Scheduler(Generic[W]):
 
     def grow_older(self) -> None:
         """Add one to every age. The executor calls this every `TIMING.age_step`, unless the scheduler is `idle`."""
-        self._age_of_last_try += 1
-        for operation in self.ready:
-            operation.age += 1
+        self._age += 1
         for batch in self.running:
             batch.age += 1
             batch.slow |= batch.age >= STALLED_AGE
@@ -211,7 +212,7 @@ class Scheduler(Generic[W]):
         first = self._first_to_start()
         lock = self._lock_to_try()
         # If the server allows no further connection, the locks still get one from time to time.
-        if lock is not None and (first is None or self._age_of_last_try >= STALLED_AGE):
+        if lock is not None and (first is None or self._age - self._last_try >= STALLED_AGE):
             batch = self._try_lock(lock)
         elif first is not None:
             batch = self._batch_from(first)
@@ -243,7 +244,7 @@ class Scheduler(Generic[W]):
             return True
         if self._connections_by_table()[lane.table] >= lane.max_connections:
             return False
-        if operation.age >= STALLED_AGE:
+        if self._age - operation.arrival >= STALLED_AGE:
             return True
         quick = [batch for batch in self.running if not batch.slow]
         if any(lane.table in batch.tables for batch in quick):
@@ -353,7 +354,7 @@ class Scheduler(Generic[W]):
         self.running.remove(batch)
         changed = batch.lock is not None
         if batch.lock is not None:
-            self._age_of_last_try = 0
+            self._last_try = self._age
             # If the lock is still held, its setback puts these back, behind all other locks.
             self.ready += self._blocked.pop(batch.lock, ())
         elif batch.age >= STALLED_AGE and len(batch.tables) == 1:

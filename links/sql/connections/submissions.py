@@ -58,7 +58,7 @@ class Submission(Generic[P]):
         """A time before the operation's first write, or None while it has certainly written nothing."""
         # The next three belong to the scheduler; see `scheduling.Waiting`.
         self.number = next(_NUMBERS)
-        self.age = 0
+        self.arrival = 0
         self.blocked_at: float | None = None
         self.on_long_wait: Callable[[Submission[P]], None] | None = None
         """Called once, if it has waited for a lock for `TIMING.stall_report`."""

@@ -31,7 +31,7 @@ SOON = 1.0
 
 
 @pytest.fixture(autouse=True)
-def virtual_time(autojump_clock, monkeypatch):
+def virtual_time(monkeypatch):
     monkeypatch.setattr(TIMING, "statement", LIMIT)
     monkeypatch.setattr("links.sql.connections.batches.monotonic", trio.current_time)
 
@@ -41,6 +41,8 @@ class Server:
         self.faults = {}
         """The start and end of each lock, by its table or row, and of the "pause"."""
         self.committed, self.sessions, self.commits, self.round_trips = [], [], 0, 0
+        self.travels, self.losses = 0, ()
+        """How many requests, replies and lock waits there have been, and in which of them the connection is lost."""
 
     def remaining(self, fault):
         start, end = self.faults.get(fault, (0, 0))
@@ -83,6 +85,9 @@ class ModelSession(Session):
 
     async def travel(self, seconds):
         await trio.sleep(seconds)
+        self.server.travels += 1
+        if self.server.travels in self.server.losses:
+            self.close()
         if self.closed:
             raise Disconnected("lost")
 
@@ -208,7 +213,7 @@ def free_from(server, call, since):
 
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.every_case
-async def test_a_fault_delays_only_the_calls_that_meet_it_and_only_while_it_lasts(seed):
+async def test_a_fault_delays_only_the_calls_that_meet_it_and_only_while_it_lasts(seed, autojump_clock):
     rng, server = random.Random(seed), Server()  # noqa: S311 -- seeded
     add_faults(rng, server)
     paused = 1.0 if "pause" in server.faults else 0.0
@@ -241,14 +246,14 @@ async def check_batches_are_full(server, executor, tables):
 
 
 @pytest.mark.parametrize("fault", ["pause", TABLES[1]])
-async def test_the_backlog_of_a_fault_is_written_in_full_batches(fault):
+async def test_the_backlog_of_a_fault_is_written_in_full_batches(fault, autojump_clock):
     server = Server()
     server.faults[fault] = 0.0, 1.0
     async with serving(server) as executor:
         await check_batches_are_full(server, executor, TABLES[1:2])
 
 
-async def test_transactions_of_several_round_trips_share_each_of_them():
+async def test_transactions_of_several_round_trips_share_each_of_them(autojump_clock):
     server = Server()
     async with serving(server) as executor, trio.open_nursery() as nursery:
         for table in TABLES:
@@ -258,20 +263,11 @@ async def test_transactions_of_several_round_trips_share_each_of_them():
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.every_case
-async def test_results_stay_true_when_connections_are_lost(seed):
+async def test_results_stay_true_when_connections_are_lost(seed, autojump_clock):
     rng, server = random.Random(seed), Server()  # noqa: S311 -- seeded
     add_faults(rng, server)
-    losses = {*rng.sample(range(1, 100), 6)}
-
-    async def lose_connections():
-        while losses and trio.current_time() < 8:
-            await trio.sleep(ROUND_TRIP * 0.9)
-            if server.round_trips >= min(losses):
-                losses.remove(min(losses))
-                server.sessions[-1].close()
-
-    async with serving(server) as executor, trio.open_nursery() as nursery:
-        nursery.start_soon(lose_connections)
+    server.losses = rng.sample(range(1, 100), 12)
+    async with serving(server) as executor:
         calls = await random_calls(rng, executor)
     assert any(call.submission.uncertain for call in calls)
     check_results_are_true(server, calls)
