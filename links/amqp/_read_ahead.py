@@ -27,7 +27,6 @@ class ReadAhead:
         """The credit of slow handlers."""
         self.released = 0
         """How many of the messages that were released the handlers have yet to receive, at most."""
-        self.until_stopped = trio.CancelScope()
 
     def credit(self) -> int:
         """Return how many messages the link should hold now."""

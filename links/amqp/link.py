@@ -25,7 +25,7 @@ from links.amqp._keeping import KeptMessages
 from links.amqp._read_ahead import ReadAhead
 from links.amqp.connection import AmqpConnection
 from links.amqp.deliveries import disposition, received, without_inherited_count
-from links.amqp.engine.events import ACCEPTED, FAILED, RELEASED, Disposition, State
+from links.amqp.engine.events import ACCEPTED, FAILED, Disposition, State
 from links.amqp.engine.handles import Arrival
 from links.amqp.engine.receiver import Receiver
 from links.amqp.locks import LOCK_MARGIN, LockLosses, locked_until
@@ -104,6 +104,7 @@ class AmqpLink(Link[bytes]):
         self._supports_echo = supports_echo
         self._received_count = 0
         self._stopped = False
+        self._until_stopped = trio.CancelScope()
         self._lost = adapt_lost_callback(lost)
         self._in_flight: dict[Arrival, Received[bytes]] = {}
         """The at-least-once deliveries that `receive` returned and that are not yet settled or forgotten."""
@@ -175,14 +176,20 @@ class AmqpLink(Link[bytes]):
         if shortfall > postpone * ahead // 4 and not self._stopped:  # each grant costs a quorum queue a write
             self._replenished |= self._receiver.grant(int(shortfall))
 
-    async def _shrink_credit(self, ahead: ReadAhead) -> None:
-        with ahead.until_stopped:
-            while True:
+    async def _release_surplus(self) -> None:
+        """Release buffered deliveries whenever the link has read too far ahead, and when it stops."""
+        ahead = self._ahead
+        self._until_stopped = trio.CancelScope()  # a new one, because `until_broken` can be called again
+        if self._stopped:
+            self._until_stopped.cancel()
+        with self._until_stopped:
+            while ahead is not None:
                 await trio.sleep(HORIZON)
                 if ahead.is_excessive:
                     await ahead.shrink(self._kept.attempts, CONFIRM_TIMEOUT)
                     self._top_up(math.inf)
-        self._receiver.revoke_credit()
+            await trio.sleep_forever()
+        self._receiver.release_buffered()
 
     def settlement_deferred(self, received: Received[bytes]) -> None:
         """Let another delivery take this one's place among the prefetched. See `Link.settlement_deferred`."""
@@ -232,11 +239,9 @@ class AmqpLink(Link[bytes]):
         """Revoke credit, and release any deliveries that still arrive."""
         self._stopped = True
         self._kept.give_back()
-        if self._ahead is None:
-            self._receiver.revoke_credit()
-        else:  # `_shrink_credit` releases the buffer, once the caller has released the deliveries that came before it
-            self._receiver.start_drain()
-            self._ahead.until_stopped.cancel()
+        self._receiver.revoke_credit(withhold=self._supports_echo)  # other brokers may never answer a drain
+        # `_release_surplus` releases the buffer, once the caller has released the deliveries that came before it.
+        self._until_stopped.cancel()
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
         """Queue dispositions in order, to be written within 2 ms. See `Link.settle`.
@@ -334,25 +339,26 @@ class AmqpLink(Link[bytes]):
         If it is already settled (at most once, or superseded), its credit is replaced. Otherwise the broker requeues it
         when the link detaches.
         """
-        self._in_flight.pop(received.token, None)
-        self._slot_freed.unpark()
+        self._free_slot(received.token)
         if received.token.pointer is None and not self._stopped:
             self._receiver.grant(1)
 
     async def give_back(self, unsettled: Sequence[Received[bytes]]) -> None:
         """Release deliveries that should not count as an attempt, and return the rest as failed.
 
-        A link that has stopped is about to detach, so it leaves the rest for the broker to requeue.
+        A link that has stopped is about to detach, so it leaves the rest for the broker to requeue. Its releases
+        may wait for the broker to give up its credit, but they precede the end of `flush` and the detach.
 
         Cancellation:
-            This method has no checkpoint, so the dispositions precede any later operation.
+            This method has no checkpoint.
         """
         self._check()
         for each in unsettled:
             if self._is_released(each):
                 self._release(each.token)
             elif not self._stopped:
-                self._release(each.token, FAILED)
+                self._free_slot(each.token)
+                self._receiver.settle(each.token, FAILED)
         if not self._stopped:
             self._receiver.grant(len(unsettled))
         self._receiver.driver.write_now()
@@ -364,13 +370,26 @@ class AmqpLink(Link[bytes]):
         # A plain subscription sends nothing for a cancelled handler, unless one more attempt would look like a crash.
         return held.interrupted and (self.releases_interrupted or held.delivery.attempt > self.max_attempts)
 
-    def _release(self, arrival: Arrival, outcome: Disposition = RELEASED) -> None:
+    def _release(self, arrival: Arrival) -> None:
+        self._free_slot(arrival)
+        self._receiver.release(arrival)
+
+    def _free_slot(self, arrival: Arrival) -> None:
         self._in_flight.pop(arrival, None)
         self._slot_freed.unpark()
-        self._receiver.settle(arrival, outcome)
+
+    async def _finish_drain(self, within: float) -> None:
+        """Wait for the broker to give up its credit. Withheld releases are then sent, even after cancellation."""
+        try:
+            with trio.move_on_after(within):
+                await self._receiver.until_drained()
+        finally:
+            self._receiver.stop_withholding()
 
     async def flush(self) -> None:
-        """Write all pending dispositions now. See `Link.flush`."""
+        """Write all pending dispositions. See `Link.flush`."""
+        if self._receiver.withheld:
+            await self._finish_drain(DRAIN_TIMEOUT)
         await self._receiver.driver.written()
 
     async def proved(self) -> None:
@@ -405,8 +424,7 @@ class AmqpLink(Link[bytes]):
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._kept.run, self.degraded)
-                if self._ahead is not None:
-                    nursery.start_soon(self._shrink_credit, self._ahead)
+                nursery.start_soon(self._release_surplus)
                 if self._connection is not None:
                     nursery.start_soon(self._connection.report_problems, self.degraded)
                 if self._probe is not None:
@@ -434,12 +452,11 @@ class AmqpLink(Link[bytes]):
         """
         receiver = self._receiver
         with trio.CancelScope(deadline=trio.current_time() + close_timeout, shield=True):
+            self.stop()
             for arrival in [arrival for arrival, held in self._in_flight.items() if self._is_released(held)]:
                 self._release(arrival)
-            self._kept.give_back()
-            receiver.revoke_credit()
-            with trio.move_on_after(min(close_timeout / 2, DRAIN_TIMEOUT)):
-                await receiver.until_drained()
+            receiver.release_buffered()
+            await self._finish_drain(min(close_timeout / 2, DRAIN_TIMEOUT))
             receiver.detach()
             receiver.session.end()
             await receiver.session.ended()

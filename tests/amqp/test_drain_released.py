@@ -181,6 +181,24 @@ async def test_close_detaches_if_the_drain_is_not_answered(backend: Backend, clo
     assert set(sent_states(backend.trace)) <= {RELEASED}
 
 
+@backends("embedded")
+@pytest.mark.parametrize("flushes", [True, False])
+async def test_releases_are_sent_even_if_the_drain_is_not_answered(backend, clock, flushes):
+    name = await filled_queue(backend)
+    broker = backend.broker()
+    async with broker.connect():
+        async with broker.queue(name).attach("s", never_lost, CLOSE_TIMEOUT) as link:
+            received = await link.receive(10)
+            backend.wires[-1].pause_reading()
+            link.stop()
+            await link.give_back(received)
+            if flushes:
+                await link.flush()
+                assert sent_states(backend.trace) == [RELEASED] * 4
+        backend.wires[-1].resume_reading()
+    assert sent_states(backend.trace) == [RELEASED] * 4
+
+
 @backends("embedded", "4.3-quorum")
 async def test_drain_releases_an_incomplete_batch(backend: Backend, clock: Clock) -> None:
     name = await filled_queue(backend)

@@ -2,6 +2,7 @@
 
 import uuid
 
+import attrs
 import pytest
 import trio
 
@@ -9,9 +10,10 @@ from actors import connected, open_runtime
 from actors.admin import depth
 from links.abc import Settlement
 from links.amqp import AmqpBroker
-from settlement import Ack, Hold, Policy
+from links.amqp.engine.events import State
+from settlement import Ack, Breaker, Hold, Policy, RetryAfter
 from tests.support.amqp_fixtures import WAIT_TIMEOUT, backends, declare, never_lost
-from tests.support.amqp_trace import BEGIN, DISPOSITION, FLOW
+from tests.support.amqp_trace import BEGIN, DISPOSITION, FLOW, ReceiverTrace
 from tests.support.job_queues import create, job
 from tests.support.rabbitmq_fixtures import shapes
 
@@ -25,8 +27,10 @@ HOARD = 3 * SLOW_CREDIT + 12
 class Worker:
     """Handles numbered messages at once, except that it stalls at those in `stalls` until `resume`."""
 
-    def __init__(self, rabbit):
-        self.broker, self.name = AmqpBroker(rabbit.url), f"job-{uuid.uuid4().hex}"
+    def __init__(self, rabbit, broker=None):
+        self.broker = broker or AmqpBroker(rabbit.url)
+        self.name = f"job-{uuid.uuid4().hex}"
+        self.failures = set()
         rabbit.deletes(self.name, f"{self.name}.dead")
         self.stalls, self.seen, self.published = set(), [], 0
         self.stalled, self._resumed = trio.Event(), trio.Event()
@@ -48,6 +52,8 @@ class Worker:
         if int(delivery.body) in self.stalls:
             self.stalled.set()
             await self._resumed.wait()
+        if int(delivery.body) in self.failures:
+            raise ConnectionError
 
     def resume(self):
         self._resumed.set()
@@ -97,24 +103,51 @@ async def test_credit_that_a_burst_has_left_does_not_hoard_slow_messages(rabbit)
         await worker.finish(runtime)
 
 
-@shapes("4.3", "quorum")
-@pytest.mark.parametrize("ending", ["drain", "pause"])
+def hold_writes_until_a_drain(backend, monkeypatch):
+    """Make the broker read the next frames at once, as a busy one does. It then applies the drain after the others."""
+    for wire in backend.wires:
+        held = bytearray()
+
+        async def send_all(data, held=held, send=wire.stream.send_all):
+            held.extend(data)
+            if any(flow.drain for flow in backend.trace(FLOW, ours=True)):
+                await send(bytes(held))
+                held.clear()
+
+        monkeypatch.setattr(wire.stream, "send_all", send_all)
+
+
+@backends("4.3-quorum")
+@pytest.mark.parametrize("ending", ["drain", "pause", "breaker"])
+@pytest.mark.parametrize("options", [{}, {"credit": 60}], ids=["reading ahead", "fixed credit"])
 @pytest.mark.every_case
-async def test_quick_handlers_read_ahead_and_a_stop_returns_that_in_order_and_uncounted(rabbit, ending, monkeypatch):
-    monkeypatch.setattr("settlement._prefetch.HORIZON", 1000)  # so that they are quick on any machine
-    worker = Worker(rabbit)
+async def test_a_stop_returns_prefetched_messages_in_order_and_uncounted(backend, ending, options, monkeypatch):
+    """The link has credit left, with which the queue would send it the first released messages again."""
+    monkeypatch.setattr("settlement._prefetch.HORIZON", 1000)  # so that the handlers are quick on any machine
+    monkeypatch.setattr("links.amqp.link.DRAIN_TIMEOUT", WAIT_TIMEOUT)
+    worker = Worker(backend.rabbit, backend.broker())
     worker.stalls = {100}
-    await worker.prepare(150)
-    async with connected(worker.broker), open_runtime(worker.subscription) as runtime:
+    await worker.prepare(150, **options)
+    subscription = worker.subscription
+    if ending == "breaker":
+        worker.failures = {100}
+        breaker = Breaker(on=ConnectionError, after=1, wait=300)
+        policy = attrs.evolve(subscription.policy, on_error=RetryAfter(300))
+        subscription = attrs.evolve(subscription, breaker=breaker, policy=policy)
+    async with connected(worker.broker), open_runtime(subscription) as runtime:
         await worker.until_held(lambda held: held == 50)
-        getattr(runtime, ending)()
+        hold_writes_until_a_drain(backend, monkeypatch)
+        if ending != "breaker":
+            getattr(runtime, ending)()
         worker.resume()
-        with trio.fail_after(WAIT_TIMEOUT):
-            while (await depth(worker.subscription.source)).ready != 49:
-                await trio.sleep(0.02)
+        await backend.until_ready(worker.name, 49)
     async with open_runtime(worker.subscription) as runtime:
         await runtime.wait_for(worker.name, acked=49, within=WAIT_TIMEOUT)
+    frames = list(ReceiverTrace(backend.trace, backend.address(worker.name)))
     assert worker.seen == [(number, 1) for number in range(150)]
+    drained = next(each for each in frames if each.code == FLOW and each.drain and not each.ours)
+    released = next(each for each in frames if each.code == DISPOSITION and each.state[0] == State.RELEASED)
+    assert frames.index(drained) < frames.index(released)
 
 
 @shapes("4.3", "quorum")

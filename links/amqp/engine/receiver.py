@@ -41,11 +41,18 @@ class Receiver(LinkEnd):
         self._confirmed = 0
         self._barrier = barrier
         self._credit_revoked = self._draining = False
+        self._withholds = False
+        self.withheld: list[Arrival] = []
+        """Deliveries whose release waits until the peer has no credit. See `revoke_credit`."""
 
     @property
     def outstanding(self) -> int:
         """The outstanding credit plus the number of buffered deliveries."""
-        return len(self.arrived) + (0 if self._handle is None else self.driver.engine.credit(self._handle))
+        return len(self.arrived) + self._credit
+
+    @property
+    def _credit(self) -> int:
+        return 0 if self._handle is None else self.driver.engine.credit(self._handle)
 
     def grant(self, credit: int) -> bool:
         """Add credit, or return False. It is written immediately if the peer may run out, otherwise within 2 ms."""
@@ -97,25 +104,44 @@ class Receiver(LinkEnd):
         self.driver.engine.settle_as_remote(arrival)
         self.driver.write_now()
 
-    def revoke_credit(self) -> None:
-        """Permanently revoke credit without waiting for a reply. Buffered and later deliveries are released."""
-        self._credit_revoked = True
-        self.release_buffered()
-        self.start_drain()
+    def release(self, arrival: Arrival) -> None:
+        """Settle a delivery as *released*, as soon as `revoke_credit` allows."""
+        if self._withholds:
+            self.withheld.append(arrival)
+        else:
+            self.settle(arrival, RELEASED)
 
-    def start_drain(self) -> bool:
+    def revoke_credit(self, *, withhold: bool = False) -> None:
+        """Permanently revoke credit without waiting for a reply. Later deliveries are released, after buffered ones.
+
+        With `withhold`, no release is sent until the peer has no credit left, or `stop_withholding` is called. RabbitMQ
+        postpones a drain while the queue processes an earlier flow, but it does not postpone dispositions. So it would
+        deliver the first released messages again, and a quorum queue would then put those behind the others.
+        """
+        if not self._credit_revoked:
+            self._credit_revoked = True
+            self._withholds = self._start_drain() and withhold
+
+    def stop_withholding(self) -> None:
+        """Send the withheld releases in order, and any later ones at once."""
+        self._withholds = False
+        for arrival in self.withheld:
+            self.settle(arrival, RELEASED)
+        self.withheld.clear()
+
+    def _start_drain(self) -> bool:
         """Ask the peer to use or forfeit its credit. Return False if it has none."""
         if started := self._handle is not None and self.driver.engine.drain(self._handle):
             self.driver.write_now()
         return started
 
     async def drain(self) -> None:
-        """Call `start_drain`, and wait until the peer has no credit. Grants are ignored meanwhile.
+        """Ask the peer to use or forfeit its credit, and wait until it has none. Grants are ignored meanwhile.
 
         Cancellation:
             The peer may still have credit.
         """
-        if self._handle is not None and self.start_drain():
+        if self._handle is not None and self._start_drain():
             self._draining = True
             try:
                 await self._echo(self._handle)  # which is requested only once the drain has been answered
@@ -128,7 +154,7 @@ class Receiver(LinkEnd):
         Cancellation:
             Later deliveries are still released while the link is attached.
         """
-        while self.broken is None and self.outstanding:
+        while self.broken is None and self._credit > 0:
             await self._changed.park()
 
     async def proved(self, echo_timeout: float = 1.0) -> bool:
@@ -184,7 +210,7 @@ class Receiver(LinkEnd):
             if arrival in keep:
                 self.arrived.append(arrival)
             else:
-                self.settle(arrival, RELEASED)
+                self.release(arrival)
         return len(buffered) - len(self.arrived)
 
     def on_remotely_settled(self, pointers: frozenset[object]) -> None:
@@ -201,7 +227,8 @@ class Receiver(LinkEnd):
         self.grant(1)
 
     def on_drained(self) -> None:
-        """Wake the tasks that are waiting for the drain."""
+        """Send the releases and wake the tasks that are waiting for the drain."""
+        self.stop_withholding()
         self._changed.unpark_all()
 
     def on_echo_confirmed(self, number: int) -> None:
