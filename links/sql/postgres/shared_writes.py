@@ -51,7 +51,7 @@ class _KeysSql(UniqueKeySql):
 
     def on_conflict(self, action: KeyAction, columns: Any) -> str:
         """Leave a row alone that is not waiting."""
-        return super().on_conflict(action, columns) + ("" if action is KeyAction.KEEP else f" WHERE {self._waiting}")
+        return super().on_conflict(action, columns) + ("" if action is KeyAction.KEEP else f" WHERE {self.waiting}")
 
     def holders(self, condition: str) -> Query:
         """Select the keys that are in use, and whether their rows meet a condition."""
@@ -63,7 +63,7 @@ class _KeysSql(UniqueKeySql):
         """Return the keys of the rows that are finished."""
         bind = self._bind()
         source = f"{'FROM' if self.table.processed_at else 'USING'} {self._given(bind)}"
-        condition = f"{self._has_key(bind)} AND {self._waiting}"
+        condition = f"{self._has_key(bind)} AND {self.waiting}"
         return f"{self._finish(now, bind)} {source} WHERE {condition} RETURNING given_key", bind.values
 
 
@@ -115,7 +115,17 @@ class PostgresSharedWrites(SharedWrites):
     async def cancel(
         self, session: PostgresSession, table: Table[Any], group: str | None, keys: Collection[str], now: Now
     ) -> Collection[str]:
-        return await _write(session, [_KeysSql(table, group, keys).cancel(now)], _returned, required=None)
+        sql = _KeysSql(table, group, keys)
+        if not table.ordered:
+            return await _write(session, [sql.cancel(now)], _returned, required=None)
+
+        def answered(cancelled: Result, holders: Result) -> dict[Any, bool]:
+            """Leave out the keys whose rows were replaced meanwhile. Those need `cancel_keyed`."""
+            missed = {key for key, is_waiting in holders.rows if is_waiting}
+            return {key: False for key in keys if key not in missed} | _returned(cancelled)
+
+        results = await _write(session, [sql.cancel(now), sql.holders(sql.waiting)], answered, required=keys)
+        return [key for key in keys if results[key]]
 
 
 def _returned(result: Result) -> dict[Any, bool]:

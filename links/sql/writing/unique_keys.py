@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from enum import Enum
 from typing import Any, Final, TypeAlias
 
-from links.errors import PublishNotAccepted
+from links.errors import OperationFailed, PublishNotAccepted
 from links.sql.model.session import Parameters, Query, Result
 from links.sql.model.statements import all_of, key_columns
 from links.sql.table import Table, split_name
@@ -21,6 +21,8 @@ Run: TypeAlias = Callable[[str, Parameters], Awaitable[Result]]
 Now: TypeAlias = Callable[[str, Any], str]
 """Returns SQL for the current time, given a column and a `Binding`."""
 _TRIES: Final = 10
+_CANCEL_TRIES: Final = 100
+"""Each concurrent replacement that gets the row first costs a cancellation one try."""
 
 
 class KeyAction(Enum):
@@ -82,7 +84,8 @@ class UniqueKeySql:
         return all_of(*(f"{self._name(column)} = {bind.value(value)}" for column, value in self._values.items()))
 
     @property
-    def _waiting(self) -> str:
+    def waiting(self) -> str:
+        """The condition that a row is waiting."""
         marks = (self.table.locked_until, self.table.processed_at, self.table.dead_at)
         return all_of(*(f"{self._stored(column)} IS NULL" for column in marks if column))
 
@@ -93,7 +96,7 @@ class UniqueKeySql:
 
     def _set(self, action: KeyAction, columns: Iterable[str], same_key: str = "") -> str:
         """Overwrite a waiting row. Take the key from any other, last, because MySQL assigns from left to right."""
-        table, waiting = self.table, all_of(same_key, self._waiting)
+        table, waiting = self.table, all_of(same_key, self.waiting)
         roles = (table.headers, table.partition_key, table.priority, table.attempt, table.retry_after)
         assignments: list[str] = []
         for column in dict.fromkeys((*columns, *filter(None, roles))):  # one that is omitted gets its default
@@ -102,7 +105,7 @@ class UniqueKeySql:
                 if column == table.retry_after and action is KeyAction.REPLACE_KEEPING_DUE:
                     condition += f" AND ({new} IS NULL OR {new} < {old})"
                 assignments.append(f"{self._name(column)} = CASE WHEN {condition} THEN {new} ELSE {old} END")
-        key, busy = [*self._values][-1], all_of(same_key, f"NOT ({self._waiting})")
+        key, busy = [*self._values][-1], all_of(same_key, f"NOT ({self.waiting})")
         return ", ".join([*assignments, f"{self._name(key)} = CASE WHEN {busy} THEN NULL ELSE {self._stored(key)} END"])
 
     def lock(self) -> Query | None:
@@ -117,7 +120,7 @@ class UniqueKeySql:
     def cancel(self, now: Now) -> Query:
         """Finish the row as `Drop` does, and free its key."""
         bind = self._bind()
-        return f"{self._finish(now, bind)} WHERE {self._has_key(bind)} AND {self._waiting}", bind.values
+        return f"{self._finish(now, bind)} WHERE {self._has_key(bind)} AND {self.waiting}", bind.values
 
     def _finish(self, now: Now, bind: Any) -> str:
         if not (done := self.table.processed_at):
@@ -143,7 +146,7 @@ async def insert_keyed(
     # table accepts it before the old row is cancelled.
     moves = action is KeyAction.REPLACE and sql.table.ordered
     if moves and (await run(*sql.holder())).rows and await write():
-        await cancel_keyed(sql, now, run)
+        await _cancel_once(sql, now, run)
     for _ in range(_TRIES):
         written = await write()
         if written and not replaces:
@@ -156,7 +159,25 @@ async def insert_keyed(
 
 
 async def cancel_keyed(sql: UniqueKeySql, now: Now, run: Run) -> bool:
-    """Finish a waiting row, and return whether there was one. Cancellation: as for the statement."""
+    """Finish a waiting row, and return whether there was one.
+
+    In an ordered table, a replacement is a new row. A statement that has waited for the old row may not see the new
+    one, so it is repeated while a waiting row has the key.
+
+    Cancellation: as for the statements, of which only the last changes anything.
+    """
+    for _ in range(_CANCEL_TRIES):
+        if await _cancel_once(sql, now, run):
+            return True
+        if not sql.table.ordered or not (await run(*sql.holder(sql.waiting))).rows:
+            return False
+    raise OperationFailed(
+        f"table {sql.table.name!r}: the message could not be cancelled and is still waiting, because it is constantly "
+        "being replaced, or a trigger or policy keeps its row; call again, or change that trigger or policy"
+    )
+
+
+async def _cancel_once(sql: UniqueKeySql, now: Now, run: Run) -> bool:
     if lock := sql.lock():
         await run(*lock)
     return (await run(*sql.cancel(now))).rowcount > 0

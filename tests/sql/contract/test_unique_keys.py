@@ -14,11 +14,11 @@ import trio
 from actors import Subscription, open_runtime
 from actors.admin import DeadLetters
 from actors.portal import Portal
-from links.errors import PublishNotAccepted
+from links.errors import OperationFailed, PublishNotAccepted
 from links.sql import Table, cancel, insert, insert_statement, replace
 from settlement import DeadLetter, Policy
 from tests.support.own_tables import everywhere, on_servers
-from tests.support.sql_databases import run_script
+from tests.support.sql_databases import run_script, sessions, variants
 from tests.support.sql_variants import linked, receive, settle
 
 WORK = Table.standard("work", priority=True, unique_key=True)
@@ -50,6 +50,50 @@ async def test_an_open_transaction_that_has_met_a_duplicate_delays_only_that_row
             first, _, last = await settle(link, received)
             assert (first, last) == (None, None)
             assert site.bodies() in ([], [b"b"])
+
+
+@on_servers
+@pytest.mark.parametrize("way", ["alone", "shared", "transaction"])
+@pytest.mark.every_case
+async def test_a_cancel_that_waits_for_a_replacement_in_an_ordered_table_cancels_that(site, way, monkeypatch):
+    monkeypatch.setattr("links.sql.postgres.shared_writes._LOCK_WAIT", 60)  # or the calls would soon run alone
+    table = await site.create(Table.standard("work", unique_key=True, ordered=True))
+    broker = site.broker()
+    jobs = broker.publisher(table)
+    is_blocked = site.backend.choose(postgres="wait_event_type = 'Lock'", mysql="INSTR(INFO, 'FOR UPDATE')")
+    keys = ["replaced", "plain", "missing"] if way == "shared" else ["replaced"]
+    results = {}
+
+    async def cancel_key(key):
+        if way == "transaction":
+            async with broker.transaction() as connection:
+                results[key] = await cancel(connection, table, key)
+        else:
+            results[key] = await jobs.cancel(key)
+
+    async with broker.connect(), trio.open_nursery() as nursery:
+        for key in keys[:2]:
+            await jobs.publish_unique(key, b"old")
+        with site.connection() as other, trio.fail_after(30):
+            replace(other, table, "replaced", b"new")
+            for key in keys:
+                nursery.start_soon(cancel_key, key)
+            while not sessions(site.backend, is_blocked):  # noqa: ASYNC110 -- another process
+                await trio.sleep(0.01)
+            other.commit()
+    assert results == {key: key != "missing" for key in keys}
+    assert site.bodies() == []
+
+
+@pytest.mark.parametrize("variant", variants("lease", on=("sqlite",)))
+async def test_a_cancel_that_never_gets_the_waiting_row_of_an_ordered_table_says_so(site):
+    table = await site.create(Table.standard("work", unique_key=True, ordered=True))
+    site.run("CREATE TRIGGER keep BEFORE DELETE ON work BEGIN SELECT RAISE(IGNORE); END")
+    broker = site.broker()
+    async with broker.connect():
+        await broker.publisher(table).publish_unique("key", b"kept")
+        with pytest.raises(OperationFailed, match="still waiting"):
+            await broker.publisher(table).cancel("key")
 
 
 @everywhere
