@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription
@@ -35,11 +35,24 @@ async def create_all(subscriptions: Iterable[AnySubscription], schedules: Iterab
 
     Cancellation: some things may have been created.
     """
-    for _, creation in creations_of(subscriptions, schedules):
+    wanted = [creation for _, creation in creations_of(subscriptions, schedules)]
+    for creation in wanted:
         check_not_replaced(creation.broker)  # A creation can use a connection of its own.
+    for creation in await _without_existing(wanted):
         try:
             await creation.run()
         except LinkBroken as error:  # as during an alarm, which only consuming may end
             log.warning(
                 "could not check or create %s %r; going on in case it exists: %s", creation.kind, creation.name, error
             )
+
+
+async def _without_existing(wanted: Sequence[Creation]) -> list[Creation]:
+    """Leave out what exists, on the brokers that can check many things at once. Cancellation: no effect."""
+    brokers = {id(each.broker): each.broker for each in wanted}  # Another transport's objects need not be hashable.
+    existing: set[int] = set()
+    for broker in brokers.values():
+        if already_created := getattr(broker, "_already_created", None):
+            found = await already_created([each for each in wanted if each.broker is broker])
+            existing.update(map(id, found))
+    return [each for each in wanted if id(each) not in existing]

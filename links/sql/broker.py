@@ -18,7 +18,7 @@ from links.errors import LinkRefused
 from links.sql._inbox_table import InboxTable
 from links.sql._jobs import choose_table, dead_letter_group
 from links.sql.admin.create import create_tables
-from links.sql.admin.creations import creations
+from links.sql.admin.creations import already_created, creations
 from links.sql.admin.purge import InboxPurge, Purge
 from links.sql.admin.queue_admin import TableAdmin
 from links.sql.connections.credentials import fetch_password
@@ -373,6 +373,10 @@ class SqlBroker(Broker):
         """List the tables of a queue, publisher or inbox; see `links.abc.Broker.creations`."""
         known = [table for routes in self._routes.values() for table, _ in routes]
         return creations(self._database, known, queue, policy)
+
+    async def _already_created(self, wanted: Sequence[Creation]) -> Sequence[Creation]:
+        """Return those of this broker's creations that `create=True` can skip. Cancellation: no effect."""
+        return await already_created(self._database, wanted)
 
     def publisher(self, to: str | Table[Any] | Job[Any], *, group: str | None = None) -> SqlPublisher:
         """Return a publisher that inserts rows into a table. Does no I/O.

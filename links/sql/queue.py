@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Hashable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Hashable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from functools import partial
 from types import MappingProxyType
@@ -14,9 +14,9 @@ import trio
 
 from links._runtime import CHECKING
 from links.abc import Link, Lost, Publisher, SettlementMode, Source, in_background
-from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused
+from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from links.sql.connections.shared import Connections
-from links.sql.connections.submissions import Call, Submission
+from links.sql.connections.submissions import Submission
 from links.sql.connections.transaction_pool import TransactionPool
 from links.sql.consuming.custom import check_custom
 from links.sql.consuming.handler_transactions import guarded, handle_of
@@ -31,13 +31,13 @@ from links.sql.locks.advisory_locks import AdvisoryStore
 from links.sql.locks.holder import DedicatedHolder, LockHolder, SharedHolder
 from links.sql.locks.link import LockLink
 from links.sql.model.codec import RowReader, load_object
-from links.sql.model.operation import Lane, Merged
-from links.sql.model.session import Session, StatementFailed, caused_by
+from links.sql.model.session import Session, caused_by
 from links.sql.model.statements import QueueSpec
 from links.sql.model.timing import TIMING
 from links.sql.publisher import SqlPublisher, accepts_broker
 from links.sql.table import Table, check_table
-from links.sql.tables.prepared import PreparedQueue, retrying
+from links.sql.tables.inspection import Inspect
+from links.sql.tables.prepared import PreparedQueue
 from links.sql.tables.validate import (
     Validator,
     label_problem,
@@ -122,23 +122,6 @@ def _check_supported(dialect: Dialect, custom: Collection[str]) -> None:
             f"custom['claim'] needs custom['fetch'] as well on {dialect.title}, because the claim returns only ids; "
             "for example: SELECT … WHERE id = :id"
         )
-
-
-class _Inspect(Call[None]):
-    """Validate a queue. The groups of a table that attach together share the result."""
-
-    def __init__(self, inspect: Callable[[Session], Awaitable[None]], queue: PreparedQueue[Any]) -> None:
-        super().__init__(lambda session: retrying(session, partial(inspect, session)))
-        self.queue = queue
-
-    async def run_merged(self, session: Session, operations: Sequence[_Inspect]) -> Merged:
-        with suppress(StatementFailed, LinkError):  # each then gets an error that names its subscription
-            await self.run(session)
-            valid = [each for each in operations if not label_problem(self.queue.statements.group, each.queue.group)]
-            for each in valid[1:]:
-                each.queue.adopt(self.queue)
-            return Merged(valid)
-        return Merged()
 
 
 class SqlQueue(Source[R]):
@@ -395,16 +378,17 @@ class SqlQueue(Source[R]):
     async def _validate(self, store: Store, connections: Connections, policy: Policy, claims: int) -> None:
         """Inspect the tables. `claims` is how many claims can be held at once."""
         queue, spec = store.queue, store.queue.spec
+        dedicated = 0 if isinstance(store, LeaseStore) else claims
 
         async def inspect(session: Session) -> None:
-            if not isinstance(store, LeaseStore):
-                await Validator(session, queue.catalog, str(spec)).connections(claims, connections.count)
+            if dedicated:
+                await Validator(session, queue.catalog, str(spec)).connections(dedicated, connections.count)
             await queue.refresh(session)
             if isinstance(store, AdvisoryStore):
                 await store.open()
 
-        alike = spec.table, spec.strategy, spec.dead_letter, claims, *spec.custom.items()
-        submission = Submission(_Inspect(inspect, queue), Lane(spec.table.name, merge_keys=(alike,)))
+        operation = Inspect(inspect, queue, dedicated)
+        submission = Submission(operation, operation.lane)
         await connections.queues.execute(submission)
         if isinstance(submission.error, LinkRefused) or (
             isinstance(submission.error, ConnectionBroken) and connections.queues.error

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -64,6 +65,20 @@ async def require_table(dialect: Dialect, table: Table[Any]) -> None:
         await _run(dialect, {table.name: look})
     except LinkError as error:
         raise ValueError(f"{error}, and it was not created: {_row_mode(table)}") from error
+
+
+async def existing_columns(dialect: Dialect, tables: Sequence[str]) -> Mapping[str, Collection[str]]:
+    """Return the columns of the tables that are known to exist. Raises `ConnectionBroken`. Cancellation: no effect."""
+    found: dict[str, Collection[str]] = {}
+
+    async def look(session: Session) -> None:
+        with suppress(StatementFailed):  # Creating the tables one by one shows which of them is the cause.
+            found.update(await dialect.catalog.column_names(session, tables))
+
+    if tables:
+        with suppress(LinkRefused):  # Creating a table makes a missing SQLite file, and reports any other refusal.
+            await _run(dialect, {tables[0]: look})
+    return found
 
 
 def _row_mode(table: Table[Any]) -> str:

@@ -2,18 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, cast
 
+import attrs
+
 from links.abc import Creation
-from links.sql.admin.create import create_dead_letters, create_tables, require_table
+from links.sql.admin.create import create_dead_letters, create_tables, existing_columns, require_table
 from links.sql.database import Database
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue
 from links.sql.table import InboxColumns, Table, script, split_name
 from links.sql.tables.validate import moves_dead_letters
 from settlement.policy import Policy
+
+
+@attrs.frozen
+class _TableCreation(Creation):
+    """A creation that has nothing to do or to refuse if the tables in `expected` exist, with at least those columns."""
+
+    expected: Mapping[str, Collection[str]] = attrs.field(kw_only=True, eq=False)
+
+    def is_done(self, existing: Mapping[str, Collection[str]]) -> bool:
+        return all(name in existing and {*columns} <= {*existing[name]} for name, columns in self.expected.items())
+
+
+async def already_created(database: Database, wanted: Sequence[Creation]) -> list[Creation]:
+    """Return the creations that need not run, after one look at all their tables. Cancellation: no effect."""
+    ours = [each for each in wanted if isinstance(each, _TableCreation)]
+    existing = await existing_columns(database.dialect, [name for each in ours for name in each.expected])
+    return [each for each in ours if each.is_done(existing)]
 
 
 def creations(database: Database, known: Sequence[Table[Any]], queue: Any, policy: Policy | None) -> list[Creation]:
@@ -27,7 +46,8 @@ def creations(database: Database, known: Sequence[Table[Any]], queue: Any, polic
 
     if isinstance(table, InboxColumns):
         run = partial(create_tables, dialect, table)
-        return [Creation(database.broker, "table", table.name, run, script(ddl.inbox(table)))]
+        sql = script(ddl.inbox(table))
+        return [_TableCreation(database.broker, "table", table.name, run, sql, expected={table.name: ()})]
     if isinstance(queue, SqlPublisher):
         return [_queue(database, next((each for each in known if comes_with(each, queue.table.name)), queue.table))]
     if not isinstance(queue, SqlQueue):
@@ -43,7 +63,8 @@ def creations(database: Database, known: Sequence[Table[Any]], queue: Any, polic
     if table.payload is None:
         return [*found, _queue(database, table.renamed(to))]
     run = partial(create_dead_letters, dialect, table, to)
-    return [*found, Creation(database.broker, "table", to, run, script(ddl.dead_letters(table, split_name(to))))]
+    sql = script(ddl.dead_letters(table, split_name(to)))
+    return [*found, _TableCreation(database.broker, "table", to, run, sql, expected={to: ()})]
 
 
 def _queue(database: Database, table: Table[Any], others: Sequence[Table[Any]] = ()) -> Creation:
@@ -51,4 +72,8 @@ def _queue(database: Database, table: Table[Any], others: Sequence[Table[Any]] =
     dialect, unique = database.dialect, database.identify(table.name, None) not in database.moved_to
     run = partial(create_tables, unique=unique, others=others) if table.payload else require_table
     sql = script(dialect.catalog.ddl.queue(table, unique=unique, others=others))
-    return Creation(database.broker, "table", table.name, partial(run, dialect, table), sql)
+    expected: dict[str, Collection[str]] = {table.name: ()}
+    if table.payload and (dead := dialect.catalog.ddl.dead_letter_name(table)):
+        # A table that lacks some of the columns may be an unrelated one, which `create_tables` refuses.
+        expected = {table.name: table.roles.values(), ".".join(dead): ()}
+    return _TableCreation(database.broker, "table", table.name, partial(run, dialect, table), sql, expected=expected)

@@ -39,6 +39,9 @@ _LOCAL_TIME: Final = re.compile(r"current_timestamp|now\(|localtime|sysdate", re
 _COLUMNS = """SELECT COLUMN_NAME, DATA_TYPE, COLUMN_TYPE, IS_NULLABLE, COLUMN_DEFAULT, EXTRA, DATETIME_PRECISION,
 COLLATION_NAME FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = %(schema)s AND TABLE_NAME = %(table)s
 ORDER BY ORDINAL_POSITION"""
+_COLUMN_NAMES = """SELECT COLUMN_NAME FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = %(schema)s
+AND TABLE_NAME = %(table)s AND (SELECT TABLE_TYPE FROM information_schema.TABLES
+WHERE TABLE_SCHEMA = %(schema)s AND TABLE_NAME = %(table)s) IN ('BASE TABLE', 'SYSTEM VERSIONED')"""
 _INDEXES = """SELECT * FROM information_schema.STATISTICS WHERE TABLE_SCHEMA = %(schema)s
 AND TABLE_NAME = %(table)s ORDER BY INDEX_NAME, SEQ_IN_INDEX"""
 _TABLE = """SELECT ENGINE, TABLE_TYPE, CREATE_OPTIONS, (SELECT COUNT(*) FROM information_schema.TRIGGERS
@@ -143,6 +146,12 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
                     merges=bool(merges),
                 )
         return None
+
+    async def column_names(self, session: MysqlSession, tables: Sequence[str]) -> dict[str, list[str]]:
+        results = await session.pipeline(*((_COLUMN_NAMES, _locate(session, table)) for table in tables))
+        return {
+            table: [name for (name,) in found.rows] for table, found in zip(tables, results, strict=True) if found.rows
+        }
 
     async def fingerprint(self, session: MysqlSession, tables: Sequence[str]) -> object:
         found: dict[str, object] = {}

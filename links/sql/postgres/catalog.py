@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Final
 
 from links.sql.model.schema import Column, ForeignKey
 from links.sql.model.session import Disconnected, Failure, Parameters, Query, Result, StatementFailed
-from links.sql.model.statements import Statements
+from links.sql.model.statements import QueueSpec, Statements
 from links.sql.postgres.ddl import DDL, MAX_NAME
 from links.sql.postgres.session import PostgresSession, temporary_session
 from links.sql.postgres.statements import (
@@ -21,7 +21,7 @@ from links.sql.postgres.statements import (
     PostgresTime,
 )
 from links.sql.table import Table, defaults_of, split_name
-from links.sql.tables.catalog import NOT_UNIQUE, Catalog, composite_key_problem
+from links.sql.tables.catalog import NOT_UNIQUE, Catalog, Shape, composite_key_problem
 
 _EXACT_TEXT_TYPES: Final = frozenset({"name", "text", "varchar"})
 _TEXT_TYPES: Final = _EXACT_TEXT_TYPES | JSON_TYPES | {"bpchar", "citext"}
@@ -71,6 +71,57 @@ SELECT n.position, c.oid, c.relkind, c.relhasrules, c.relrowsecurity, (
 FROM unnest(%(names)s::text[]) WITH ORDINALITY n(name, position)
 LEFT JOIN pg_catalog.pg_class c ON c.oid = to_regclass(n.name)) part"""
 """Selects one number, so that another statement can compare it."""
+# Whatever validation reads, or EXPLAIN depends on, must either be part of this structure or fail the WHERE clause.
+# A foreign key counts as a trigger. Expressions are compared as parse trees, because pg_get_expr waits for locks.
+# Older servers keep each node's location in the CREATE statement, which depends on the length of the table's name.
+_STRUCTURE = """
+SELECT c.oid, c.reltype, c.relnamespace, c.relname, ROW(
+    c.relnamespace, c.relowner, c.relacl, c.relpersistence, c.relam, c.relreplident,
+    ARRAY(SELECT ROW(a.attnum, a.attname, a.atttypid, a.atttypmod, a.attcollation, a.attnotnull, a.attidentity,
+            a.attgenerated, a.attacl)
+        FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND a.attnum > 0 ORDER BY a.attnum),
+    ARRAY(SELECT ROW(d.adnum, regexp_replace(d.adbin, ':location [0-9]+', '', 'g'))
+        FROM pg_catalog.pg_attrdef d WHERE d.adrelid = c.oid ORDER BY d.adnum),
+    ARRAY(SELECT ROW(i.indkey, i.indnkeyatts, i.indclass, i.indcollation, i.indoption, i.indisunique, i.indisprimary,
+            i.indisexclusion, i.indimmediate, i.indisvalid, i.indcheckxmin, i.indisreplident,
+            regexp_replace(ROW(i.indexprs, i.indpred)::text, ':location [0-9]+', '', 'g'))
+        FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid ORDER BY i.indexrelid),
+    ARRAY(SELECT ROW(d.refobjsubid, (SELECT seqcache FROM pg_catalog.pg_sequence WHERE seqrelid = d.objid))
+        FROM pg_catalog.pg_depend d WHERE d.refclassid = c.tableoid AND d.refobjid = c.oid
+        AND d.deptype = 'i' AND d.refobjsubid > 0 ORDER BY d.refobjsubid),
+    ARRAY(SELECT to_jsonb(p) - 'oid' - 'prrelid' FROM pg_catalog.pg_publication_rel p
+        WHERE p.prrelid = c.oid ORDER BY p.prpubid)
+)::text AS structure
+FROM pg_catalog.pg_class c WHERE c.oid = to_regclass(listed.name) AND c.relkind = 'r' AND c.relchecks = 0
+    AND NOT (c.relhastriggers OR c.relhasrules OR c.relrowsecurity OR c.relhassubclass OR c.relispartition)
+    AND c.oid NOT IN (SELECT relation FROM locked)"""
+# A locked table is left out, because the others would wait for its validation. OFFSET 0 keeps the server from reading
+# all of pg_class for each queue.
+_SHAPES = f"""
+WITH locked AS MATERIALIZED (
+    SELECT relation FROM pg_catalog.pg_locks WHERE locktype = 'relation'
+    AND mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock'))
+SELECT ({FINGERPRINT.replace("%(names)s", "tables")}), (
+    SELECT json_agg(json_build_array(t.structure, t.oid::bigint, t.reltype::regtype::text, current_database(),
+        (SELECT nspname FROM pg_catalog.pg_namespace WHERE oid = t.relnamespace), t.relname) ORDER BY listed.position)
+    FROM (VALUES (q.name, 1), (q.dead, 2)) listed(name, position), LATERAL ({_STRUCTURE} OFFSET 0) t)
+FROM unnest(%(names)s::text[], %(dead)s::text[]) WITH ORDINALITY q(name, dead, position),
+    array_remove(ARRAY[q.name, q.dead], NULL) tables
+ORDER BY q.position"""  # noqa: S608 -- constants
+_COLUMN_NAMES = """
+SELECT ARRAY(SELECT a.attname::text FROM pg_catalog.pg_class c JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid
+    WHERE c.oid = listed AND c.relkind IN ('r', 'p') AND a.attnum > 0 AND NOT a.attisdropped)
+FROM unnest(%(names)s::text[]) WITH ORDINALITY n(name, position), to_regclass(n.name) listed ORDER BY n.position"""
+# An identity's sequence depends on its column. A default, such as that of a serial column, depends on its sequence.
+_CACHED_SEQUENCE = """
+SELECT s.seqrelid::regclass::text, s.seqcache FROM pg_catalog.pg_attribute a, LATERAL (
+    SELECT d.objid FROM pg_catalog.pg_depend d WHERE d.refclassid = 'pg_catalog.pg_class'::regclass
+        AND d.refobjid = a.attrelid AND d.refobjsubid = a.attnum AND d.deptype = 'i'
+    UNION ALL
+    SELECT d.refobjid FROM pg_catalog.pg_attrdef e JOIN pg_catalog.pg_depend d ON d.objid = e.oid
+    WHERE d.classid = 'pg_catalog.pg_attrdef'::regclass AND e.adrelid = a.attrelid AND e.adnum = a.attnum
+) used(oid) JOIN pg_catalog.pg_sequence s ON s.seqrelid = used.oid
+WHERE a.attrelid = %(oid)s AND a.attname = %(column)s AND s.seqcache > 1"""
 # A key may refer to a single partition. A key on a partitioned table is repeated for each partition: list it once.
 _FOREIGN_KEYS = """
 WITH keys AS (
@@ -164,8 +215,29 @@ def _column(row: Sequence[Any]) -> PostgresColumn:
     )
 
 
+def _identity(table: str, oid: int, row_type: str, place: Sequence[str]) -> dict[str, Any]:
+    """Return the attributes of a `PostgresSchema` that say which table it describes."""
+    database, namespace, relation = place
+    sql = regclass(table)
+    if table in CTE_NAMES:
+        sql = f"{DDL.quote(namespace)}.{sql}"
+    return {
+        "name": table,
+        "sql": sql.replace("%", "%%"),
+        "location": (database, f"{namespace}.{relation}"),
+        "oid": oid,
+        "row_type": row_type.replace("%", "%%"),
+    }
+
+
 def _foreign_keys(found: Result) -> list[ForeignKey]:
     return [ForeignKey(table, _ON_DELETE[action]) for table, action in found.rows]
+
+
+async def _query_many_tables(session: PostgresSession, sql: str, parameters: Parameters) -> Sequence[tuple[Any, ...]]:
+    """Run a catalog query that looks so costly that the server might spend far longer compiling it than running it."""
+    _, found = await session.batch("SET LOCAL jit = off", (sql, parameters))
+    return found.rows
 
 
 class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
@@ -179,26 +251,25 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
         "headers": "jsonb or text",
     }
     time_types = "timestamptz to be independent of the session's time zone"
+    has_shapes = True
+
+    def _is_truncated(self, table: str) -> bool:
+        """Return whether the server would shorten a name, and so might find another table."""
+        return any(map(self.name_problem, split_name(table)))
 
     async def describe(self, session: PostgresSession, table: str) -> PostgresSchema | None:
-        if any(map(self.name_problem, split_name(table))):
+        if self._is_truncated(table):
             return None
         for oid, row_type, *facts in (await session.execute(_TABLE, {"name": regclass(table)})).rows:
             triggers, after_update, on_change, referenced, secured, *more = facts
             children, unlogged, partitioned, rules, unique, *at = more
             columns = map(_column, (await session.execute(_COLUMNS, {"oid": oid})).rows)
             return PostgresSchema(
-                name=table,
-                sql=(f"{DDL.quote(at[1])}.{regclass(table)}" if table in CTE_NAMES else regclass(table)).replace(
-                    "%", "%%"
-                ),
+                **_identity(table, oid, row_type, at),
                 columns={column.name: column for column in columns},
                 triggers=triggers,
                 unique=[*map(frozenset, unique or ())],
-                location=(at[0], f"{at[1]}.{at[2]}"),
                 rules=rules,
-                oid=oid,
-                row_type=row_type.replace("%", "%%"),
                 after_update_triggers=after_update,
                 change_triggers=on_change,
                 referenced=referenced,
@@ -208,6 +279,28 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
                 partitioned=partitioned,
             )
         return None
+
+    async def column_names(self, session: PostgresSession, tables: Sequence[str]) -> dict[str, list[str]]:
+        tables = [table for table in tables if not self._is_truncated(table)]
+        rows = await _query_many_tables(session, _COLUMN_NAMES, {"names": [*map(regclass, tables)]})
+        return {table: columns for table, (columns,) in zip(tables, rows, strict=True) if columns}
+
+    async def shapes(self, session: PostgresSession, queues: Sequence[QueueSpec]) -> list[Shape | None]:
+        names = [regclass(queue.table.name) for queue in queues]
+        dead = [queue.dead_letter and regclass(queue.dead_letter) for queue in queues]
+        rows = await _query_many_tables(session, _SHAPES, {"names": names, "dead": dead})
+        return [self._shape(queue, *row) for queue, row in zip(queues, rows, strict=True)]
+
+    def _shape(self, queue: QueueSpec, fingerprint: int, found: Sequence[Sequence[Any]] | None) -> Shape | None:
+        """Parse a row of `_SHAPES`."""
+        tables = [name for name in (queue.table.name, queue.dead_letter) if name]
+        if found is None or len(found) < len(tables) or any(map(self._is_truncated, tables)):
+            return None
+        identities = [
+            _identity(table, oid, row_type, place)
+            for table, (_, oid, row_type, *place) in zip(tables, found, strict=True)
+        ]
+        return Shape(tuple(structure for structure, *_ in found), identities, fingerprint)
 
     async def kind_of(self, session: PostgresSession, name: str) -> str | None:
         kind = (await session.execute(_KIND, {"name": regclass(name)})).value
@@ -343,6 +436,15 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
             )
         width = (await session.execute(_NARROWEST_KEY, {"oid": schema.oid, "name": table.id})).value
         return NOT_UNIQUE if width is None else None if width == 1 else composite_key_problem(schema, table)
+
+    async def sequence_problem(self, session: PostgresSession, schema: PostgresSchema, column: str) -> str | None:
+        found = await session.execute(_CACHED_SEQUENCE, {"oid": schema.oid, "column": column})
+        for sequence, cache in found.rows:
+            return (
+                f"comes from a sequence with CACHE {cache}, so rows that different connections insert can be delivered "
+                f"out of order; run ALTER SEQUENCE {sequence} CACHE 1;"
+            )
+        return None
 
     async def inexact_columns(
         self, session: PostgresSession, schema: PostgresSchema, key: Sequence[str]

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping, Sequence
-from typing import Any, ClassVar, Final, Generic, TypeVar
+from collections.abc import Collection, Hashable, Mapping, Sequence
+from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
 from links.sql.model.ddl import Ddl, IndexSpec
 from links.sql.model.schema import Column, ForeignKey, TableSchema
 from links.sql.model.session import Parameters, Query, Result, Session, StatementFailed
-from links.sql.model.statements import Statements
+from links.sql.model.statements import QueueSpec, Statements
 from links.sql.table import Table, split_name
 
 N = TypeVar("N", bound=Session)
@@ -34,6 +34,20 @@ def composite_key_problem(schema: TableSchema[Any], table: Table[Any]) -> str | 
     )
 
 
+class Shape(NamedTuple):
+    """A queue table and any dead-letter table, at one moment.
+
+    Attributes:
+        structure: Equal for two queues only if validation can tell their tables apart by nothing but `identities`.
+        identities: For each of the tables, the attributes of its `TableSchema` that say which table it is.
+        fingerprint: The `Catalog.fingerprint` of the tables.
+    """
+
+    structure: Hashable
+    identities: Sequence[Mapping[str, Any]]
+    fingerprint: object
+
+
 class Catalog(ABC, Generic[N, S]):
     """Catalog queries, and the checks that are specific to a dialect. Stateless.
 
@@ -49,10 +63,21 @@ class Catalog(ABC, Generic[N, S]):
     """Whether lacking a privilege to finish a dead-letter move is a problem, or only a warning."""
     cheap_fingerprint: ClassVar[bool] = False
     """Whether `fingerprint` is cheap enough to be checked before every operation."""
+    has_shapes: ClassVar[bool] = False
+    """Whether `shapes` can tell that tables are alike."""
 
     @abstractmethod
     async def describe(self, session: N, table: str) -> S | None:
         """Read a table's schema. Returns None if the name does not refer to a table."""
+
+    async def column_names(self, session: N, tables: Sequence[str]) -> Mapping[str, Collection[str]]:
+        """Return the columns of those tables that exist. On a server, this takes one round trip."""
+        schemas = [await self.describe(session, table) for table in tables]
+        return {schema.name: schema.names for schema in schemas if schema is not None}
+
+    async def shapes(self, session: N, queues: Sequence[QueueSpec]) -> list[Shape | None]:
+        """Return each queue's shape, or None if it needs a validation of its own. This waits for no table's lock."""
+        return [None for _ in queues]
 
     async def kind_of(self, session: N, name: str) -> str | None:
         """Return what a name that is not a table's refers to, such as "a view"."""
@@ -150,6 +175,10 @@ class Catalog(ABC, Generic[N, S]):
 
         Returns None unless these columns, whole and in any order, are a key that every insert checks at once.
         """
+
+    async def sequence_problem(self, session: N, schema: S, column: str) -> str | None:
+        """Check that generated ids increase from one connection's insert to another's. This is only a warning."""
+        return None
 
     def generates_integer_id(self, schema: S, column: str) -> bool:
         """Return whether an outbox can use this id column."""

@@ -17,7 +17,7 @@ from links.sql.model.schema import Column, ForeignKey, TableSchema
 from links.sql.model.session import Failure, Query, Session, StatementFailed
 from links.sql.model.statements import QueueSpec, Statements
 from links.sql.model.timing import TIMING
-from links.sql.tables.catalog import GRANT, Catalog
+from links.sql.tables.catalog import GRANT, Catalog, Shape
 from links.sql.tables.schema_cache import SchemaCache
 from links.sql.tables.validate import Validator
 
@@ -159,12 +159,33 @@ class PreparedQueue(Generic[Q]):
             if self.statements is old:  # otherwise another connection has refreshed them
                 self.statements = new
 
-    def adopt(self, other: PreparedQueue[Any]) -> None:
-        """Take over the inspection of another group that is consumed in the same way."""
-        self.statements, self.foreign_keys = self._build(self.spec, other.statements.schema), other.foreign_keys
-        self.dead, self.reads_dead_letters, ours, theirs = other.dead, other.reads_dead_letters, self.cache, other.cache
-        ours.known, ours.fingerprint, ours.checked_at = theirs.known, theirs.fingerprint, theirs.checked_at
-        self._next_crowding_check = -math.inf if theirs.known and theirs.known.may_be_crowded else math.inf
+    @property
+    def has_warned(self) -> bool:
+        """Whether a validation of the tables has given a warning."""
+        return bool(self._warned)
+
+    def adopt(self, other: PreparedQueue[Any], shape: Shape | None = None) -> None:
+        """Take over the validation of a queue that is consumed in the same way.
+
+        Args:
+            other: Another group of this table, or a queue whose tables have the same structure.
+            shape: This queue's shape, if `other` has other tables.
+        """
+        schema = other.statements.schema
+        self.dead = other.dead
+        self.cache.fingerprint = other.cache.fingerprint
+        if shape is not None:
+            schema = attrs.evolve(schema, **shape.identities[0])
+            if other.dead is not None:
+                self.dead = attrs.evolve(other.dead, **shape.identities[1])
+            self.cache.fingerprint = shape.fingerprint
+        self.statements = self._build(self.spec, schema)
+        self.foreign_keys = other.foreign_keys
+        self.reads_dead_letters = other.reads_dead_letters
+        self.cache.known = other.cache.known
+        self.cache.checked_at = other.cache.checked_at
+        if self.cache.known is not None and self.cache.known.may_be_crowded:
+            self._next_crowding_check = -math.inf
 
     async def reload(self, session: Session) -> None:
         """Refresh at once, after an error that suggests a schema change. An open transaction stays usable."""

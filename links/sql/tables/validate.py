@@ -1,6 +1,8 @@
 """Decide whether a table can be a queue, a dead-letter table, an outbox or an inbox.
 
 What would lose or misdeliver messages raises `LinkRefused`. What is only slow or surprising gives a warning.
+
+Queues of the same `Shape` share a validation, so `Catalog.shapes` must cover whatever a new check of a queue reads.
 """
 
 from __future__ import annotations
@@ -339,6 +341,7 @@ class Validator:
                 await self._dry_run(f"custom[{event!r}]", *statement, custom=True)
         table, schema = spec.table, statements.schema
         warnings = [catalog.durability_problem(schema), _order_problem(catalog, statements)]
+        warnings.append(await self._sequence_problem(statements))
         warnings.append(await unique_key_problem(catalog, session, schema, table))
         for role, cost in (("priority", ""), ("retry_after", ", and claims cannot use an index on it")):
             if (column := schema.get(table.roles.get(role))) and table.roles[role] not in statements.order:
@@ -354,6 +357,16 @@ class Validator:
                 + await catalog.index_advice(session, schema, claim_index(table.roles, statements.order))
             )
         return [f"{self._subject}: {line}" for line in (*warnings, await self._index_problem(statements)) if line]
+
+    async def _sequence_problem(self, statements: Statements[Any]) -> str | None:
+        """Check the source of the ids, if they decide the order within a key or a FIFO group."""
+        table = statements.table
+        due = statements.retry_after
+        has_precise_times = due is not None and table.retry_after in statements.order and due.time.precise
+        ids_decide = table.ordered or (table.fifo and not has_precise_times)
+        if ids_decide and (problem := await self._catalog.sequence_problem(self._session, statements.schema, table.id)):
+            return f"column {table.id!r} (id) {problem}"
+        return None
 
     async def _index_problem(self, statements: Statements[Any]) -> str | None:
         """Check the indexes that `fifo` or `ordered` needs."""
