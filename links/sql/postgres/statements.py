@@ -373,8 +373,7 @@ class LeaseStatements(PostgresStatements):
         self.guard_keys = self.guard_successors = self.claim_heads = ""
         if self.table.ordered:
             keys = self.keys = _Keys(self)
-            # An array's hash is that of its type and collation, so equal keys have the same lock.
-            won = f"pg_try_advisory_xact_lock(hash_array_extended(ARRAY[{keys.key.ref}], {self._queue_hash}))"
+            won = f"pg_try_advisory_xact_lock({self._key_hash(schema[keys.key.name])})"
             source, id_array = f"FROM {schema.sql} AS j WHERE", f"{schema[self.table.id].cast}[]"
             given = f"FROM unnest({self.id.bound('ids')}[]) WITH ORDINALITY AS g(id, n)"
             remember = f"set_config('{_HEADS_SETTING}', COALESCE(array_agg(id), '{{}}')::text, true) = '{{}}'"
@@ -396,6 +395,13 @@ class LeaseStatements(PostgresStatements):
         self.extend = self._update(self._renew, renewed, live if self.table.fifo else "")
         # The queue's other work waits for a custom statement, so that must not wait long for a lock.
         self.expiry = f"SELECT {lease.time.exact(expiry)}, set_config('lock_timeout', '1s', true)"
+
+    def _key_hash(self, key: PostgresColumn) -> str:
+        """Return the hash of an array that holds a key. It follows the key's type and collation, as equality does."""
+        if key.base_type in ("text", "varchar", "bpchar"):
+            # This is the same number. PostgreSQL 12 cannot hash an array whose elements have a collation.
+            return f"hashtextextended({key.ref}, {self._queue_hash}) + 31"
+        return f"hash_array_extended(ARRAY[{key.ref}], {self._queue_hash})"
 
     def _claim(self, *conditions: str) -> str:
         table, expired = self.schema.sql, ""
