@@ -127,6 +127,8 @@ class Database:
             raise LinkBroken(
                 f"{doing}: {submission.error}; the write may or may not have been committed"
             ) from submission.error
+        if submission.gave_up_on_lock and not call.resume():  # as for a publish
+            raise LinkBroken(f"{doing}: {submission.error}")
         submission.check(doing)
         return submission.operation.result
 

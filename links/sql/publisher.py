@@ -395,6 +395,8 @@ def check_inserted(submission: Submission[Insert], subject: str) -> None:
             f"{subject}: {submission.error}; the insert may or may not have been committed, so publishing again can "
             "create a duplicate"
         ) from submission.error.__cause__
+    if submission.gave_up_on_lock:  # the message is not at fault
+        raise LinkBroken(f"{subject}: {submission.error}")
     if isinstance(submission.error, EveryRowFails):
         raise LinkBroken(f"{subject}: nothing was written: {submission.error}") from submission.error.__cause__
     if isinstance(submission.error, PublishNotAccepted) and not submission.operation.culprit:  # it names the table

@@ -84,6 +84,11 @@ class Submission(Generic[P]):
         return f"another transaction's lock on table {self.lane.table!r} or on {what}"
 
     @property
+    def gave_up_on_lock(self) -> bool:
+        """Whether it has failed because a lock on a server was held for too long."""
+        return self.late and self.blocked_at is not None
+
+    @property
     def uncertain(self) -> bool:
         """Whether the submission failed in a way that leaves its effect unknown."""
         return self.started_at is not None and isinstance(self.error, Disconnected | ConnectionBroken)

@@ -399,7 +399,7 @@ class LeaseStatements(PostgresStatements):
     def _key_hash(self, key: PostgresColumn) -> str:
         """Return the hash of an array that holds a key. It follows the key's type and collation, as equality does."""
         if key.base_type in ("text", "varchar", "bpchar"):
-            # This is the same number. PostgreSQL 12 cannot hash an array whose elements have a collation.
+            # This is the same number. PostgreSQL 12.3 cannot hash an array whose elements have a collation.
             return f"hashtextextended({key.ref}, {self._queue_hash}) + 31"
         return f"hash_array_extended(ARRAY[{key.ref}], {self._queue_hash})"
 

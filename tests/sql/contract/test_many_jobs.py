@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from actors import App, Job
-from links.errors import PublishNotAccepted
+from links.errors import LinkBroken, PublishNotAccepted
 from links.sql import SqlBroker, insert
 from links.sql.connections.batches import ServerRun
 from links.sql.model.timing import TIMING
@@ -165,7 +165,7 @@ async def test_a_call_that_stops_waiting_for_a_key_writes_nothing(backend, monke
                 nursery.start_soon(end_the_wait, nursery)
                 try:
                     await publish()
-                except PublishNotAccepted as error:
+                except LinkBroken as error:
                     failure = str(error)
             await until(lambda: scheduler.idle)
     assert ending == "cancelled" or "end that transaction and try again; nothing was changed" in failure
