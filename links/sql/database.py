@@ -17,6 +17,7 @@ from links.sql.connections.shared import Connections
 from links.sql.connections.submissions import Call, Submission
 from links.sql.connections.transaction_pool import TransactionPool, self_deadlock
 from links.sql.consuming.look_ahead import LookAhead
+from links.sql.consuming.merged_poll import MergedPoll
 from links.sql.consuming.polling import PollSchedule
 from links.sql.consuming.store import QueueStore
 from links.sql.dialect import Dialect
@@ -52,6 +53,7 @@ class Database:
         self._probe: Submission[Any] | None = None
         self._writers: dict[Table[Any], TableWriter] = {}
         self._next_polls: dict[float, float] = {}
+        self._merged_poll = MergedPoll()
         self._lock_waits = defaultdict[str, LockWaits](LockWaits)
         """By table."""
         self.dead_lettering: dict[Identity, dict[Identity, str]] = {}
@@ -176,6 +178,7 @@ class Database:
             store.dead_waits = self._lock_waits[self.dialect.canonical(spec.dead_letter)]
         if isinstance(spec.strategy, Lease):
             schedule.shared = self._next_polls
+            schedule.merged_poll = self._merged_poll
         if schedule.automatic and self.dialect.polls_eagerly:
             schedule.eager = attached.__len__
         look_ahead = schedule.look_ahead = LookAhead(store, connections.queues, attached.__len__, schedule.expect)
@@ -184,6 +187,7 @@ class Database:
             with connections.in_use():
                 yield
         finally:
+            self._merged_poll.leave(store)
             look_ahead.close()
             schedule.look_ahead = None
             del attached[name, group]

@@ -16,6 +16,7 @@ import trio
 
 from links.sql.connections.notifier import Wake
 from links.sql.consuming.look_ahead import LookAhead
+from links.sql.consuming.merged_poll import MergedPoll
 from links.sql.model.timing import TIMING, jitter
 from settlement.sql import Custom, Delay, MoveToGroup, MoveToTable, PutBack, RecordFailure, SettlementAction
 
@@ -76,6 +77,8 @@ class PollSchedule:
         self._waiting: trio.CancelScope | None = None
         self.shared: dict[float, float] | None = None
         """By interval, the next poll of the broker's leased queues. Polls that coincide share a round trip."""
+        self.merged_poll = MergedPoll()
+        """The query of those polls. A broker replaces it with the one that its queues share."""
         self.eager: Callable[[], int] | None = None
         """If set, a queue that has had rows recently is polled more often. Returns the number of queues."""
         self.look_ahead: LookAhead | None = None

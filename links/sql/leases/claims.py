@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
@@ -10,10 +9,11 @@ from typing import Any
 from links.sql.consuming.claims import Candidate, Candidates, ClaimRequest, ClaimResult, ClaimSearch
 from links.sql.consuming.custom import custom_claim
 from links.sql.consuming.locked_head import find_missed_head
+from links.sql.consuming.merged_poll import MergedPoll, poll_groups
 from links.sql.leases.store import LeaseStore
 from links.sql.model.codec import ClaimedRow, body_of
 from links.sql.model.operation import Merged, Operation
-from links.sql.model.session import NoRowsAffected, Session, StatementFailed, union
+from links.sql.model.session import NoRowsAffected, Session, StatementFailed
 from links.sql.model.timing import TIMING
 from links.sql.tables.prepared import retrying
 
@@ -36,6 +36,8 @@ class Claim(Operation):
     def __init__(self, store: LeaseStore[Any, Any], request: ClaimRequest) -> None:
         self.store, self.search = store, ClaimSearch(store, request)
         self._missed_head: Sequence[Any] | None = None
+        self.merged_poll: MergedPoll | None = None
+        """The broker's, if this claim may be merged with those of other tables."""
 
     @property
     def result(self) -> ClaimResult:
@@ -60,16 +62,23 @@ class Claim(Operation):
     async def run_merged(self, session: Session, operations: Sequence[Claim]) -> Merged:
         """Complete the claims of empty queues. One still runs, in turn, to notice an altered or read-only table."""
         _, *others = sorted(operations, key=lambda claim: claim.store.queue.cache.checked_at)
-        probes = enumerate(claim.store.probe(claim.search.request._replace(limit=1)) for claim in others)
-        query, parameters = union([(f"SELECT {n} WHERE ({sql}) IS NOT NULL", values) for n, (sql, values) in probes])
-        with contextlib.suppress(StatementFailed):
-            if len({claim.store.queue.table.name for claim in operations}) == 1:
-                (due,) = await session.batch((query, parameters))
+        stores = [claim.store for claim in others]
+        tables = {claim.store.queue.table.name for claim in operations}
+        try:
+            if len(tables) == 1:
+                ready = await poll_groups(session, stores)
             else:
-                due = await session.select_within(TIMING.merged_poll, query, parameters)
-            for index, claim in enumerate(others):
-                claim.search.complete = (index,) not in due.rows
-        return Merged([claim for claim in others if claim.search.complete])
+                ready = await (self.merged_poll or MergedPoll()).run(session, stores)
+        except StatementFailed:  # each claim runs alone, and reports its own error
+            return Merged()
+        empty = [claim for claim in others if claim.store not in ready]
+        for claim in empty:
+            claim.found_empty()
+        return Merged(empty)
+
+    def found_empty(self) -> None:
+        """Note that a merged poll has found no row to claim."""
+        self.search.complete = True
 
     async def _custom(self, session: Session) -> None:
         async with session.atomic():

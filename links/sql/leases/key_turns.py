@@ -137,6 +137,10 @@ class OrderedClaim(Claim):
         result, suspect = self.search.result, self._turns.suspect
         return result._replace(complete=result.complete and self.searched, again_in=self._again_in, missed_head=suspect)
 
+    def found_empty(self) -> None:
+        super().found_empty()
+        self.searched = True
+
     @property
     def _keys(self) -> KeyStatements:
         keys: KeyStatements = self.store.queue.statements.keys

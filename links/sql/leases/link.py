@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 import weakref
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from typing import Any, Final, TypeVar
 
 import trio
@@ -43,6 +43,8 @@ _MIN_CLOSE_TIMEOUT: Final = 0.01
 _OVERLAP_FROM: Final = 200
 """With fewer rows in a settlement, a second connection gains little."""
 _CLAIMING: Final = "claiming in time"
+_ANY_TABLE: Final = (Claim, None)
+"""The merge key of routine polls."""
 
 
 class LeaseLink(SqlLink[R]):
@@ -145,6 +147,20 @@ class LeaseLink(SqlLink[R]):
         request = self._request(limit, self._rows.held)
         return OrderedClaim(self._store, request, self._turns) if self._turns else Claim(self._store, request)
 
+    def _merge_keys(self) -> tuple[Hashable, ...]:
+        """Return the merge keys of the next claim. It has one only if it will probably find nothing."""
+        spec = self.context.spec
+        turns = self._turns
+        if self._backlog or "claim" in spec.custom:
+            return ()
+        if turns is not None and (not turns.is_idle or turns.suspect is not None):
+            return ()  # only a claim of its own ends a lap, or learns that a head is no longer locked
+        if not self._schedule.woken:
+            return (_ANY_TABLE,)
+        if spec.group is not None and turns is None:  # a notification may have woken all groups of the table
+            return ((Claim, spec.table.name),)
+        return ()
+
     async def _claim(self, limit: int) -> list[Received[R]]:
         claimed: list[Received[R]] = []
 
@@ -152,10 +168,13 @@ class LeaseLink(SqlLink[R]):
             found = self._on_claimed(submission, submission.operation, limit, succeeded=submission.error is None)
             (self._releases.release if submission.withdrawn else claimed.extend)(found)
 
-        spec, routine, lane = self.context.spec, not self._schedule.woken, self._submissions.lane
-        if (routine or spec.group is not None) and not (self._backlog or self._turns or "claim" in spec.custom):
-            lane = lane._replace(merge_keys=((Claim, None if routine else spec.table.name),))
-        submission = self._submissions.new(self._new_claim(limit), lane, on_done)
+        merge_keys = self._merge_keys()  # before the new claim clears the reasons to poll
+        claim = self._new_claim(limit)
+        if _ANY_TABLE in merge_keys:
+            claim.merged_poll = self._schedule.merged_poll
+            claim.merged_poll.join(self._store)
+        lane = self._submissions.lane._replace(merge_keys=merge_keys)
+        submission = self._submissions.new(claim, lane, on_done)
         try:
             await self._submissions.executor.execute(submission)
         except trio.Cancelled:
