@@ -179,6 +179,7 @@ class Database:
         if isinstance(spec.strategy, Lease):
             schedule.shared = self._next_polls
             schedule.merged_poll = self._merged_poll
+            schedule.notified_queues = self._notified_queues
         if schedule.automatic and self.dialect.polls_eagerly:
             schedule.eager = attached.__len__
         look_ahead = schedule.look_ahead = LookAhead(store, connections.queues, attached.__len__, schedule.expect)
@@ -191,6 +192,9 @@ class Database:
             look_ahead.close()
             schedule.look_ahead = None
             del attached[name, group]
+
+    def _notified_queues(self) -> int:
+        return len(self._attached) if self.connections.notifier.listening else 0
 
     def catch_up(self, table: str) -> None:
         """See `Consumers.catch_up`."""

@@ -35,6 +35,8 @@ class Notifier:
     required_connections = 0
     server_has_room = False
     """Whether the server is known to have connections to spare."""
+    listening = False
+    """Whether the server's notifications are being received."""
 
     def listen(self, table: str, subscription: str, *, automatic: bool) -> None:
         """Learn of a table's rows from now on. `automatic` means that the user has chosen no poll interval.

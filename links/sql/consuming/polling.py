@@ -32,6 +32,12 @@ _IDLE_POLLS: Final = 32
 _SHORTEST_INTERVAL: Final = 1 / 32
 _POLLS_PER_SECOND: Final = 256
 """The most that a broker's eager queues make together."""
+_MANY_QUEUES: Final = 50
+_RELAXED_INTERVAL: Final = 2.0
+"""The default interval while a broker listens for more queues than that. Every poll costs the server some time for each
+table. With its jitter, it must be shorter than a handover."""
+_LATE_COMMITS: Final = 60.0
+"""For how many seconds after `look_again` transactions that have skipped their notifications may still commit."""
 
 
 class _Automatic(float):
@@ -39,7 +45,7 @@ class _Automatic(float):
 
 
 AUTOMATIC: Final = _Automatic(1.0)
-"""The default poll interval. With it, a dialect that has no notifications may look for rows sooner."""
+"""The default poll interval. Only this one is adapted to the dialect and to the number of queues."""
 
 
 class _FurtherLook(float):
@@ -81,6 +87,8 @@ class PollSchedule:
         """The query of those polls. A broker replaces it with the one that its queues share."""
         self.eager: Callable[[], int] | None = None
         """If set, a queue that has had rows recently is polled more often. Returns the number of queues."""
+        self.notified_queues: Callable[[], int] = lambda: 0
+        """Returns for how many queues the broker is receiving notifications."""
         self.look_ahead: LookAhead | None = None
 
     @property
@@ -191,14 +199,21 @@ class PollSchedule:
             if isinstance(when, _FurtherLook) and self.look_ahead is not None:
                 self.look_ahead.missed()  # the rows may have a delay
 
+    def _current_interval(self, now: float) -> float:
+        """Return the time between polls without a reason."""
+        if self.eager:
+            return eager_interval(time.monotonic() - self._found_at, self.eager(), self._interval)
+        expects_late_commits = now < self._last_further_look + _LATE_COMMITS
+        if self.automatic and self.notified_queues() > _MANY_QUEUES and not expects_late_commits:
+            return _RELAXED_INTERVAL
+        return self._interval
+
     async def until_due(self) -> None:
         """Wait for a reason to poll. Does not yield if there is one. Cancellation: no effect."""
         if self._due:
             return
         now, polls = trio.current_time(), {} if self.shared is None else self.shared
-        interval = self._interval
-        if self.eager:
-            interval = eager_interval(time.monotonic() - self._found_at, self.eager(), interval)
+        interval = self._current_interval(now)
         if not now < polls.get(interval, now) < now + 2 * interval:  # each trio.run has its own clock
             polls[interval] = now + jitter(interval)
         try:

@@ -219,6 +219,7 @@ class Listener(Notifier):
                     await self._receive(session)
         finally:
             self._attempt, self.server_has_room = None, False
+            self.listening = False
         raise _Unavailable(_NO_ROOM)
 
     async def _check_room(self, session: PostgresSession, wanted: int = 0) -> None:
@@ -235,6 +236,7 @@ class Listener(Notifier):
                 await _execute(session, "; ".join(f"LISTEN {DDL.quote(channel)}" for channel in new))
                 for table in (table for channel in new for table in self._channels[channel]):
                     self._consumers.catch_up(table)
+            self.listening = True
             self._report(_RECEIVING, None)
             with trio.move_on_at(next_check) as self._waiting:
                 raise Disconnected(await session.until_lost())

@@ -1,9 +1,11 @@
 """Idle jobs share one poll, which finds the rows that no notification announces."""
 
 import pytest
+import trio
 
 from actors import App, Job
 from links.sql import SqlBroker
+from links.sql.consuming import polling
 from links.sql.consuming.merged_poll import MergedPoll
 from links.sql.leases.key_turns import OrderedClaim
 from tests.support.sql_variants import backends, record_calls
@@ -49,3 +51,40 @@ async def test_a_merged_poll_finds_exactly_the_queues_with_rows(site, monkeypatc
     finally:
         await runner.aclose()
     assert ready == {stores[name] for name in NAMES[1:4]}
+
+
+@backends("postgres lease")
+async def test_many_queues_are_polled_less_often_only_while_the_worker_listens(site, monkeypatch):
+    monkeypatch.setattr(polling, "_MANY_QUEUES", len(NAMES) - 1)
+    monkeypatch.setattr(polling, "jitter", lambda _: 0.05)
+    intervals = record_calls(monkeypatch, polling, "jitter")
+    handled = []
+    app = idle_app(site.url, handled)
+    async with app.open(create=True):
+        await until(lambda: intervals[-3:] == [(2.0,)] * 3)
+        for name in NAMES:
+            site.run(f"INSERT INTO {name} (body, partition_key) VALUES ('1', 'a')")
+        await until(lambda: len(handled) == len(NAMES))
+        app.broker.database.connections.notifier.make_room()
+        await until(lambda: intervals[-3:] == [(1.0,)] * 3)
+
+
+@pytest.mark.parametrize(
+    ("interval", "queues", "skipped_notifications", "expected"),
+    [
+        (polling.AUTOMATIC, 50, False, 1),
+        (polling.AUTOMATIC, 51, False, 2),
+        (polling.AUTOMATIC, 5000, False, 2),
+        (polling.AUTOMATIC, 51, True, 1),
+        (1.0, 51, False, 1),
+    ],
+)
+async def test_the_interval_of_a_listening_worker(autojump_clock, interval, queues, skipped_notifications, expected):
+    schedule = polling.PollSchedule(interval)
+    schedule.notified_queues = lambda: queues
+    if skipped_notifications:
+        schedule.look_again()
+    await trio.sleep(10)
+    schedule.polling()
+    await schedule.until_due()
+    assert trio.current_time() - 10 == pytest.approx(expected, rel=0.2)
