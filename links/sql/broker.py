@@ -77,7 +77,8 @@ class SqlBroker(Broker):
         url: The database URL, or a `sqlalchemy.URL`. A scheme may name any driver, as in `postgresql+asyncpg://`.
         poll_interval: The time between polls of an empty queue, as positive seconds or a `timedelta`. Each wait varies
             randomly by up to 20%. The default is one second, except that consumers notice commits to a SQLite file
-            sooner, and poll MySQL and MariaDB more often while a queue has recently had rows.
+            sooner, and poll MySQL and MariaDB more often while a queue has recently had rows. While the broker
+            listens to PostgreSQL for more than 50 queues, it is two seconds for those with leases.
         listen_notify: PostgreSQL only. Whether to announce and discover new rows with NOTIFY and LISTEN, on a channel
             named after the table. By default, consumers listen if they can have a session of their own and the server
             has connections to spare. With True, start-up fails if they cannot listen. Polling continues in any case.

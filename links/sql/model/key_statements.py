@@ -136,6 +136,13 @@ class KeyStatements:
         """Select only `key`, if it has rows."""
         return self._select(f"SELECT h.{self.key.sql} {self._oldest(self.key.bound('key'))} LIMIT 1")
 
+    @property
+    def peek(self) -> str:
+        """Select a row that is due and not leased, with or without a key. If there is none, no head can be claimed."""
+        queue = self._queue
+        source = f"FROM {self._table} AS j{self._hint(claim_index(self._roles, queue.order))}"
+        return f"SELECT 1 {source} WHERE {queue.claimable} {queue.order_by} LIMIT 1"
+
     @cached_property
     def _latest(self) -> str:
         """Select the keys of the rows that have become due last, and how many of those rows each has."""

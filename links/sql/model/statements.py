@@ -225,7 +225,7 @@ class Statements(ABC, Generic[S]):
     @cached_property
     def peek(self) -> str:
         """Select a row if a claim may find one."""
-        return f"SELECT 1 {self._first(self.claimable)}" if self.keys else self.candidates
+        return cast("str", self.keys.peek) if self.keys else self.candidates
 
     @cached_property
     def upcoming(self) -> list[str]:

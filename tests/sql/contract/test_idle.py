@@ -4,10 +4,11 @@ import pytest
 import trio
 
 from actors import App, Job
-from links.sql import SqlBroker
+from links.sql import SqlBroker, Table
 from links.sql.consuming import polling
 from links.sql.consuming.merged_poll import MergedPoll
 from links.sql.leases.key_turns import OrderedClaim
+from links.sql.model.statements import QueueSpec
 from tests.support.sql_variants import backends, record_calls
 from tests.support.sqlite_fixtures import until
 
@@ -88,3 +89,29 @@ async def test_the_interval_of_a_listening_worker(autojump_clock, interval, queu
     schedule.polling()
     await schedule.until_due()
     assert trio.current_time() - 10 == pytest.approx(expected, rel=0.2)
+
+
+@backends("mariadb lease", "mysql lease")
+async def test_the_poll_of_an_ordered_table_reads_no_future_rows(site):
+    """Its claims force another index, which is for the rows without a key."""
+    table = await site.create(Table.standard("work", ordered=True))
+    rows = ", ".join(f"('1', '{key}', '2037-01-01')" for key in range(500))
+    site.run(f"INSERT INTO work (body, partition_key, due) VALUES {rows}")
+    dialect = site.broker().database.dialect
+    store = dialect.store(QueueSpec(table, None, site.backend.claim, "work", None, {}))
+    runner = await dialect.connect()
+
+    async def rows_read():
+        counters = await runner.session.execute("SHOW SESSION STATUS LIKE 'Handler_read%%'")
+        return sum(int(count) for _, count in counters.rows)
+
+    try:
+        await runner.run(lambda: store.queue.refresh(runner.session))
+        before = await runner.run(rows_read)
+        assert not await runner.run(lambda: MergedPoll().run(runner.session, [store]))
+        assert await runner.run(rows_read) - before < 50
+        sql = f"EXPLAIN {store.queue.statements.peek}"
+        plan = await runner.run(lambda: runner.session.execute(sql, {"limit": 1}))
+        assert "work_due" in plan.rows[0]
+    finally:
+        await runner.aclose()
