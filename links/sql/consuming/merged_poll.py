@@ -6,13 +6,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from links.sql.consuming.store import QueueStore
-from links.sql.model.session import Query, Session, StatementFailed, union
+from links.sql.model.session import Query, Session, StatementFailed, numbers_with_rows
 from links.sql.model.timing import TIMING
-
-
-def numbers_with_rows(queries: dict[int, Query]) -> Query:
-    """Return a query for the numbers of those queries that find a row."""
-    return union([(f"SELECT {number} WHERE ({sql}) IS NOT NULL", values) for number, (sql, values) in queries.items()])
 
 
 def _peek(store: QueueStore[Any]) -> Query:
@@ -58,10 +53,9 @@ class MergedPoll:
         peeks = [_peek(store) for store in members]
         wanted = {number for number, store in enumerate(members) if store in asking}
         try:
-            query = numbers_with_rows({number: peeks[number] for number in wanted})
-            found = await session.select_within(TIMING.merged_poll, *query)
+            found = await session.which_have_rows(TIMING.merged_poll, peeks, wanted)
         except StatementFailed:
             # The healthy queues join again at their next poll. One whose claim is waiting for a lock does not.
             self._members = {}
             raise
-        return {members[number] for (number,) in found.rows}
+        return {members[number] for number in found}

@@ -127,6 +127,11 @@ def union(queries: Sequence[Query]) -> Query:
     return " UNION ALL ".join(texts), parameters
 
 
+def numbers_with_rows(queries: Mapping[int, Query]) -> Query:
+    """Return a query for the numbers of those queries that find a row. Each selects at most one value, never NULL."""
+    return union([(f"SELECT {number} WHERE ({sql}) IS NOT NULL", values) for number, (sql, values) in queries.items()])
+
+
 def _renamed(sql: str, names: Mapping[str, str]) -> str:
     return PLACEHOLDER.sub(lambda found: f"%({names[found[1]]})s" if found[1] in names else found[0], sql)
 
@@ -241,6 +246,15 @@ class Session(ABC):
     async def select_within(self, limit: float, sql: str, parameters: Parameters) -> Result:
         """Run a SELECT that the server abandons after `limit` seconds, even while it waits for a lock."""
         return await self.execute(sql, parameters)  # in a file, reading waits for no lock
+
+    async def which_have_rows(self, limit: float, queries: Sequence[Query], wanted: set[int]) -> list[int]:
+        """Return those `wanted` indexes whose queries find a row. See `numbers_with_rows` and `select_within`.
+
+        A dialect may prepare all `queries` as one statement, so the others' tables can also make it fail.
+        """
+        query = numbers_with_rows({index: queries[index] for index in wanted})
+        found = await self.select_within(limit, *query)
+        return [index for (index,) in found.rows]
 
     def limit_lock_waits(self, seconds: float) -> Sequence[Query]:
         """Return statements after which the open transaction waits at most so long, or as briefly as it can."""

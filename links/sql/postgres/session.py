@@ -100,6 +100,16 @@ _AS_LOGIN: Final = "SET LOCAL ROLE NONE"
 """Sessions belong to the login, so a role that it has assumed may neither inspect nor end them."""
 _STATEMENTS: Final = "SELECT wait_event_type, extract(epoch FROM now() - query_start)::float8"
 _WORKING: Final = "wait_event_type IS DISTINCT FROM 'Client'"
+_POLL_SETTINGS: Final = (
+    "SELECT set_config('statement_timeout', %(limit)s, true), set_config('enable_seqscan', 'off', true), "
+    "set_config('plan_cache_mode', 'force_generic_plan', true), set_config('jit', 'off', true)"
+)
+"""A poll is planned once, usually for empty tables, and must not scan them when they have grown. If a scan cannot be
+avoided, its estimated cost becomes so high that the server would compile the statement each time."""
+_PLANNING_COST: Final = 8
+"""Planning a table's poll costs about this many times as much as having the table in a prepared one."""
+_LARGEST_POLL: Final = 256
+"""With more tables, a prepared poll would take too many locks, and might not be planned within its time limit."""
 _FATAL_ERROR: Final = int(ExecStatus.FATAL_ERROR)
 _MAX_CURSORS: Final = 32
 _NOTHING: Final = Result([], 0)
@@ -176,6 +186,9 @@ class PostgresSession(Session):
         self._prepared: dict[str, str] = {}
         """Maps statements to their EXECUTE."""
         self._prepared_count = 0
+        self._poll_queries: Sequence[Query] = ()
+        self._poll = ""
+        """The statement with which `which_have_rows` runs those queries."""
         self._cursors: dict[tuple[str, int], tuple[bytes, psycopg.AsyncCursor[Any]]] = {}
         """Those that are reused, by their statement and its position in a pipeline."""
         self.settings: Sequence[str] = [_UTF8]
@@ -324,7 +337,8 @@ class PostgresSession(Session):
                 self._cursors.clear()
             kept = self._cursors[sql, position] = sql.encode(), self.connection.cursor()
         query, cursor = kept  # psycopg compares queries by identity
-        return cursor.execute(query, parameters, binary=binary)
+        prepare = True if sql is self._poll else None  # psycopg would wait for the sixth time
+        return cursor.execute(query, parameters, prepare=prepare, binary=binary)
 
     async def execute_custom(self, sql: str, parameters: Parameters) -> Result:
         return await self.execute(sql, parameters, describe=True)
@@ -408,6 +422,33 @@ class PostgresSession(Session):
 
     async def select_within(self, limit: float, sql: str, parameters: Parameters) -> Result:
         return (await self.batch(f"SET LOCAL statement_timeout = {math.ceil(limit * 1000)}", (sql, parameters)))[-1]
+
+    async def which_have_rows(self, limit: float, queries: Sequence[Query], wanted: set[int]) -> list[int]:
+        """Keep one prepared statement for all queries. Its parameter has a digit for each, which says if it runs."""
+        if self.pooled or len(queries) > min(len(wanted) * _PLANNING_COST, _LARGEST_POLL):
+            return await super().which_have_rows(limit, queries, wanted)
+        if queries != self._poll_queries:
+            if self._poll_queries:  # psycopg would keep up to a hundred of these large plans
+                self.forget_prepared()
+            self._poll = self._poll_for(queries)
+            self._poll_queries = queries
+        settings = (_POLL_SETTINGS, {"limit": str(math.ceil(limit * 1000))})
+        digits = "".join(str(int(index in wanted)) for index in range(len(queries)))
+        try:
+            _, found = await self.pipeline(settings, (self._poll, {"wanted": digits}), reuse=True)
+        except StatementFailed:
+            self.forget_prepared()  # psycopg counts a statement as prepared even if that is what failed
+            raise
+        return [index for (index,) in found.rows]
+
+    def _poll_for(self, queries: Sequence[Query]) -> str:
+        """Return the statement of `which_have_rows`."""
+        parts: list[str] = []
+        for index, query in enumerate(queries):
+            sql = self._inline(*query).replace("%", "%%")
+            is_wanted = f"substr(%(wanted)s, {index + 1}, 1) = '1'"
+            parts.append(f"SELECT {index} WHERE CASE WHEN {is_wanted} THEN ({sql}) IS NOT NULL END")
+        return " UNION ALL ".join(parts)
 
     def limit_lock_waits(self, seconds: float) -> Sequence[Query]:
         limit = max(math.ceil(1000 * seconds), 10)  # 0 would mean no limit
