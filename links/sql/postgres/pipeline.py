@@ -96,6 +96,10 @@ class Pipeline:
         for sql in [each for each in self._known if mentioning in each]:
             self._unwanted += self._known.pop(sql).names.values()
 
+    def prepare_at_once(self, sql: str) -> None:
+        """Let the next use of a statement prepare it, even if that is its first."""
+        self._recall(sql).uses += _PREPARE_AFTER
+
     def forget(self) -> None:
         """Note that something else has deallocated the prepared statements."""
         self._known.clear()

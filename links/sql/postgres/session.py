@@ -55,6 +55,7 @@ from links.sql.postgres.ddl import DDL
 from links.sql.postgres.dial import in_own_thread
 from links.sql.postgres.errors import classify, connect_error
 from links.sql.postgres.pipeline import Pipeline, Step
+from links.sql.postgres.prepared_poll import PreparedPoll
 from links.sql.postgres.psycopg_internals import Adapters, Ready, Wait, error_of
 from links.sql.postgres.trio_connection import TrioConnection, dispatch_notifications, flush
 from links.sql.postgres.url import PostgresUrl
@@ -179,6 +180,7 @@ class PostgresSession(Session):
     probe: PostgresProbe
     connection: TrioConnection
     _pipeline: Pipeline
+    _poll: PreparedPoll
     listens = False
     """Whether it is the listener, which has a session of its own even behind a pooler in session mode."""
 
@@ -196,6 +198,7 @@ class PostgresSession(Session):
         for name, loader in _LOADERS.items():
             self.connection.adapters.register_loader(name, loader)
         self._pipeline = Pipeline(self.connection)
+        self._poll = PreparedPoll(self._pipeline, self._inline)
         try:
             with trio.fail_after(TIMING.statement):
                 await self._configure(self.url.name)
@@ -375,6 +378,13 @@ class PostgresSession(Session):
     async def select_within(self, limit: float, sql: str, parameters: Parameters) -> Result:
         with lock_timeouts_fail():
             return (await self.batch(f"SET LOCAL statement_timeout = {_milliseconds(limit)}", (sql, parameters)))[-1]
+
+    async def which_have_rows(self, limit: float, queries: Sequence[Query], wanted: set[int]) -> list[int]:
+        if not self._poll.is_worthwhile(queries, wanted):
+            return await super().which_have_rows(limit, queries, wanted)
+        with lock_timeouts_fail():
+            *_, found = await self.pipeline(*self._poll.statements(_milliseconds(limit), queries, wanted))
+        return [index for (index,) in found.rows]
 
     def limit_lock_waits(self, seconds: float) -> Sequence[Query]:
         return [(_LIMIT_LOCK_WAITS, {"lock": _milliseconds(max(seconds, _SHORTEST_OWN_WAIT))})]
