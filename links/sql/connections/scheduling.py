@@ -53,7 +53,7 @@ _MAX_PARALLEL: Final = 4
 """How many connections serve `Lane.parallel` operations."""
 
 
-class Waiting(Protocol):
+class Waiting(Hashable, Protocol):
     """An operation that has not ended.
 
     Attributes:
@@ -301,7 +301,7 @@ class Scheduler(Generic[W]):
         for operation in self.ready:
             lane = operation.lane
             if operation is first or (groups and joins(lane)):
-                groups.setdefault(lane.merge_key or operation, []).append(operation)
+                groups.setdefault(operation if lane.merge_key is None else lane.merge_key, []).append(operation)
                 sharing_keys.add(lane.sharing_key)
                 count += 1
                 if count == MAX_OPERATIONS:
