@@ -36,6 +36,15 @@ RATIOS: Final = {
     "postgres-old-snapshot": 1,
     "postgres-publish-notify.*": 0.9,
     "postgres-insert-sqlalchemy": 0.9,
+    "app-jobs-postgres": 0.7,
+    "app-jobs-pgqueuer": 1,
+    "app-jobs-(mariadb|mysql)": 0.5,
+    "app-jobs-sqlite": 0.8,
+    "app-jobs-pickup": 0.5,
+    "app-(asyncio|threads)": 1.5,
+    "app-defaults": 2,
+    "app-start(-create)?": 1 / 3,  # at most 3 times as long
+    "app-idle": 1 / 1.5,  # at most 1.5 times the CPU time
     "app-insert-commits(-jobs)?": 0.7,
     r"postgres-lease-\d+": 0.6,
     "postgres-lease-8-faststream-outbox": 3,
@@ -85,7 +94,7 @@ def describe(result: Result) -> str | None:
     """Return the case's target, if it has one."""
     if (limit := _find(LIMITS, result)) is not None:
         return f"under {limit:g} {result.unit}"
-    return None if (ratio := _find(RATIOS, result)) is None else f"{ratio:g}"
+    return None if (ratio := _find(RATIOS, result)) is None else f"{ratio:.3g}"
 
 
 def missed(result: Result) -> bool:

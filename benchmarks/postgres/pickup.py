@@ -1,4 +1,4 @@
-"""`postgres-pickup*`, `postgres-due`: how late handlers start, with default settings on every side."""
+"""`postgres-pickup*`, `postgres-due`, `app-pickup`: how late handlers start, with default settings on every side."""
 
 from __future__ import annotations
 
@@ -6,6 +6,10 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
+import attrs
+
+from benchmarks.app.messages import QUIET_JOB
+from benchmarks.app.programs import APP
 from benchmarks.postgres.backlog import fill, finished
 from benchmarks.postgres.programs import GRAPHILE, PGQUEUER, PROCRASTINATE, graphile_versions
 from benchmarks.postgres.rounds import postgresql
@@ -29,6 +33,10 @@ def comparisons(*, quick: bool) -> Iterator[Comparison]:
         figures = {"postgres-pickup": "median", "postgres-pickup-p99": "p99"}
         versions = {**server, **graphile_versions()}
         yield Pickup(partial(side, OURS), peers, 3, budget=UNLIMITED, versions=versions, figures=figures)
+
+        app = attrs.evolve(APP, table=QUIET_JOB)
+        peers = [Peer("app-pickup", PGQUEUER.name, partial(side, PGQUEUER))]
+        yield Pickup(partial(side, app), peers, 3, budget=UNLIMITED, versions=server, figures={"app-pickup": "median"})
 
         # The gaps exceed the delay, so that no other message wakes the worker while one is waiting.
         side = partial(_round, url=url, count=5 if quick else 18, gaps=(0.25, 0.45), delay=0.2)

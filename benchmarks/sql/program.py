@@ -39,7 +39,8 @@ class Progress:
         self.calls += 1
 
 
-def _say(value: object) -> None:
+def say(value: object) -> None:
+    """Print a line of output."""
     os.write(sys.stdout.fileno(), f"{json.dumps(value)}\n".encode())
 
 
@@ -49,10 +50,10 @@ def serve(warm_up: int = 0) -> Progress:
 
     def answer() -> None:
         for _ in sys.stdin:
-            _say({"calls": progress.calls, "began": progress.began, "cpu": time.process_time()})
+            say({"calls": progress.calls, "began": progress.began, "cpu": time.process_time()})
         os._exit(0)
 
-    _say("ready")
+    say("ready")
     sys.stdin.readline()
     threading.Thread(target=answer, daemon=True).start()
     return progress
@@ -65,7 +66,7 @@ def stamp(delay: float = 0) -> str:
 
 def arrived(body: str | bytes) -> None:
     """Print how late a stamped message is."""
-    _say(time.monotonic() - float(body))
+    say(time.monotonic() - float(body))
 
 
 def run(*roles: Callable[..., Any]) -> Any:

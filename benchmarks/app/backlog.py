@@ -1,0 +1,107 @@
+"""Measure a worker process that consumes the backlog of one or more jobs, on any database.
+
+The clock runs from the first handler call after the warm-up until the database shows every message as finished.
+"""
+# ruff: noqa: S608 -- the names in the statements are the benchmarks' own
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack
+from typing import Any, Final, TypeAlias
+
+import attrs
+
+from benchmarks.app.messages import job_names
+from benchmarks.app.programs import APP
+from benchmarks.rounds import ROUND_TIMEOUT
+from benchmarks.sql.delay_proxy import delayed
+from benchmarks.sql.processes import Program, Worker
+
+ROUND_TRIP: Final = 0.002
+"""The seconds that are added to each round trip if the server is `far`."""
+WORK: Final = 0.01
+"""The seconds for which a handler sleeps, unless it is empty."""
+POLL_INTERVAL: Final = 0.01
+WARM_UP_SHARE: Final = 0.1
+
+
+@attrs.frozen
+class Database:
+    """A database that the benchmark reaches with a plain driver."""
+
+    url: str
+    query: Callable[[str], Sequence[Any]]
+    """Returns the rows of a query."""
+    analyze: Callable[[list[str]], object]
+    """Prepares these tables for a measurement, once they are filled."""
+
+
+NewDatabase: TypeAlias = Callable[[], AbstractContextManager[Database]]
+"""Provides an empty database."""
+
+
+def _tables(program: Program, jobs: int) -> list[str]:
+    return job_names(jobs) if program is APP else [program.table]
+
+
+def _has_rows(database: Database, tables: list[str], condition: str = "true") -> bool:
+    queries = [f"SELECT 1 FROM {table} WHERE {condition}" for table in tables]
+    return bool(database.query(" UNION ALL ".join(queries) + " LIMIT 1"))
+
+
+def fill(database: Database, program: Program, count: int, *, jobs: int, **options: Any) -> None:
+    """Create the program's tables, and divide `count` messages among the jobs."""
+    assert count % jobs == 0
+    program.run("fill", database.url, count=count, jobs=jobs, **options)
+    database.analyze(_tables(program, jobs))
+
+
+def wait_for_calls(worker: Worker, count: int) -> None:
+    """Wait until the worker has made this many handler calls."""
+    deadline = time.monotonic() + ROUND_TIMEOUT
+    while (calls := worker.progress()["calls"]) < count:
+        assert time.monotonic() < deadline, f"the worker made only {calls} of {count} calls"
+        time.sleep(POLL_INTERVAL)
+
+
+def finished(database: Database, program: Program, worker: Worker, count: int, *, jobs: int) -> float:
+    """Wait until no message is left, check that they took `count` successful calls, and return the Unix time."""
+    tables = _tables(program, jobs)
+    # Asking the database all along would burden the side with more tables.
+    wait_for_calls(worker, count)
+    ended = time.time()
+    deadline = ended + ROUND_TIMEOUT
+    while _has_rows(database, tables, program.unfinished):
+        assert ended < deadline, f"{program.name} left messages unfinished"
+        worker.check()
+        time.sleep(POLL_INTERVAL)
+        ended = time.time()
+    assert worker.progress()["calls"] == count, "a message was handled twice"
+    if program is APP:
+        assert not _has_rows(database, [f"dead_{table}" for table in tables]), "a message became a dead letter"
+    return ended
+
+
+def check_every_job_works(database: Database, worker: Worker, *, jobs: int, **options: Any) -> None:
+    """Publish a message to each job of a running app, and wait until all are finished."""
+    earlier_calls = worker.progress()["calls"]
+    APP.run("fill", database.url, count=jobs, jobs=jobs, create=False, **options)
+    finished(database, APP, worker, earlier_calls + jobs, jobs=jobs)
+
+
+def rate(
+    new_database: NewDatabase, program: Program, *, count: int, jobs: int = 1, far: bool = False, **options: Any
+) -> float:
+    """Return the messages per second at which a worker with these options finishes a new backlog."""
+    warm_up = int(count * WARM_UP_SHARE)
+    with new_database() as database, ExitStack() as stack:
+        fill(database, program, count, jobs=jobs)
+        url = database.url
+        if far:
+            url = stack.enter_context(delayed(url, ROUND_TRIP))
+        with program.worker("work", url, jobs=jobs, warm_up=warm_up, **options) as worker:
+            worker.signal()
+            ended = finished(database, program, worker, count, jobs=jobs)
+            return (count - warm_up) / (ended - worker.progress()["began"])

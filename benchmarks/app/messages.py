@@ -1,0 +1,26 @@
+"""The jobs and messages that every side of the `app` cases has."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+QUIET_JOB: Final = "quiet"
+"""The name of the job whose pickup is timed."""
+
+
+@dataclass(frozen=True)
+class Email:
+    """A message of about 100 bytes as JSON."""
+
+    customer: int
+    address: str
+    subject: str
+
+
+EMAIL: Final = Email(123_456, "customer@example.com", "Your order is on its way to you")
+
+
+def job_names(jobs: int) -> list[str]:
+    """Return the names of this many jobs. Ours are also the names of their tables."""
+    return [f"job_{number}" for number in range(jobs)]

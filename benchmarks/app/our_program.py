@@ -1,0 +1,156 @@
+"""An `App` as a program; see `benchmarks.app.programs`."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from dataclasses import dataclass
+from typing import Any, Final, Literal
+
+import trio
+
+from actors import App, Job
+from benchmarks.app.messages import EMAIL, QUIET_JOB, Email, job_names
+from benchmarks.sql import program
+from links.sql import SqlBroker
+from settlement import Delivery
+
+ORDERED_EVERY: Final = 5
+"""With `some_ordered`, one in this many jobs is ordered."""
+
+
+@dataclass(frozen=True)
+class Stamped:
+    """A message that says when it was published."""
+
+    stamp: str
+
+
+QUIET: Final = Job(QUIET_JOB, Stamped)
+
+
+def _declare(jobs: int, *, some_ordered: bool = False) -> list[Job[Email]]:
+    return [
+        Job(name, Email, ordered=some_ordered and number % ORDERED_EVERY == 0)
+        for number, name in enumerate(job_names(jobs))
+    ]
+
+
+async def _report_arrival(delivery: Delivery[Stamped]) -> None:
+    program.arrived(delivery.message.stamp)
+
+
+async def _consume(app: App[None]) -> None:
+    async with app.open() as runtime:
+        await runtime.finished()
+
+
+def fill(url: str, count: int, *, jobs: int = 1, some_ordered: bool = False, create: bool = True) -> None:
+    declared = _declare(jobs, some_ordered=some_ordered)
+    app = App(SqlBroker(url))
+    app.add(QUIET, *declared)
+
+    async def main() -> None:
+        async with app.open(consume=False, create=create):
+            for job in declared:
+                await app.publish_many(job, [EMAIL] * (count // jobs))
+
+    trio.run(main)
+
+
+def publish(url: str, gaps: list[float], delay: float = 0) -> None:
+    assert not delay
+    app = App(SqlBroker(url))
+
+    async def main() -> None:
+        async with app.open(consume=False):
+            for gap in gaps:
+                await trio.sleep(gap)
+                await app.publish(QUIET, Stamped(program.stamp()))
+
+    trio.run(main)
+
+
+def listen(url: str) -> None:
+    work(url, jobs=0, quiet=True)
+
+
+def work(
+    url: str,
+    *,
+    jobs: int,
+    warm_up: int = 0,
+    concurrency: int | None = None,
+    seconds: float = 0,
+    runs_on: Literal["trio", "asyncio", "threads"] = "trio",
+    some_ordered: bool = False,
+    quiet: bool = False,
+) -> None:
+    """With `quiet`, a further job prints how late each of its handlers starts."""
+    counting = threading.Lock()
+
+    async def on_trio(_delivery: Delivery[Email]) -> None:
+        progress.tick()
+        if seconds:
+            await trio.sleep(seconds)
+
+    async def on_asyncio(_delivery: Delivery[Email]) -> None:
+        progress.tick()
+        if seconds:
+            await asyncio.sleep(seconds)
+
+    def in_thread(_delivery: Delivery[Email]) -> None:
+        with counting:
+            progress.tick()
+        if seconds:
+            time.sleep(seconds)
+
+    handler = {"trio": on_trio, "asyncio": on_asyncio, "threads": in_thread}[runs_on]
+    options: dict[str, Any] = {}
+    if concurrency is not None:
+        options["concurrency"] = concurrency // jobs
+    app = App(SqlBroker(url), loop="asyncio" if runs_on == "asyncio" else "trio")
+    for job in _declare(jobs, some_ordered=some_ordered):
+        app.handle(job, **options)(handler)
+    if quiet:
+        app.handle(QUIET)(_report_arrival)
+
+    progress = program.serve(warm_up)
+    if runs_on == "asyncio":
+        import uvloop  # noqa: PLC0415 -- the other cases run without it
+
+        uvloop.run(_consume(app))
+    else:
+        trio.run(_consume, app)
+
+
+def start(url: str, *, jobs: int, create: bool) -> None:
+    """Print the seconds that an app takes to open, and then consume."""
+
+    async def handle(_delivery: Delivery[Email]) -> None:
+        progress.tick()
+
+    async def main() -> None:
+        # The first app of a process imports the driver. That time would hide the cost of the jobs.
+        first = App(SqlBroker(url))
+        first.handle(QUIET)(_report_arrival)
+        async with first.open(create=create):
+            pass
+
+        app = App(SqlBroker(url))
+        for job in _declare(jobs):
+            app.handle(job)(handle)
+        began = time.perf_counter()
+        async with app.open(create=create) as runtime:
+            elapsed = time.perf_counter() - began
+            assert runtime.health().ready
+            program.say(elapsed)
+            await runtime.finished()
+
+    progress = program.serve()
+    trio.run(main)
+
+
+if __name__ == "__main__":
+    program.run(fill, publish, listen, work, start)

@@ -1,0 +1,24 @@
+"""The programs of the `app` cases. They follow `benchmarks.sql.program`, with typed messages and several jobs.
+
+`fill` and `work` take the number of `jobs`. `count` and `concurrency` are totals, and must be multiples of that number.
+Without a `concurrency`, a library has its default. Every handler gets or builds an `Email`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import attrs
+
+from benchmarks.postgres import programs
+from benchmarks.sql.processes import Program, python
+
+APP: Final = Program("ours", python("app.our_program"))
+"""Names no table, because each job has its own."""
+PGQUEUER: Final = attrs.evolve(
+    programs.PGQUEUER, command=python("app.pgqueuer_program", "pgqueuer", "asyncpg", "uvloop")
+)
+PROCRASTINATE: Final = attrs.evolve(
+    programs.PROCRASTINATE, command=python("app.procrastinate_program", "procrastinate", "uvloop")
+)
+HUEY: Final = Program("huey", python("app.huey_program", "huey"), "task")
