@@ -11,7 +11,6 @@ from tests.chaos.configurations import (
     BREAKER_MAX_WAIT,
     BREAKER_WAIT,
     CONCURRENCY,
-    MAX_ATTEMPTS,
     Configuration,
 )
 from tests.chaos.history import CONCLUSIVE, FAILED, Episode, History
@@ -103,9 +102,10 @@ class Case:
 
     def exercised(self):
         calls = self.calls(*self.publishes)
+        last_attempt = self.configuration.max_attempts
         counts = {
             "uncounted": sum(not call.counted for call in calls),
-            "uncounted_on_last_attempt": sum(not call.counted and call.attempt == MAX_ATTEMPTS for call in calls),
+            "uncounted_on_last_attempt": sum(not call.counted and call.attempt == last_attempt for call in calls),
             "in_failed_batches": sum(call.outcome == FAILED and call.size > 1 for call in calls),
             "bad_dead_lettered": sum(e.kind == BAD and e.message in self.leftovers.dead for e in self.publishes),
             "calls_in_outage": round(sum(1 / call.size for call in calls if self.met_outage(call))),
@@ -116,6 +116,11 @@ class Case:
     @property
     def publishes(self):
         return self.history.published(self.configuration.name, self.episode.fault)
+
+    @property
+    def direct_publishes(self):
+        """The publishes of which no relay can have made a second copy."""
+        return [each for each in self.publishes if not self.configuration.is_relayed(each.message)]
 
     @property
     def confirmed(self):
@@ -257,8 +262,8 @@ def processes_end_properly(case):
 def attempts_are_for_failures(case):
     for publish in case.healthy_dead_letters():
         yield Miss("attempts", "A healthy message was dead-lettered.", publish.message)
-    if not case.episode.interrupts and not case.configuration.relay:
-        for publish in case.publishes:
+    if not case.episode.interrupts:
+        for publish in case.direct_publishes:
             outcomes = [call.outcome for call in case.calls(publish)]
             if len([outcome for outcome in outcomes if outcome not in ("Retry", "RetryAfter", FAILED)]) > 1:
                 reason = "A message was handled again, although no process or connection had failed."
@@ -289,7 +294,7 @@ def bad_messages_reach_their_limit(case):
     for publish in case.publishes:
         if publish.kind == BAD and publish.message in case.leftovers.dead and not case.episode.interrupts:
             last = max((call.attempt for call in case.calls(publish)), default=0)
-            if last != MAX_ATTEMPTS:
+            if last != case.configuration.max_attempts:
                 reason = "A bad message was not dead-lettered at its retry limit."
                 yield Miss("attempts", reason, f"{publish.message} after attempt {last}")
 
@@ -462,12 +467,11 @@ def order(case):
 def one_holder(case):
     """Two calls share a message, FIFO group or ordered key only if the fault has ended the first one's claim."""
     configuration, episode = case.configuration, case.episode
-    if configuration.relay:
-        return  # two copies of a message have two leases
+    publishes = case.direct_publishes  # two copies of a message have two leases
     # A lease is renewed after a third of its length on SQL, and after at most 60% on Pub/Sub.
     expiry = episode.injected + configuration.lease * (0.5 if configuration.claim else 0.3)
     exclusive = configuration.ordered and configuration.claim
-    groups = by_key(case, case.publishes) if exclusive else [[each] for each in case.publishes]
+    groups = by_key(case, publishes) if exclusive else [[each] for each in publishes]
     for group in groups:
         running = []
         for call in case.calls(*group):

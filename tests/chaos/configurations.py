@@ -10,6 +10,10 @@ import attrs
 from tests.chaos.messages import BAD, LAST, PLAIN, RETRY, THROTTLED
 
 MAX_ATTEMPTS = 8
+APP_MAX_ATTEMPTS = 5
+"""The default of an `App`."""
+FORWARDING_JOBS = 2
+"""How many of an app's jobs publish each of their messages to another job."""
 CONCURRENCY = 4
 LEASE = 10.0
 """The length of a SQL lease and of a Pub/Sub lease, in seconds."""
@@ -56,6 +60,8 @@ class Configuration:
     """`outbox` or `forward`, if the message reaches its queue that way. Either may publish it twice."""
     classic: bool = False
     """On RabbitMQ: a classic queue instead of a quorum queue."""
+    app_jobs: int = 0
+    """On SQL: the number of jobs, if it is an `App`. Its messages are divided among them."""
     workers: tuple = ("a", "b")
 
     @property
@@ -65,6 +71,37 @@ class Configuration:
     @property
     def dead_letters(self):
         return f"dead_{self.queue}"
+
+    @property
+    def tables(self):
+        """The names of its queue tables, of which an app has one for each job."""
+        if self.app_jobs:
+            return [f"{self.queue}_{number}" for number in range(self.app_jobs)]
+        return [self.queue]
+
+    @property
+    def max_attempts(self):
+        return APP_MAX_ATTEMPTS if self.app_jobs else MAX_ATTEMPTS
+
+    @property
+    def burst(self):
+        """How many messages are published at once. An app gets as many as its workers have handlers."""
+        return self.app_jobs * len(self.workers) if self.app_jobs else 1
+
+    def job_of(self, message):
+        """Return the number of the app's job to which a message is published, or None if there is no app."""
+        return zlib.crc32(message.encode()) % self.app_jobs if self.app_jobs else None
+
+    def last_job_of(self, message):
+        """Return the number of the app's job that concludes a message, or None if there is no app."""
+        job = self.job_of(message)
+        if job is not None and job < FORWARDING_JOBS:
+            return job + FORWARDING_JOBS
+        return job
+
+    def is_relayed(self, message):
+        """Return whether a message passes through another table first, so that it may be published twice."""
+        return bool(self.relay) or self.job_of(message) != self.last_job_of(message)
 
     @property
     def fifo(self):
@@ -95,7 +132,7 @@ class Configuration:
 
     def kind_for(self, kind):
         """Return the kind of message to publish here in place of this one."""
-        if kind == BAD and not (self.batch or self.breaker):
+        if kind == BAD and not (self.batch or self.breaker or self.app_jobs):
             return PLAIN
         if kind in (THROTTLED, LAST) and not self.refunds:
             return RETRY if self.ordered else THROTTLED
@@ -129,6 +166,7 @@ CONFIGURATIONS = (
     Configuration("inbox-pool", SQL, claim="lease", transaction=True, inbox="pool", breaker="own"),
     Configuration("breaker-batch", SQL_SERVERS, claim="row lock", batch=True, breaker="shared"),
     Configuration("breaker-batch", ("sqlite",), claim="lease", batch=True, breaker="shared"),
+    Configuration("app", SQL, claim="lease", app_jobs=10),
     Configuration("hold", AMQP, delays="Hold"),
     Configuration("serial", AMQP, delays="Hold", keys=4),
     Configuration("hold-batch", AMQP, delays="Hold", batch=True),

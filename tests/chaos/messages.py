@@ -57,5 +57,5 @@ def encode(message, kind, padding=0):
 
 def id_in(data):
     """Return the id of the message whose whole body is part of these bytes, or None."""
-    found = re.search(rb'\{"message": "([^"]+)".*?"\}', bytes(data or b""))
+    found = re.search(rb'\{"message": ?"([^"]+)".*?"\}', bytes(data or b""))
     return found and found[1].decode()

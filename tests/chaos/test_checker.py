@@ -557,3 +557,22 @@ def test_a_soak_finds_one_leak_per_reconnect(figure):
 
 def test_a_soak_does_not_pass_by_restarting():
     assert soak.judge([LEVEL] * 15 + [attrs.evolve(LEVEL, process="a-2")] * 15)[1] == ["The process was replaced."]
+
+
+@pytest.mark.parametrize(("job", "missed"), [(0, []), (9, ["attempts", "one holder"])])
+def test_an_app_may_have_two_copies_only_of_a_message_that_a_job_has_forwarded(job, missed):
+    message = next(each for each in map(str, range(100)) if CONFIGURATIONS["app"].job_of(each) == job)
+    story = Story("app")
+    story.publish(message)
+    story.call(message, 2)
+    story.call(message, 2, process="b-1")
+    assert story.missed() == missed
+
+
+@pytest.mark.parametrize(("attempt", "missed"), [(4, ["attempts"]), (5, []), (MAX_ATTEMPTS, ["attempts"])])
+def test_an_app_dead_letters_a_bad_message_at_its_default_limit(attempt, missed):
+    story = Story("app")
+    story.publish("m", kind=BAD)
+    story.call("m", 2, FAILED, attempt=attempt)
+    story.server.dead.append("m")
+    assert story.missed() == missed

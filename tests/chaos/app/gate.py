@@ -1,4 +1,4 @@
-"""Holds one delivery of each configuration at a point in its handler, so that a fault meets them all there."""
+"""Holds one delivery of each configuration or job at a point in its handler, so that a fault meets them all there."""
 
 import os
 import signal
@@ -25,7 +25,7 @@ class Gate:
         """Release the deliveries of all configurations, or `only` of those named."""
         if only is None:
             self._point = None
-        for name in self._held if only is None else only:
+        for name in self._opened if only is None else only:
             self._opened[name].set()
 
     def die_when(self, event):
@@ -33,8 +33,9 @@ class Gate:
         self._fatal = event
 
     async def reach(self, point, configuration, delivery):
-        if (point, delivery.message["kind"]) == (self._point, self._kind) and configuration.name not in self._held:
-            self._held[configuration.name] = delivery.body
+        place = (configuration.name, configuration.last_job_of(delivery.message["message"]))
+        if (point, delivery.message["kind"]) == (self._point, self._kind) and place not in self._held:
+            self._held[place] = delivery.body
             self._journal.write("held", configuration=configuration.name)
             await self._opened[configuration.name].wait()
 

@@ -12,7 +12,6 @@ from links.sql import transaction
 from settlement import Ack, DeadLetter, Retry, RetryAfter
 from settlement.outcomes import SKIPPED
 from tests.chaos.app.sql import effects_table
-from tests.chaos.configurations import MAX_ATTEMPTS
 from tests.chaos.messages import BAD, DELAY, HEADER, LAST, POISON, RETRY, STAMP, THROTTLED, ServiceError, original
 
 WORK = 0.02
@@ -111,9 +110,9 @@ class Handlers:
         if kind == RETRY and delivery.attempt == 1 and fresh:
             loses_its_place = self.configuration.ordered and not self.configuration.keys
             return Retry() if loses_its_place else RetryAfter(DELAY)
-        if kind == LAST and delivery.attempt < MAX_ATTEMPTS and fresh:
+        if kind == LAST and delivery.attempt < self.configuration.max_attempts and fresh:
             return Retry()
-        if kind in (THROTTLED, LAST) and delivery.attempt <= MAX_ATTEMPTS and fresh:
+        if kind in (THROTTLED, LAST) and delivery.attempt <= self.configuration.max_attempts and fresh:
             return RetryAfter(DELAY, counted=False)
         return Ack()
 

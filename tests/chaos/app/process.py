@@ -26,6 +26,7 @@ class Route:
     """How one configuration's messages get from the publisher to the handler."""
 
     source: object
+    """None for an app, whose `publisher` is its `Jobs`."""
     publisher: object
     key: str | None = None
     outbox: object = None

@@ -1,4 +1,4 @@
-"""The publisher process: one steady stream of messages for each configuration, one message at a time."""
+"""The publisher process: one steady stream of messages for each configuration, one burst at a time."""
 
 import random
 from functools import partial
@@ -42,21 +42,35 @@ class Streams:
 
     async def flow(self, configuration, route):
         chance = random.Random(f"{self._process.seed} {configuration.name}")  # noqa: S311
-        async with connected(route.source.broker):
+        connection = route.publisher.connected() if configuration.app_jobs else connected(route.source.broker)
+        async with connection:
             self._process.journal.write("connected", configuration=configuration.name)
             while True:
                 await trio.sleep(INTERVAL * chance.uniform(0.5, 1.5))
                 if configuration in self._flowing and self._kinds:
                     fault, last = self._fault, self._finishing
-                    kind = configuration.kind_for(chance.choice(self._kinds))
-                    padding = chance.choice([0, self._padding])
-                    message = f"{configuration.name}/{self._process.name}/{next(self._numbers)}"
-                    confirmed = await self._publish(configuration, route, message, kind, padding)
-                    if configuration.inbox and chance.random() < TWINS and fault == self._fault:
-                        await self._publish(configuration, route, message + messages.TWIN, kind, padding)
+                    confirmed = await self._publish_burst(configuration, route, chance)
                     if confirmed and last and fault == self._fault:
                         self._flowing.remove(configuration)
                         self._process.journal.write("finished", configuration=configuration.name, fault=fault)
+
+    async def _publish_burst(self, configuration, route, chance):
+        """Publish the configuration's next messages at the same time, and return whether all were confirmed."""
+        fault = self._fault
+        confirmations = []
+
+        async def publish(message, kind, padding):
+            confirmations.append(await self._publish(configuration, route, message, kind, padding))
+            if configuration.inbox and chance.random() < TWINS and fault == self._fault:
+                await self._publish(configuration, route, message + messages.TWIN, kind, padding)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(configuration.burst):
+                kind = configuration.kind_for(chance.choice(self._kinds))
+                padding = chance.choice([0, self._padding])
+                message = f"{configuration.name}/{self._process.name}/{next(self._numbers)}"
+                nursery.start_soon(publish, message, kind, padding)
+        return all(confirmations)
 
     async def _publish(self, configuration, route, message, kind, padding):
         """Publish a message once, so that a duplicate of its id is never the lab's own doing."""

@@ -3,6 +3,7 @@
 from actors import Subscription
 from links.sql import AdvisoryLock, InboxTable, Lease, Outbox, OutboxTable, RowLock, SqlBroker, Table, forward
 from settlement import Backoff, FailFast, Policy
+from tests.chaos.app.jobs import Jobs
 from tests.chaos.app.process import Route
 from tests.chaos.configurations import LEASE
 
@@ -25,6 +26,12 @@ def queue_table(configuration):
         unique_key="unique_key" if configuration.jobs else None,
         priority="priority" if configuration.jobs == "replace" else None,
     )
+
+
+def queue_tables(configuration):
+    if configuration.app_jobs:
+        return [Table.standard(name) for name in configuration.tables]
+    return [queue_table(configuration)]
 
 
 def ticks_table(configuration):
@@ -55,6 +62,8 @@ def side_file(configuration, folder):
 
 
 def route(configuration, url, folder):
+    if configuration.app_jobs:
+        return Route(None, Jobs(configuration, url))
     database, table, first = SqlBroker(url), queue_table(configuration), relay_table(configuration)
     broker = SqlBroker(side_file(configuration, folder)) if configuration.queue_is_aside else database
     claims = {"lease": Lease(LEASE), "row lock": RowLock(), "advisory lock": AdvisoryLock(table.name + "-{id}")}

@@ -37,11 +37,16 @@ def breaker_named(name):
     return Breaker(ServiceError, after=BREAKER_AFTER, wait=BREAKER_WAIT, max_wait=BREAKER_MAX_WAIT) if name else None
 
 
-def make_runtime(process, gate, configuration, route):
+def make_handlers(process, gate, configuration, route):
     on_sqlite = process.server == "sqlite"
     placeholder = "?" if on_sqlite or not route.database else "%s"
     files = outage_file(process.folder), crowded_file(process.folder)
-    handlers = Handlers(configuration, route.key, process.journal, gate, placeholder, *files)
+    return Handlers(configuration, route.key, process.journal, gate, placeholder, *files)
+
+
+def make_runtime(process, gate, configuration, route):
+    on_sqlite = process.server == "sqlite"
+    handlers = make_handlers(process, gate, configuration, route)
     locks_its_queue = configuration.transaction and on_sqlite and not configuration.queue_is_aside
     alone = configuration.fifo or locks_its_queue
     # An immediate retry keeps a batch together, so that its neighbours would share all of a bad message's attempts.
@@ -91,11 +96,21 @@ async def consume(runtime, outbox):
                 republishing.cancel_scope.cancel()
 
 
-async def report(journal, runtimes):
+async def consume_app(app, name, runtimes, terminated):
+    """Run an app, and add its runtime to the others once it has one."""
+    async with app.open() as runtime:
+        runtimes[name] = runtime
+        if terminated.is_set():
+            runtime.drain()
+        await runtime.finished()
+
+
+async def report(process, runtimes):
     while True:
         health = {name: runtime.health() for name, runtime in runtimes.items()}
-        if all(each.state == "running" for each in health.values()):  # start-up and a drain are no faults
-            journal.write(
+        running = sum(each.state == "running" for each in health.values())
+        if running == len(process.routes):  # start-up and a drain are no faults
+            process.journal.write(
                 "health",
                 health={name: (each.ready, each.degraded) for name, each in health.items()},
                 problems=[f"{name}: {problem}"[:300] for name, each in health.items() for problem in each.problems],
@@ -104,9 +119,10 @@ async def report(journal, runtimes):
         await trio.sleep(SAMPLE_INTERVAL)
 
 
-async def drain_on_sigterm(runtimes):
+async def drain_on_sigterm(runtimes, terminated):
     with trio.open_signal_receiver(signal.SIGTERM) as signals:
         async for _ in signals:
+            terminated.set()
             for runtime in runtimes.values():
                 runtime.drain()
 
@@ -130,14 +146,21 @@ class Commands:
 
 async def main(process):
     gate = Gate(process.journal)
-    runtimes = {each.name: make_runtime(process, gate, each, route) for each, route in process.routes.items()}
+    runtimes = {}
+    terminated = trio.Event()
     async with trio.open_nursery() as background:
         background.start_soon(process.obey, Commands(gate, runtimes))
-        background.start_soon(drain_on_sigterm, runtimes)
-        background.start_soon(report, process.journal, runtimes)
+        background.start_soon(drain_on_sigterm, runtimes, terminated)
+        background.start_soon(report, process, runtimes)
         async with trio.open_nursery() as nursery:
             for configuration, route in process.routes.items():
-                nursery.start_soon(consume, runtimes[configuration.name], route.outbox)
+                if configuration.app_jobs:
+                    handlers = make_handlers(process, gate, configuration, route)
+                    app = route.publisher.worker(handlers.one, gate.observe)
+                    nursery.start_soon(consume_app, app, configuration.name, runtimes, terminated)
+                else:
+                    runtimes[configuration.name] = make_runtime(process, gate, configuration, route)
+                    nursery.start_soon(consume, runtimes[configuration.name], route.outbox)
         background.cancel_scope.cancel()
 
 

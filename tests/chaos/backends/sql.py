@@ -13,7 +13,7 @@ import pymysql
 from pymysql.constants import ER
 
 from links.sql import Outbox, SqlBroker
-from tests.chaos.app.sql import GROUP, effects_table, queue_table, relay_table, ticks_table
+from tests.chaos.app.sql import GROUP, effects_table, queue_tables, relay_table, ticks_table
 from tests.chaos.backends.base import Backend
 from tests.chaos.backends.tables import TIMEOUT, create_effects, read_effects, session_of, side_session
 from tests.chaos.history import Leftovers
@@ -52,7 +52,8 @@ class Sql(Backend):
 
     def create_tables(self):
         for each in self.configurations.values():
-            statements = queue_table(each).ddl_statements("sqlite" if each.queue_is_aside else self.dialect)
+            dialect = "sqlite" if each.queue_is_aside else self.dialect
+            statements = [statement for table in queue_tables(each) for statement in table.ddl_statements(dialect)]
             if each.relay == "outbox":
                 statements += Outbox(relay_table(each), SqlBroker(self.address(each))).ddl_statements()
             elif each.relay:
@@ -66,7 +67,7 @@ class Sql(Backend):
 
     def _unfinished(self, configuration):
         """Return a query for the bodies of the unfinished messages."""
-        query = f"SELECT body FROM {configuration.queue}"
+        query = " UNION ALL ".join(f"SELECT body FROM {table}" for table in configuration.tables)
         if configuration.fifo:
             query += f" WHERE queue = '{GROUP}'"
         if configuration.relay:
@@ -85,15 +86,16 @@ class Sql(Backend):
         return {name for (name,) in rows} | set(filter(self._is_empty, aside))
 
     def leftovers(self, configuration):
-        place = configuration.dead_letters
+        places = [f"dead_{table}" for table in configuration.tables]
         if configuration.fifo:
-            place = f"{configuration.queue} WHERE queue = '{place}'"
+            places = [f"{configuration.queue} WHERE queue = '{configuration.dead_letters}'"]
+        dead_letters = " UNION ALL ".join(f"SELECT body, headers FROM {place}" for place in places)
         with self.session(configuration) as execute:
             effects, records = read_effects(execute, configuration)
         with self.queue_session(configuration) as execute:
             return Leftovers.of(
                 [(id_in(body), None) for (body,) in execute(self._unfinished(configuration))],
-                [(id_in(body), _header(headers)) for body, headers in execute(f"SELECT body, headers FROM {place}")],
+                [(id_in(body), _header(headers)) for body, headers in execute(dead_letters)],
                 effects,
                 records,
             )
@@ -128,11 +130,12 @@ class Postgres(Sql):
             self.create_tables()
             self.execute(_SLOW_COMMIT)
             for each in self.configurations.values():
-                table = effects_table(each) if each.queue_is_aside else each.queue
-                self.execute(
-                    f"CREATE CONSTRAINT TRIGGER slow AFTER INSERT OR UPDATE OR DELETE ON {table} "
-                    "INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION commit_slowly()"
-                )
+                tables = [effects_table(each)] if each.queue_is_aside else each.tables
+                for table in tables:
+                    self.execute(
+                        f"CREATE CONSTRAINT TRIGGER slow AFTER INSERT OR UPDATE OR DELETE ON {table} "
+                        "INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION commit_slowly()"
+                    )
             yield
 
     def connect(self, _configuration=None):
