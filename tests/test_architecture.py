@@ -15,6 +15,7 @@ pytestmark = pytest.mark.slow
 SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors", "links._job", "links._runtime"}
 ALLOWED_IMPORTS: dict[str, set[str]] = {
     "actors.portal.asyncio_portal": SHARED | {"actors", "asyncio"},
+    "actors.portal.handler_tasks": SHARED | {"actors", "asyncio"},
     "actors._cron": {"links.extras", "cronsim"},
     "actors.typed_json": {"links._typed_json"},
     "links._typed_json": {"links.extras", "msgspec"},

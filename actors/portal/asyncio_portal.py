@@ -3,24 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, asynccontextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from functools import partial, wraps
-from typing import Any, Final, ParamSpec, Self, TypeVar, cast, overload
+from typing import Any, ParamSpec, Self, TypeVar, cast, overload
 from weakref import WeakSet
 
 import trio
 
-from actors._event_loops import RUN_IN_ASYNCIO, NeverBegan, needing_asyncio
+from actors._event_loops import RUN_IN_ASYNCIO, needing_asyncio
 from actors._exits import IN_ASYNCIO_JOB, raise_as_error
 from actors.portal.base import BasePortal, publish_within
+from actors.portal.handler_tasks import HandlerTasks, NoEventLoop, never_began
 from actors.portal.start_limit import POLL_INTERVAL, StartLimit
 from actors.runtime import Runtime, run_during_block
 from actors.subscription import check_handler
-from links._runtime import PROBLEMS, trio_function
+from links._runtime import trio_function
 from links.abc import Publisher, in_background, log
 from settlement.delivery import NO_HEADERS
 from settlement.outcomes import Duration
@@ -30,10 +30,6 @@ __all__ = ["AsyncioPortal", "in_asyncio"]
 D = TypeVar("D")
 P = ParamSpec("P")
 R = TypeVar("R")
-
-_BLOCKED: Final = "the asyncio loop is blocked; move blocking calls out of async functions"
-_PATIENCE: Final = 2.0
-"""The seconds that a call may wait for the asyncio loop before health reports it."""
 
 
 class AsyncioPortal(BasePortal):
@@ -46,11 +42,11 @@ class AsyncioPortal(BasePortal):
         and waits for it to stop. A second cancellation ends that wait.
     """
 
-    _loop: asyncio.AbstractEventLoop
+    _handler_tasks: HandlerTasks
 
     async def __aenter__(self) -> Self:
         if self._pid is None:
-            self._loop = asyncio.get_running_loop()
+            self._handler_tasks = HandlerTasks(self._notify, self._close_timeout)
         self._prepare_start()
         started = asyncio.wrap_future(self._started)
         with StartLimit(self._start_timeout) as limit:
@@ -127,50 +123,8 @@ class AsyncioPortal(BasePortal):
         return await self.call(publish_within, timeout, publisher, body, headers, options)
 
     def _host(self) -> None:
-        RUN_IN_ASYNCIO.set(self._run_handler)
+        RUN_IN_ASYNCIO.set(self._handler_tasks.call)
         super()._host()
-
-    async def _run_handler(self, handler: Callable[[D], Awaitable[R]], delivery: D) -> R:
-        """From trio, run a handler as an asyncio task. Cancellation: see `in_asyncio`."""
-        done, call = trio.Event(), Future[None]()
-        tasks: list[asyncio.Task[R]] = []
-
-        async def handle() -> R:
-            if not call.set_running_or_notify_cancel():
-                raise asyncio.CancelledError
-            return await handler(delivery)
-
-        def start() -> None:
-            tasks.append(self._loop.create_task(handle()))
-            tasks[0].add_done_callback(lambda _: self._notify(done.set))
-
-        try:
-            self._loop.call_soon_threadsafe(start)
-        except RuntimeError:
-            raise _never_began(
-                NoEventLoop("the event loop was closed inside the portal's `async with` block")
-            ) from None
-        try:
-            await _wait_and_report(done, call)
-        except trio.Cancelled as cancelled:
-            if call.cancel():
-                _report_blocked_loop()
-                raise _never_began(cancelled) from None  # noqa: ASYNC104 -- the group holds it
-            with suppress(RuntimeError):  # the loop has closed
-                self._loop.call_soon_threadsafe(tasks[0].cancel)
-            with trio.move_on_after(self._close_timeout, shield=True):
-                await done.wait()
-            if not done.is_set():
-                log.warning(
-                    "an asyncio handler is still running %g s after it was cancelled; its outcome will be ignored and "
-                    "the message may be handled twice. Do not block the event loop or suppress CancelledError",
-                    self._close_timeout,
-                )
-            raise
-        try:
-            return tasks[0].result()
-        except asyncio.CancelledError as error:  # noqa: ASYNC103 -- it belongs to the other task
-            raise RuntimeError("the asyncio handler was cancelled, but not by the runtime") from error  # noqa: ASYNC104
 
 
 class BarePortal(AsyncioPortal):
@@ -194,7 +148,7 @@ class BarePortal(AsyncioPortal):
         started, scope = Future[None](), trio.CancelScope()
 
         async def run() -> None:
-            RUN_IN_ASYNCIO.set(self._run_handler)
+            RUN_IN_ASYNCIO.set(self._handler_tasks.call)
             try:
                 with scope:
                     async with run_during_block(runtime):
@@ -294,33 +248,6 @@ def _run_despite_exits_of_jobs(main: Callable[[], Coroutine[Any, Any, None]]) ->
         main_task.result()
 
 
-async def _wait_and_report(done: trio.Event, call: Future[None]) -> None:
-    while not done.is_set():
-        with trio.move_on_after(math.inf if call.running() else _PATIENCE):
-            await done.wait()
-        if not call.running():
-            _report_blocked_loop()
-
-
-def _report_blocked_loop() -> None:
-    if (problems := PROBLEMS.get()) is not None:
-        problems.linger("calling the handler", _BLOCKED, 2 * _PATIENCE)
-
-
-def _never_began(reason: BaseException) -> BaseExceptionGroup[BaseException]:
-    return BaseExceptionGroup("the handler was not called", [reason, NeverBegan(_BLOCKED)])
-
-
-class NoEventLoop(BaseException):
-    """An `in_asyncio` handler has no loop to run on.
-
-    The message is not at fault. This is not an `Exception`, so it stops the runtime and no policy can drop the message.
-    """
-
-    def __str__(self) -> str:
-        return f"an in_asyncio() handler cannot run, so its message stays unsettled: {super().__str__()}"
-
-
 def in_asyncio(handler: Callable[[D], Awaitable[R]]) -> Callable[[D], Awaitable[R]]:
     """Wrap an asyncio handler, so that each call runs as a task on the event loop that opened the `AsyncioPortal`.
 
@@ -346,7 +273,7 @@ def in_asyncio(handler: Callable[[D], Awaitable[R]]) -> Callable[[D], Awaitable[
     @wraps(handler, updated=())
     async def bridged(delivery: D) -> R:
         if (run := RUN_IN_ASYNCIO.get()) is None:  # a wrapper has hidden the mark from the runtime
-            raise _never_began(NoEventLoop("run its subscription in an AsyncioPortal"))
+            raise never_began(NoEventLoop("run its subscription in an AsyncioPortal"))
         return cast("R", await run(handler, delivery))
 
     return bridged
