@@ -17,6 +17,7 @@ from actors._app.django import await_with_django, call_with_django, close_lost_c
 from actors._app.unawaited import call_checking_awaits
 from actors._event_loops import NeverBegan, lacks_asyncio, lacks_trio, needing_asyncio, needs_asyncio
 from actors._exits import raise_as_error
+from actors.session.handler_threads import call_in_own_thread
 from actors.session.thread_calls import THREAD_CALLS
 from actors.subscription import is_async
 from links._runtime import is_trio_function
@@ -109,16 +110,11 @@ class _PlainFunction:
         return await result
 
     async def _call_in_thread(self, arguments: tuple[object, ...]) -> tuple[object, Context]:
-        # The job's concurrency limits these threads, so they must not use up trio's default limiter.
-        limiter = trio.CapacityLimiter(1)
-
-        async def wait() -> tuple[object, Context]:
-            return await trio.to_thread.run_sync(self._call_blocking, arguments, limiter=limiter)
-
+        call = partial(self._call_blocking, arguments)
         thread_calls = THREAD_CALLS.get()
         if self._is_handler and thread_calls is not None:
-            return await thread_calls.run(wait)
-        return await wait()
+            return await thread_calls.run(call)
+        return await call_in_own_thread(call)
 
     def _call_blocking(self, arguments: tuple[object, ...]) -> tuple[object, Context]:
         call = partial(self._function, *arguments)

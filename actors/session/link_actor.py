@@ -32,6 +32,7 @@ from actors.session.capacity import Capacity
 from actors.session.confirmer import Confirmer
 from actors.session.dead_letter_publisher import DeadLetterPublisher
 from actors.session.decoding import Decoder
+from actors.session.handler_threads import HandlerThreads
 from actors.session.in_flight import InFlight
 from actors.session.intake import Intake, Session
 from actors.session.lease_keeper import LeaseKeeper
@@ -258,6 +259,7 @@ class LinkActor:
             outcomes=Outcomes(subscription, recorder, reader.read, pre_settlement.tentative, refunds=traits.refunds),
             breaker=services.breaker,
             postponer=postponer,
+            threads=HandlerThreads(services.task_name("handler thread")),
         )
 
         async def run_workers() -> None:

@@ -11,11 +11,13 @@ the wait for the thread, and the thread decides what follows:
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Final, TypeVar
 
 import trio
+
+from actors.session.handler_threads import HandlerThreads
 
 __all__ = ["THREAD_CALLS", "ThreadCalls"]
 
@@ -25,7 +27,8 @@ R = TypeVar("R")
 class ThreadCalls:
     """The handler calls of one worker that are running in threads. Only middleware can start several at once."""
 
-    def __init__(self) -> None:
+    def __init__(self, threads: HandlerThreads) -> None:
+        self._threads = threads
         self._cancel_worker: Callable[[], None] | None = None
         """Set only by `ask_to_stop`. It makes a reference cycle, which would keep a worker alive after a reconnect."""
         self._scopes: set[trio.CancelScope] = set()
@@ -41,13 +44,13 @@ class ThreadCalls:
         """Whether a thread is running."""
         return bool(self._scopes)
 
-    async def run(self, wait_for_thread: Callable[[], Awaitable[R]]) -> R:
-        """Call a function that runs the handler in a thread. Cancellation: it is deferred until the thread ends."""
+    async def run(self, handler: Callable[[], R]) -> R:
+        """Call the handler in a thread. Cancellation: it is deferred until the handler ends."""
         if not self.asked_to_stop:
             with trio.CancelScope() as scope:
                 self._scopes.add(scope)
                 try:
-                    return await wait_for_thread()
+                    return await self._threads.call(handler)
                 finally:
                     self._scopes.remove(scope)
                     self._waiters.unpark_all()

@@ -20,6 +20,7 @@ import trio
 from actors._event_loops import NeverBegan, name_remedy
 from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder
 from actors.session.backlog import Backlog
+from actors.session.handler_threads import HandlerThreads
 from actors.session.in_flight import InFlight
 from actors.session.lease_keeper import LeaseKeeper
 from actors.session.outcomes import Handled, Outcomes, describe, fields_of
@@ -66,6 +67,7 @@ class WorkerContext:
         outcomes: Applies the policy, and makes plans.
         breaker: The subscription's part in its breaker, if it has one.
         postponer: Deals with the deliveries whose failures the breaker does not count.
+        threads: Runs the `def` handler of a job.
     """
 
     subscription: AnySubscription
@@ -81,6 +83,7 @@ class WorkerContext:
     outcomes: Outcomes
     breaker: BreakerMember | None
     postponer: Postponer
+    threads: HandlerThreads
 
 
 class Worker:
@@ -118,7 +121,7 @@ class Worker:
         """Those of a batch as a set, once it is needed: `cancel` may be called for each of thousands."""
         self._cancelled = False
         """Whether that scope was cancelled."""
-        self.thread_calls = ThreadCalls()
+        self.thread_calls = ThreadCalls(context.threads)
 
     async def run(self) -> None:
         """Run until the backlog ends. Raises `HandlerFailed`, and the link's errors."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -14,8 +15,8 @@ from actors.session.collector import BatchCollector
 from actors.session.prober import probe
 from actors.session.services import Services
 from actors.session.worker import SingleWorker, Worker, WorkerContext
-from actors.subscription import BatchSubscription
-from links.abc import Received
+from actors.subscription import BatchSubscription, OfJob
+from links.abc import Received, in_background
 
 __all__ = ["WorkerPool"]
 
@@ -46,7 +47,8 @@ class WorkerPool:
         """Run until the backlog is closed and empty. Cancellation: as for a worker."""
         services, concurrency = self._services, self._subscription.concurrency
         self.workers = self._new_workers(context, concurrency, batch_size)
-        async with trio.open_nursery() as nursery:
+        threads = in_background(context.threads.run) if isinstance(self._subscription, OfJob) else nullcontext()
+        async with threads, trio.open_nursery() as nursery:
             for worker in self.workers:
                 nursery.start_soon(worker.run, name=services.task_name("worker"))
             if services.breaker is not None:
