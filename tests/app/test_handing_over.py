@@ -100,6 +100,7 @@ def test_calls_that_are_ready_together_return_from_asyncio_together(monkeypatch)
 async def test_a_cancellation_reaches_its_own_call_and_no_later_one(idle_timeout, monkeypatch):
     monkeypatch.setattr("actors.session.handler_threads._IDLE_TIMEOUT", idle_timeout)
     threads = HandlerThreads("test")
+    completed = []
 
     def wait_for_cancellation():
         trio.from_thread.run(trio.sleep, PATIENCE)
@@ -110,10 +111,12 @@ async def test_a_cancellation_reaches_its_own_call_and_no_later_one(idle_timeout
                 await threads.call(wait_for_cancellation)
             assert scope.cancelled_caught
             await threads.call(trio.from_thread.check_cancelled)
+        completed.append(True)  # The nursery would absorb a stray `Cancelled`.
 
     async with in_background(threads.run), trio.open_nursery() as nursery:
         for _ in range(CONCURRENCY):
             nursery.start_soon(take_turns)
+    assert len(completed) == CONCURRENCY
 
 
 async def test_a_shielded_caller_can_go_on_after_the_session_was_cancelled():
