@@ -23,7 +23,16 @@ from links.sql.connections.pool import Pool
 from links.sql.connections.runner import Runner, busy_pause, too_slow
 from links.sql.connections.scheduling import Scheduler, Setback, SingleWriterScheduler
 from links.sql.connections.submissions import Submission
-from links.sql.model.session import Busy, Disconnected, SessionError, caused_by, is_read_only
+from links.sql.model.session import (
+    Busy,
+    Disconnected,
+    Failure,
+    Session,
+    SessionError,
+    StatementFailed,
+    caused_by,
+    is_read_only,
+)
 from links.sql.model.timing import TIMING, backoff
 
 _MAX_RESUMES: Final = 30
@@ -78,6 +87,8 @@ class Executor:
         self._name, self._pool, self._mutex, self._reconnects = name, pool, mutex, reconnects
         self._failed = failed
         self._scheduler: Scheduler[Submission[Any]] = Scheduler() if mutex is None else SingleWriterScheduler()
+        self._lock_timeout = Session.lock_timeout
+        """The server's own limit, which also applies to a wait in the queue."""
         self._running: dict[BatchRun, Runner] = {}
         self._connect_after = self._replace_after = -math.inf
         self._pauses = 1
@@ -295,6 +306,7 @@ class Executor:
         if self.error is not None:
             self._stop(self.error)
         elif failure is None:
+            self._lock_timeout = runner.session.lock_timeout
             for submission in unfinished:
                 if submission.withdrawn:
                     self.withdraw(submission)
@@ -377,11 +389,15 @@ class Executor:
     def _review_lock_waits(self, submissions: Group) -> None:
         """Report the operations that have waited long for a lock, and fail those that have reached their limit."""
         now = trio.current_time()
+        seconds, setting = self._lock_timeout
         for submission in submissions:
             if submission.blocked_at is None or submission.done.is_set():
                 continue
             if now >= submission.blocked_at + TIMING.statement:
                 self._give_up(submission)
+            elif now >= submission.blocked_at + seconds:
+                why = f"gave up on {submission.awaited_lock} due to {setting}, which is {seconds:g} s on the server"
+                self._fail(submission, StatementFailed(f"{why}; nothing was changed", Failure.TRANSIENT))
             elif now >= submission.blocked_at + TIMING.stall_report and submission.on_long_wait is not None:
                 submission.on_long_wait(submission)
                 submission.on_long_wait = None

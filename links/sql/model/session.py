@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import math
 import re
 import time
 from abc import ABC, abstractmethod
@@ -236,6 +237,8 @@ class Session(ABC):
     """Whether only executors use it, so that it will be given `limits`. This is set before `open`."""
     limits: Limits | None = None
     """While this is set, a statement that meets a lock soon raises `Locked`."""
+    lock_timeout: tuple[float, str] = (math.inf, "")
+    """The seconds after which the server's own settings would end a wait for a lock, and that setting in words."""
     _depth = 0
     completed = 0
     """How many statements of the latest `batch` or `send_together` are known to have succeeded."""

@@ -414,7 +414,8 @@ class MysqlSession(Session):
 
     async def execute_custom(self, sql: str, parameters: Parameters) -> Result:
         """A CALL has several results. Use the first that has columns, and the total row count."""
-        results = await self.batch((sql, parameters))
+        with lock_timeouts_fail():  # the caller's error says which of the user's statements has waited
+            results = await self.batch((sql, parameters))
         first = next((result for result in results if result.columns), results[0])
         return first._replace(rowcount=sum(result.rowcount for result in results))
 

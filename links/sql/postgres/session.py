@@ -76,6 +76,7 @@ _UTF8: Final = "SET client_encoding = 'UTF8'"
 _KEEPALIVE: Final = ("tcp_keepalives_idle", "tcp_keepalives_interval", "tcp_keepalives_count", "tcp_user_timeout")
 """With these, the server frees the locks of a machine that has vanished. By default that takes over two hours."""
 _TIME_LIMITS: Final = ("idle_session_timeout", "idle_in_transaction_session_timeout", "transaction_timeout")
+_LOCK_LIMITS: Final = ("lock_timeout", "statement_timeout")
 _SHORTEST_IDLE_LIMIT: Final = 1.5
 """Seconds. Heartbeats may not be punctual enough for less."""
 _MAKE_DURABLE: Final = {
@@ -85,7 +86,7 @@ _MAKE_DURABLE: Final = {
 }
 _SOURCES: Final = (
     "SELECT name, setting, source FROM pg_catalog.pg_settings "  # noqa: S608 -- constants
-    f"WHERE name IN {(*_KEEPALIVE, *_TIME_LIMITS, *_MAKE_DURABLE)}"
+    f"WHERE name IN {(*_KEEPALIVE, *_TIME_LIMITS, *_LOCK_LIMITS, *_MAKE_DURABLE)}"
 )
 """One query for all, because each makes the server list every setting. The source "client" is the URL."""
 _RESET_USER: Final = ("RESET SESSION AUTHORIZATION", "RESET ROLE")
@@ -266,12 +267,14 @@ class PostgresSession(Session):
             )
 
     def _check_setting(self, name: str, setting: str, value: str, *, chosen: bool) -> None:
-        """Note an idle limit, and warn of a value that endangers messages unless the program has `chosen` it."""
+        """Note a time limit, and warn of a value that endangers messages unless the program has `chosen` it."""
         if setting in _MAKE_DURABLE and value == "off" and not chosen:
             warn_once(
                 f"{name}: {setting} is off, so a crash of the server can lose confirmed messages and repeat settled "
                 f"ones; {_MAKE_DURABLE[setting]}"
             )
+        elif setting in _LOCK_LIMITS and (seconds := int(value) / 1000):
+            self.lock_timeout = min(self.lock_timeout, (seconds, setting.replace("_", " ")))
         elif setting in _TIME_LIMITS and (seconds := int(value) / 1000):
             if idle := setting.startswith("idle"):
                 self.probe.idle_limit = min(self.probe.idle_limit, seconds)
@@ -318,7 +321,8 @@ class PostgresSession(Session):
         return (await self._send([(sql, parameters, binary)]))[0]
 
     async def execute_custom(self, sql: str, parameters: Parameters) -> Result:
-        return (await self._send([(sql, parameters, False)], describe=True))[0]
+        with lock_timeouts_fail():  # the caller's error says which of the user's statements has waited
+            return (await self._send([(sql, parameters, False)], describe=True))[0]
 
     async def pipeline(self, *statements: Query, binary: bool = False) -> list[Result]:
         """Run prepared statements in one round trip and one transaction. Cancellation: see `Pipeline.run`."""
@@ -341,7 +345,7 @@ class PostgresSession(Session):
         """Return what applies `limits` to the transaction that is about to begin. A pooler keeps no other setting."""
         if self.limits is None or self.in_transaction:
             return []
-        values = {"lock": _milliseconds(self.limits.lock)}
+        values = {"lock": _milliseconds(min(self.limits.lock, self.lock_timeout[0]))}
         if self.limits.statement is None:
             return [(_LIMIT_LOCK_WAITS, values)]
         return [(_LIMIT_STATEMENTS, values | {"statement": _milliseconds(self.limits.statement)})]

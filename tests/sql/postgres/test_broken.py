@@ -258,7 +258,7 @@ async def test_the_outbox_mutex_times_out_if_the_server_hangs(
 
 
 async def test_a_blocked_claim_times_out(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The statement is cancelled on the server, and the next claim finds the row."""
+    """No statement stays on the server, and the next claim finds the row."""
     tables = PostgresTables(database).create()
     queue = tables.broker(listen_notify=False).queue(tables.table())
     tables.add(b"a")
@@ -266,8 +266,9 @@ async def test_a_blocked_claim_times_out(database: str, monkeypatch: pytest.Monk
         with psycopg.connect(database) as other:
             other.execute(b"LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
             with monkeypatch.context() as patch:
-                patch.setattr(TIMING, "statement", 0.5)
-                with pytest.raises(OperationFailed, match="did not respond within"):
+                patch.setattr(TIMING, "statement", 1.5)
+                patch.setattr(TIMING, "lock_round", 0.1)
+                with pytest.raises(OperationFailed, match="lock on table 'jobs'"):
                     await link.receive(1)
         with trio.fail_after(10):
             assert bodies(await link.receive(1)) == [b"a"]

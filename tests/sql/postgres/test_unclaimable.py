@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
 import psycopg
@@ -12,6 +11,7 @@ import trio
 from actors import Subscription, open_runtime
 from links.errors import LeaseLost, NotApplied, PublishNotAccepted
 from links.sql import Table
+from links.sql.postgres.pipeline import Pipeline
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 from settlement.delivery import OutgoingMessage
 from settlement.sql import MoveToTable
@@ -54,14 +54,14 @@ async def test_many_unclaimable_rows_are_skipped_without_a_busy_loop(
     tables.add(b"good")
     trigger(tables, "BEFORE UPDATE", "RAISE 'not this one'")
     statements = 0
-    execute = psycopg.AsyncCursor.execute
+    run = Pipeline.run
 
-    async def counted(cursor: Any, *arguments: Any, **options: Any) -> Any:
+    async def counted(pipeline: Pipeline, steps: Any, **options: Any) -> Any:
         nonlocal statements
-        statements += not re.match(rb"BEGIN|COMMIT|SELECT set_config", arguments[0])  # these share a round trip
-        return await execute(cursor, *arguments, **options)
+        statements += sum(not sql.startswith("SELECT set_config") for sql, *_ in steps)  # those share a round trip
+        return await run(pipeline, steps, **options)
 
-    monkeypatch.setattr(psycopg.AsyncCursor, "execute", counted)
+    monkeypatch.setattr(Pipeline, "run", counted)
     async with open_link(tables.broker(poll_interval=3600.0).queue(tables.table())) as link:
         with trio.fail_after(30):
             (good,) = await link.receive(4)
