@@ -21,7 +21,7 @@ from links.errors import ConnectionBroken, LinkRefused, OperationFailed
 from links.sql.connections.batches import BatchRun, Group, ServerRun, SingleWriterRun
 from links.sql.connections.pool import Pool
 from links.sql.connections.runner import Runner, busy_pause, too_slow
-from links.sql.connections.scheduling import Scheduler, Setback, SingleWriterScheduler
+from links.sql.connections.scheduling import USUAL_CONNECTIONS, Scheduler, Setback, SingleWriterScheduler
 from links.sql.connections.submissions import Submission
 from links.sql.model.session import (
     Busy,
@@ -207,10 +207,13 @@ class Executor:
             if self.error is not None or (self._closing and not self._pauses):
                 self._stop(ConnectionBroken(f"{self._name} was closed"))
             return
+        if self._idle_clock:
+            self._idle_clock.unpark()
         while not self._pauses and self._scheduler.wants_connection:
             if not self._pool.idle:
                 self._pool.when_idle(self._continue)
-                if not self._connecting:
+                may_open = len(self._pool) < USUAL_CONNECTIONS or self._scheduler.needs_extra_connection
+                if may_open and not self._connecting:
                     self._connecting = True
                     self._nursery.start_soon(self._add_connection)
                 return
@@ -245,8 +248,6 @@ class Executor:
             submission.started_at = now
         self._running[run] = runner
         runner.bulky = not batch.operations[0].operation.monitored
-        if self._idle_clock:
-            self._idle_clock.unpark()
         runner.start(self._nursery, run.run, partial(self._on_batch_done, run))
         return True
 

@@ -16,8 +16,10 @@ them, so while there are few, it is usually in the server's queue when one is re
 that waited for that lock is ready again. If a whole group has met a locked row, it is not known whose row that is. A
 second further connection finds out, by trying ever smaller parts of the group.
 
-A server can also be slow without a lock. So an operation gets an *extra connection* if the main one is stalled, or if
-it has waited for as long as a stall takes. So does one whose `Lane` says that it is worth one.
+A broker usually has two connections. Settlements use both while the publishers leave theirs free, so that the server
+works on one batch while this process handles the other. An *extra connection* is opened if a batch is stalled, or if an
+operation has waited for as long as a stall takes, because a server can also be slow without a lock. Settlements that
+are very large, or that cannot share a transaction because their tables have triggers, get a few without waiting.
 
 For example, the tables `mail` and `reports` each have an ack and a claim ready, when a migration locks `reports`:
 
@@ -35,7 +37,6 @@ from __future__ import annotations
 
 import enum
 import math
-from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
 from operator import attrgetter
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
@@ -49,8 +50,10 @@ STALLED_AGE: Final = 3
 """The age at which a batch is stalled. Ages are counted by a task, so a blocked event loop does not look like that."""
 MAX_OPERATIONS: Final = 200
 """The most operations in one batch."""
-_MAX_PARALLEL: Final = 4
-"""How many connections serve `Lane.parallel` operations."""
+USUAL_CONNECTIONS: Final = 2
+"""How many connections a broker's two executors open together, unless one `Scheduler.needs_extra_connection`."""
+_UNSHARED_CONNECTIONS: Final = 4
+"""How many connections serve the `Lane.parallel` operations that cannot share a transaction."""
 
 
 class Waiting(Hashable, Protocol):
@@ -205,6 +208,19 @@ class Scheduler(Generic[W]):
         """Whether a batch can `start`."""
         return self._first_to_start() is not None or self._lock_to_try() is not None
 
+    @property
+    def needs_extra_connection(self) -> bool:
+        """Whether the next batch should not wait until one of the `USUAL_CONNECTIONS` is free."""
+        if self._blocked or any(batch.slow for batch in self.running):
+            return True
+        if (first := self._first_to_start()) is None:
+            return False
+        lane = first.lane
+        return self._is_overdue(first) or lane.overlaps or (lane.parallel and lane.sharing_key is None)
+
+    def _is_overdue(self, operation: W) -> bool:
+        return self._age - operation.arrival >= STALLED_AGE
+
     def start(self, now: float) -> Batch[W] | None:
         """Form the next batch, if one can start."""
         if self._apart_until:
@@ -242,29 +258,24 @@ class Scheduler(Generic[W]):
         # Only the first in line may overlap, or the others might never find both connections free.
         if lane.overlaps and operation is self.ready[0] and [each.lane.overlaps for each in self.running] == [True]:
             return True
-        if self._connections_by_table()[lane.table] >= lane.max_connections:
+        if not self._table_has_room(lane):
             return False
-        if self._age - operation.arrival >= STALLED_AGE:
+        if self._is_overdue(operation):
             return True
         quick = [batch for batch in self.running if not batch.slow]
         if any(lane.table in batch.tables for batch in quick):
             return False
         if lane.parallel:
-            return len(quick) < _MAX_PARALLEL
+            return len(quick) < (_UNSHARED_CONNECTIONS if lane.sharing_key is None else USUAL_CONNECTIONS)
         return all(batch.lane.parallel for batch in quick)
 
-    def _connections_by_table(self) -> Counter[str | None]:
-        """Count the running batches, except the tries of locks.
+    def _table_has_room(self, lane: Lane) -> bool:
+        """Return whether an operation's table uses fewer connections than it allows. The try of a lock is not counted.
 
-        Two that overlap count as one, so that their table's leases can still be renewed.
+        Two batches that overlap count as one, so that their table's leases can still be renewed.
         """
-        counts: Counter[str | None] = Counter()
-        overlapping: set[str | None] = set()
-        for batch in self.running:
-            if batch.lock is None:
-                (overlapping if batch.lane.overlaps else counts).update(batch.tables)
-        counts.update(overlapping)
-        return counts
+        overlaps = [batch.lane.overlaps for batch in self.running if lane.table in batch.tables and batch.lock is None]
+        return overlaps.count(False) + any(overlaps) < lane.max_connections
 
     def _batch_from(self, first: W) -> Batch[W]:
         """Take a ready operation, and the later ones that can join it."""
@@ -280,7 +291,6 @@ class Scheduler(Generic[W]):
         shares = first.lane.sharing_key is not None and not apart
         if not shares and first.lane.merge_key is None:
             return [[first]]
-        connections = self._connections_by_table()
         groups: dict[Hashable, list[W]] = {}
         sharing_keys: set[Hashable] = set()
         left_behind: set[str | None] = set()
@@ -291,7 +301,7 @@ class Scheduler(Generic[W]):
                 return False
             if lane.table != first.lane.table and (apart or lane.table in self._apart_until):
                 return False
-            if connections[lane.table] >= lane.max_connections:
+            if not self._table_has_room(lane):
                 return False
             if lane.merge_key in groups:
                 return True

@@ -138,11 +138,7 @@ class LeaseSettler:
         turn, executor, gave_way = self._store.settlements.turn(remaining), self._submissions.executor, False
         claim = self._claim_ahead(_freeing(actions, turn)) if len(turn) == len(remaining) else None
         large = self._link.overlap_from is not None and len(actions) >= self._link.overlap_from
-        lane = self._submissions.lane
-        if large:
-            lane = lane._replace(overlaps=True, sharing_key=None)
-        elif lane.sharing_key is None:
-            lane = lane._replace(parallel=True)
+        lane = self._submissions.settling(large=large)
         submission = self._submissions.new(Settle(self._store, turn, claim), lane, self._on_settled, deadline.duration)
 
         def renew() -> None:

@@ -23,8 +23,15 @@ class LeaseSubmissions:
 
     @property
     def lane(self) -> Lane:
-        """The lane of claims and settlements."""
+        """The lane of claims."""
         return Lane(self._store.queue.table.name, sharing_key=self._store.sharing_key)
+
+    def settling(self, *, large: bool) -> Lane:
+        """Return the lane of a settlement. A large one would hold up those that shared its transaction."""
+        table = self._store.queue.table.name
+        if large:
+            return Lane(table, overlaps=True)
+        return Lane(table, sharing_key=self._store.sharing_key, parallel=True)
 
     @property
     def urgent(self) -> Lane:

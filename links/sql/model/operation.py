@@ -22,7 +22,7 @@ class Lane(NamedTuple):
         ordered: Whether it must not overtake the table's other operations.
         overlaps: Whether two such operations are worth an extra connection, so that the server works on one while the
             other's result is read.
-        parallel: Whether it is worth an extra connection while other tables are being served.
+        parallel: Whether it is worth another connection while other tables are being served.
         may_only_read: Whether it may succeed although its table is locked against writes.
         row: The row whose lock it may have to wait for.
     """

@@ -30,7 +30,7 @@ from links.sql.model.session import (
 from links.sql.postgres import moves
 from links.sql.postgres.plans import PlanWatch
 from links.sql.postgres.session import PostgresSession, array, plain_sql, temporary_session
-from links.sql.postgres.statements import AdvisoryStatements, LeaseStatements, PostgresStatements, with_limit
+from links.sql.postgres.statements import AdvisoryStatements, LeaseStatements, PostgresStatements, for_rows, with_limit
 from links.sql.postgres.url import PostgresUrl
 from links.sql.tables.prepared import PreparedQueue
 from settlement.sql import SettlementAction
@@ -136,12 +136,12 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
     def _settlement(self, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> tuple[str, Parameters]:
         if destination_of(actions[0]) is not None:
             sql, parameters = moves.move(self.queue, actions)
-            return sql, _token_arrays(tokens) | parameters
+            return for_rows(sql, len(tokens)), _token_arrays(tokens) | parameters
         settlement = self.queue.statements.settlement
         sql, parameters = settlement(actions[0])
         if "delay" in parameters:
             parameters["delays"] = [each["delay"] for _, each in map(settlement, actions)]
-        return sql, _token_arrays(tokens) | parameters
+        return for_rows(sql, len(tokens)), _token_arrays(tokens) | parameters
 
     async def settle(
         self, session: PostgresSession, actions: Sequence[SettlementAction], tokens: Sequence[Token]
@@ -203,12 +203,12 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         return changed, None
 
     async def extend(self, session: PostgresSession, tokens: Sequence[Token]) -> dict[int, Token]:
-        query = self.queue.statements.extend, _token_arrays(tokens) | {"lease": self._lease}
+        query = for_rows(self.queue.statements.extend, len(tokens)), _token_arrays(tokens) | {"lease": self._lease}
         (renewed,) = await session.pipeline_after(self._update_waits(session), query)
         return {index: tokens[index]._replace(until=until) for index, until in _changed(renewed).items()}
 
     def lock_statement(self, tokens: Sequence[Token]) -> Query:
-        return self.queue.statements.lock, _token_arrays(tokens)
+        return for_rows(self.queue.statements.lock, len(tokens)), _token_arrays(tokens)
 
     def locked(self, result: Result, tokens: Sequence[Token]) -> Collection[int]:
         return _changed(result)

@@ -22,12 +22,16 @@ from links.sql.postgres.session import PostgresSession
 _SMALL: Final = 500
 """Up to this many rows, a bad plan costs little."""
 _STATISTICS: Final = """
-SELECT oid::regclass::text, pg_relation_size(oid) / current_setting('block_size')::int > 2 * relpages::bigint + 16,
+SELECT oid::regclass::text, pg_relation_size(oid) / current_setting('block_size')::int,
        reltuples, relpages, pg_has_role(relowner, 'USAGE')
 FROM pg_catalog.pg_class WHERE relkind = 'r' AND oid = ANY (
     ARRAY(SELECT relid::oid FROM pg_catalog.pg_partition_tree(%(oid)s::oid)) || %(oid)s::oid)"""
 _QUICKLY: Final = ("SET LOCAL default_statistics_target = 10", "SET LOCAL statement_timeout = '1s'")
 """Sample 3,000 rows. Because the ANALYZE names its columns, autovacuum still follows with a full one."""
+
+
+def _has_outgrown(pages: int, earlier: int) -> bool:
+    return pages > 2 * earlier + 16
 
 
 class PlanWatch:
@@ -39,6 +43,8 @@ class PlanWatch:
         """Whether the latest claim suggests a backlog. Custom claims do not report that."""
         self._checked_at = -math.inf
         self._replanned: WeakSet[PostgresSession] | None = None
+        self._planned_for: dict[str, int] = {}
+        """The pages of each table when its growth last caused new plans, while the queue has stayed busy."""
         self.dead_rows = store.finished_rows = DeadRows(queue)
 
     async def check(self, session: PostgresSession, request: ClaimRequest | None = None) -> None:
@@ -55,10 +61,16 @@ class PlanWatch:
             await self.dead_rows.advance(session, request)
 
     async def _look_for_burst(self, session: PostgresSession) -> None:
+        if time.monotonic() > self._checked_at + 2 * TIMING.schema_cache:  # it may have been emptied and vacuumed
+            self._planned_for.clear()
         with contextlib.suppress(StatementFailed):  # the queue is only slower
-            (found,) = await session.batch((_STATISTICS, {"oid": self._queue.statements.schema.oid}))
-            for table, grown, rows, pages, owned in found.rows:
-                if grown:
+            found = await session.execute(_STATISTICS, {"oid": self._queue.statements.schema.oid})
+            for table, size, rows, pages, owned in found.rows:
+                grown = _has_outgrown(size, pages)
+                if not grown:
+                    self._planned_for.pop(table, None)
+                elif _has_outgrown(size, self._planned_for.get(table, 0)):
+                    self._planned_for[table] = size
                     self._replanned = WeakSet()
                 if owned and rows < _SMALL and (grown or 0 <= rows < pages):
                     await self._analyze(session, table.replace("%", "%%"))
@@ -69,7 +81,7 @@ class PlanWatch:
         roles = (sql.group, sql.locked_until, sql.processed_at, sql.dead_at, *(sql.schema[name] for name in sql.order))
         columns = ", ".join(column.sql for column in (*roles, sql.keys and sql.keys.key) if column)
         large = f"SELECT 1 FROM {table} ORDER BY {sql.id.sql} LIMIT 1 OFFSET {2 * _SMALL}"  # noqa: S608 -- quoted names
-        if (await session.batch(*_QUICKLY, (large, {})))[-1].rows:
+        if (await session.select_within(1.0, large, {})).rows:
             await session.batch(*_QUICKLY, (f"ANALYZE (SKIP_LOCKED) {table} ({columns})", {}))
             self._replanned = WeakSet()
 

@@ -39,6 +39,10 @@ CTE_NAMES: Final = frozenset(
 )
 """The statements' WITH queries would hide a table of the same name, so such a table is named with its schema."""
 _MANY_IDS: Final = 200
+_ALL_GIVEN: Final = "AS given_rows"
+"""Ends the subquery that lists a statement's leased rows; see `for_rows`."""
+_ASSUMED_LENGTH: Final = 10
+"""How many elements the planner expects in an array that is a parameter."""
 _GUARD_SETTING: Final = "trio_settlement.guard"
 _HEADS_SETTING: Final = "trio_settlement.heads"
 _CUSTOM: Final = {name: f"%({name})s" for name in CUSTOM_PARAMETERS} | {"key": "%(key)s::text"}
@@ -221,6 +225,17 @@ def with_limit(sql: str, limit: int) -> str:
     costs more than the claim.
     """
     return sql.replace("LIMIT %(limit)s", f"LIMIT {limit}")
+
+
+def for_rows(sql: str, count: int) -> str:
+    """Write the number of leased rows into a statement, if that is small.
+
+    Otherwise a plan for any parameters would look more costly than one for these, and the server would plan anew each
+    time. That takes several times as long as running the statement.
+    """
+    if count >= _ASSUMED_LENGTH:
+        return sql
+    return sql.replace(f"WITH ORDINALITY {_ALL_GIVEN})", f"WITH ORDINALITY {_ALL_GIVEN} LIMIT {count})")
 
 
 def _from_text(expression: str, column: Column) -> str:
@@ -436,7 +451,7 @@ class LeaseStatements(PostgresStatements):
         same_attempt = f"{self.attempt.ref} IS NOT DISTINCT FROM g.attempt" if self.attempt else None
         return (
             f"WITH held AS MATERIALIZED (SELECT {self.id.ref} AS id, g.n, g.token, g.delay FROM {self.schema.sql} j "
-            f"JOIN unnest({arrays}) WITH ORDINALITY AS g(id, token, attempt, delay, n) "
+            f"JOIN (SELECT * FROM unnest({arrays}) WITH ORDINALITY {_ALL_GIVEN}) AS g(id, token, attempt, delay, n) "
             f"ON {all_of(f'{self.id.ref} = g.id', same_attempt, f'{self.lease.ref} = g.token', condition)} "
             f"ORDER BY {self.id.ref} FOR {strength} OF j SKIP LOCKED)"
         )
