@@ -313,7 +313,7 @@ class Executor:
                     self.withdraw(submission)
             self._review_lock_waits(unfinished)
         elif isinstance(failure, Busy):
-            for submission in unfinished:
+            for submission in [*self._scheduler.ready]:
                 if trio.current_time() >= submission.deadline:
                     self._give_up(submission)
             self._pause_for(partial(trio.sleep, busy_pause()))

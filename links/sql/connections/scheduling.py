@@ -16,10 +16,12 @@ them, so while there are few, it is usually in the server's queue when one is re
 that waited for that lock is ready again. If a whole group has met a locked row, it is not known whose row that is. A
 second further connection finds out, by trying ever smaller parts of the group.
 
-A broker usually has two connections. Settlements use both while the publishers leave theirs free, so that the server
-works on one batch while this process handles the other. An *extra connection* is opened if a batch is stalled, or if an
-operation has waited for as long as a stall takes, because a server can also be slow without a lock. Settlements that
-are very large, or that cannot share a transaction because their tables have triggers, get a few without waiting.
+A broker usually has two connections. While the publishers leave theirs free, the settlements of many tables are divided
+between both, so that the server works on one half while this process handles the other.
+
+An *extra connection* is opened if a batch is stalled, or if an operation has waited for as long as a stall takes,
+because a server can also be slow without a lock. Settlements that are very large, or that cannot share a transaction
+because their tables have triggers, get a few without waiting.
 
 For example, the tables `mail` and `reports` each have an ack and a claim ready, when a migration locks `reports`:
 
@@ -30,7 +32,7 @@ For example, the tables `mail` and `reports` each have an ack and a claim ready,
 4. The ack is tried again and again, for half a second each time. It would fail after `TIMING.statement`.
 5. The migration commits, and the ack succeeds. The renewal is ready, and soon `reports` shares batches again.
 
-On SQLite, a writer locks the whole database. There, one batch runs at a time, and takes all waiting operations.
+On SQLite, a writer locks the whole database. There, one batch runs at a time, in the order of arrival.
 """
 
 from __future__ import annotations
@@ -54,6 +56,8 @@ USUAL_CONNECTIONS: Final = 2
 """How many connections a broker's two executors open together, unless one `Scheduler.needs_extra_connection`."""
 _UNSHARED_CONNECTIONS: Final = 4
 """How many connections serve the `Lane.parallel` operations that cannot share a transaction."""
+_SMALLEST_STAGE: Final = 4
+"""So many settlements can always share a batch."""
 
 
 class Waiting(Hashable, Protocol):
@@ -143,6 +147,8 @@ class Batch(Generic[W]):
 
 class Scheduler(Generic[W]):
     """The operations of one executor on a server. Each is ready, waits for a lock, or is in a running batch."""
+
+    _stages = USUAL_CONNECTIONS
 
     def __init__(self) -> None:
         self.ready: list[W] = []
@@ -286,6 +292,16 @@ class Scheduler(Generic[W]):
             self.ready.remove(operation)
         return batch
 
+    def _most_settlements(self) -> int:
+        """Return how many `Lane.parallel` operations one batch may take.
+
+        Queues that are settled together also run their handlers together. If all did, this process and the server
+        would be idle in turns. So they are divided into stages, which are in different phases of their work.
+        """
+        running = (operation for batch in self.running for operation in batch.operations)
+        settlements = sum(operation.lane.parallel for operation in (*self.ready, *running))
+        return max(math.ceil(settlements / self._stages), _SMALLEST_STAGE)
+
     def _groups_from(self, first: W) -> list[list[W]]:
         apart = first.lane.table in self._apart_until
         shares = first.lane.sharing_key is not None and not apart
@@ -296,7 +312,11 @@ class Scheduler(Generic[W]):
         left_behind: set[str | None] = set()
         """The tables that have an operation which does not join."""
 
+        room_for_settlements = self._most_settlements()
+
         def joins(lane: Lane) -> bool:
+            if lane.parallel and not room_for_settlements:
+                return False
             if lane.ordered and lane.table in left_behind:
                 return False
             if lane.table != first.lane.table and (apart or lane.table in self._apart_until):
@@ -313,6 +333,7 @@ class Scheduler(Generic[W]):
             if operation is first or (groups and joins(lane)):
                 groups.setdefault(operation if lane.merge_key is None else lane.merge_key, []).append(operation)
                 sharing_keys.add(lane.sharing_key)
+                room_for_settlements -= lane.parallel
                 count += 1
                 if count == MAX_OPERATIONS:
                     break
@@ -410,6 +431,8 @@ class Scheduler(Generic[W]):
 class SingleWriterScheduler(Scheduler[W]):
     """The operations of one executor on SQLite."""
 
+    _stages = 4  # more commits cost little, because those of settlements do not wait for the disk
+
     def _first_to_start(self) -> W | None:
         return self.ready[0] if self.ready and not self.running else None
 
@@ -417,6 +440,9 @@ class SingleWriterScheduler(Scheduler[W]):
         return not self.running
 
     def _batch_from(self, first: W) -> Batch[W]:
-        batch = Batch([self.ready], lock_wait=0.0)
-        self.ready = []
+        settlements = [index for index, operation in enumerate(self.ready) if operation.lane.parallel]
+        wanted = self._most_settlements()
+        end = settlements[wanted] if len(settlements) > wanted else len(self.ready)
+        batch = Batch([self.ready[:end]], lock_wait=0.0)
+        del self.ready[:end]
         return batch

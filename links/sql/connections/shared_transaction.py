@@ -79,10 +79,11 @@ class _Member(Session):
     def resume(self, results: list[Result] | None) -> None:
         """Let the operation run until its next request, or its end."""
         self.ended = True  # also if it raises an exception
-        with contextlib.suppress(StopIteration):
+        try:
             self.request = self._coroutine.send(results)
             self.ended = False
-        self._session.read_only |= self.read_only
+        except StopIteration:
+            self._session.read_only |= self.read_only
 
     def fail(self, error: SessionError) -> None:
         """End the operation, by making this and all of its later requests raise an error."""
@@ -184,6 +185,8 @@ async def _take_step(session: Session, members: Sequence[_Member]) -> None:
     sending = unfinished or requests
     begin = [] if session.in_transaction else [session.begin]
     commit = [] if unfinished else ["COMMIT"]
+    if begin and commit and session.round_trip_is_atomic:
+        begin = commit = []
     try:
         results = await session.send_together([Request(begin), *sending.values(), Request(commit)])
     except (StatementFailed, Locked):

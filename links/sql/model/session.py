@@ -219,6 +219,8 @@ class Session(ABC):
     """Whether rolling back to a savepoint releases the locks taken after it."""
     begin: ClassVar[str]
     """The statement that begins a transaction in which each statement sees what others have committed."""
+    round_trip_is_atomic: ClassVar[bool] = False
+    """Whether the statements of one round trip form a transaction even without `begin`."""
     waits_long: ClassVar[bool] = False
     """Whether a statement waits for a locked row indefinitely, unless that is limited."""
     usual_lock_waits: Sequence[Query] = ()

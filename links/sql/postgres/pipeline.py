@@ -23,8 +23,8 @@ from links.sql.postgres.psycopg_internals import Adapters, Ready, Wait, error_of
 from links.sql.postgres.trio_connection import TrioConnection, dispatch_notifications, flush
 
 _PLACEHOLDER: Final = re.compile(r"%\((\w+)\)([sbt])|%%")
-_PREPARE_AFTER: Final = 5
-"""How often a statement runs before it is prepared."""
+_PREPARE_AFTER: Final = 1
+"""How often a statement runs before it is prepared. The server plans it five more times before it keeps a plan."""
 _MAX_KNOWN: Final = 500
 """How many statements are remembered. Each busy table needs several, and each prepared one uses the server's memory."""
 

@@ -177,6 +177,7 @@ class PostgresSession(Session):
     blocking = False
     savepoints_release_locks = True
     begin = "BEGIN ISOLATION LEVEL READ COMMITTED"
+    round_trip_is_atomic = True
     waits_long = True
     probe: PostgresProbe
     connection: TrioConnection
