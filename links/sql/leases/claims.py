@@ -72,20 +72,20 @@ class Claim(Operation):
 
     async def run_merged(self, session: Session, operations: Sequence[Claim]) -> Merged:
         """Complete the claims of empty queues. One still runs, in turn, to notice an altered or read-only table."""
-        _, *others = sorted(operations, key=lambda claim: claim.store.queue.cache.checked_at)
-        stores = [claim.store for claim in others]
+        checks_table = min(operations, key=lambda claim: claim.store.queue.cache.checked_at)
+        stores = [claim.store for claim in operations]
         tables = {claim.store.queue.table.name for claim in operations}
         try:
             if len(tables) == 1:
                 ready = await poll_groups(session, stores)
             else:
                 ready = await (self.merged_poll or MergedPoll()).run(session, stores)
-        except StatementFailed:  # each claim runs alone, and reports its own error
+        except StatementFailed:  # each claim runs by itself, and reports its own error
             return Merged()
-        empty = [claim for claim in others if claim.store not in ready]
+        empty = [claim for claim in operations if claim.store not in ready]
         for claim in empty:
             claim.found_empty()
-        return Merged(empty)
+        return Merged([claim for claim in empty if claim is not checks_table])
 
     def found_empty(self) -> None:
         """Note that a merged poll has found no row to claim."""

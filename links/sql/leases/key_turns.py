@@ -128,6 +128,7 @@ class OrderedClaim(Claim):
     def __init__(self, store: LeaseStore[Any, Any], request: ClaimRequest, turns: KeyTurns) -> None:
         super().__init__(store, request)
         self._turns = turns
+        self._is_empty = False
         self.searched = False
         """False if a settlement has made the claim, for `ClaimRequest.successors`."""
 
@@ -138,6 +139,7 @@ class OrderedClaim(Claim):
 
     def found_empty(self) -> None:
         super().found_empty()
+        self._is_empty = True
         self.searched = True
 
     @property
@@ -151,6 +153,8 @@ class OrderedClaim(Claim):
         return self.store.probe(ClaimRequest(1))
 
     async def _built_in(self, session: Session) -> None:
+        if self._is_empty:  # a search would write nothing, so it would show nothing about the table
+            return
         turns, now, self.searched = self._turns, time.monotonic(), True
         was_idle, turns.uncontended_until = turns.is_idle, -math.inf
         if turns.suspect is not None and now >= turns.next_suspect_check:
