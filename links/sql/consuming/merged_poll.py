@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from links.sql.consuming.store import QueueStore
-from links.sql.model.session import Query, Session, StatementFailed, numbers_with_rows
+from links.sql.model.session import Postponed, Query, Session, StatementFailed, numbers_with_rows
 from links.sql.model.timing import TIMING
 
 
@@ -54,7 +54,7 @@ class MergedPoll:
         wanted = {number for number, store in enumerate(members) if store in asking}
         try:
             found = await session.which_have_rows(TIMING.merged_poll, peeks, wanted)
-        except StatementFailed:
+        except (StatementFailed, Postponed):
             # The healthy queues join again at their next poll. One whose claim is waiting for a lock does not.
             self._members = {}
             raise

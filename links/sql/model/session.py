@@ -349,9 +349,16 @@ class Session(ABC):
 
         A dialect may prepare all `queries` as one statement, so the others' tables can also make it fail.
         """
-        query = numbers_with_rows({index: queries[index] for index in wanted})
-        found = await self.select_within(limit, *query)
+        if prepared := self.underlying.prepared_poll(limit, queries, wanted):
+            with lock_timeouts_fail():
+                _, found, _ = await self.pipeline(*prepared)
+        else:
+            found = await self.select_within(limit, *numbers_with_rows({index: queries[index] for index in wanted}))
         return [index for (index,) in found.rows]
+
+    def prepared_poll(self, limit: float, queries: Sequence[Query], wanted: set[int]) -> Sequence[Query]:
+        """Optionally return statements for `which_have_rows`: one that changes settings, its query, and their reset."""
+        return ()
 
     def limit_lock_waits(self, seconds: float) -> Sequence[Query]:
         """Return statements after which the open transaction waits at most so long, or as briefly as it can."""

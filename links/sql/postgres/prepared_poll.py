@@ -14,6 +14,11 @@ _SETTINGS: Final = (
 )
 """A poll is planned once, usually for empty tables, and must not scan them when they have grown. If a scan cannot be
 avoided, its estimated cost becomes so high that the server would compile the statement each time."""
+_RESET: Final = (
+    "SELECT set_config('enable_seqscan', NULL, true), set_config('plan_cache_mode', NULL, true), "
+    "set_config('jit', NULL, true)"
+)
+"""The statements of other operations may follow in the same transaction."""
 _PLANNING_COST: Final = 8
 """Planning a table's poll costs about this many times as much as having the table in a prepared one."""
 _LARGEST: Final = 256
@@ -34,7 +39,7 @@ class PreparedPoll:
         return self._pipeline.prepares and len(queries) <= min(len(wanted) * _PLANNING_COST, _LARGEST)
 
     def statements(self, milliseconds: str, queries: Sequence[Query], wanted: Collection[int]) -> list[Query]:
-        """Return a transaction whose last statement selects the result of `Session.which_have_rows`."""
+        """Implement `Session.prepared_poll`."""
         if queries != self._queries:
             if self._sql:  # its plan is large
                 self._pipeline.deallocate(mentioning=self._sql)
@@ -42,7 +47,7 @@ class PreparedPoll:
             self._queries = queries
         self._pipeline.prepare_at_once(self._sql)
         digits = "".join(str(int(index in wanted)) for index in range(len(queries)))
-        return [(_SETTINGS, {"limit": milliseconds}), (self._sql, {"wanted": digits})]
+        return [(_SETTINGS, {"limit": milliseconds}), (self._sql, {"wanted": digits}), (_RESET, {})]
 
     def _part(self, index: int, query: Query) -> str:
         sql = self._inline(*query).replace("%", "%%")

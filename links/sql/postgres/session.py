@@ -384,12 +384,10 @@ class PostgresSession(Session):
         with lock_timeouts_fail():
             return (await self.batch(f"SET LOCAL statement_timeout = {_milliseconds(limit)}", (sql, parameters)))[-1]
 
-    async def which_have_rows(self, limit: float, queries: Sequence[Query], wanted: set[int]) -> list[int]:
+    def prepared_poll(self, limit: float, queries: Sequence[Query], wanted: set[int]) -> Sequence[Query]:
         if not self._poll.is_worthwhile(queries, wanted):
-            return await super().which_have_rows(limit, queries, wanted)
-        with lock_timeouts_fail():
-            *_, found = await self.pipeline(*self._poll.statements(_milliseconds(limit), queries, wanted))
-        return [index for (index,) in found.rows]
+            return ()
+        return self._poll.statements(_milliseconds(limit), queries, wanted)
 
     def limit_lock_waits(self, seconds: float) -> Sequence[Query]:
         return [(_LIMIT_LOCK_WAITS, {"lock": _milliseconds(max(seconds, _SHORTEST_OWN_WAIT))})]
