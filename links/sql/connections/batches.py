@@ -63,6 +63,11 @@ class ServerRun(BatchRun):
             self._session.limits = None if batch.lane.table is None else Limits(batch.lock_wait)
             await self._run_alone(batch.groups[0])
 
+    @property
+    def _brief_wait(self) -> float:
+        """The batch's wait for a lock, but short enough for a thread, in which it cannot be interrupted."""
+        return min(self.batch.lock_wait, TIMING.lock_round)
+
     async def _run_member(self, group: Group, session: Session) -> None:
         try:
             await self._run_group(group, session)
@@ -82,7 +87,7 @@ class ServerRun(BatchRun):
         whole_table = table is not None and await self._session.is_locked(table)
         self.setbacks.append((Setback.TABLE_LOCKED if whole_table else Setback.ROW_LOCKED, group))
         # A statement that does not wait at all, as with NOWAIT in a trigger, would be repeated without a pause.
-        if self.batch.awaits_lock and (unused := started + self.batch.lock_wait - monotonic()) > 0:
+        if self.batch.awaits_lock and (unused := started + self._brief_wait - monotonic()) > 0:
             await self._session.sleep(unused)
 
     async def _run_group(self, group: Group, session: Session) -> None:
@@ -114,7 +119,7 @@ class ServerRun(BatchRun):
             return
         rows = [submission.lane.row for submission in group if submission.lane.row is not None]
         try:
-            await session.pipeline(*session.lock_probes(self.batch.lock_wait, lane.table, rows))
+            await session.pipeline(*session.lock_probes(self._brief_wait, lane.table, rows))
         except StatementFailed as error:
             if Failure.TOO_SLOW in error.failure:  # the operations explain any other error better
                 raise Locked(error) from error.__cause__

@@ -21,7 +21,7 @@ from links.errors import ConnectionBroken, LinkRefused, OperationFailed
 from links.sql.connections.batches import BatchRun, Group, ServerRun, SingleWriterRun
 from links.sql.connections.pool import Pool
 from links.sql.connections.runner import Runner, busy_pause, too_slow
-from links.sql.connections.scheduling import USUAL_CONNECTIONS, Scheduler, Setback, SingleWriterScheduler
+from links.sql.connections.scheduling import USUAL_CONNECTIONS, Role, Scheduler, Setback, SingleWriterScheduler
 from links.sql.connections.submissions import Submission
 from links.sql.model.session import (
     Busy,
@@ -157,6 +157,9 @@ class Executor:
         submission.withdrawn = True
         if submission.started_at is None:
             self._give_up(submission)
+        for run, runner in self._running.items():
+            if run.batch.role is Role.LONG_TRY and submission in run.batch.operations:
+                runner.time_out()
 
     async def execute(self, submission: Submission[Any]) -> None:
         """Submit an operation and wait until it ends. Cancellation: it is withdrawn, or continues in the background."""
@@ -308,9 +311,6 @@ class Executor:
             self._stop(self.error)
         elif failure is None:
             self._lock_timeout = runner.session.lock_timeout
-            for submission in unfinished:
-                if submission.withdrawn:
-                    self.withdraw(submission)
             self._review_lock_waits(unfinished)
         elif isinstance(failure, Busy):
             for submission in [*self._scheduler.ready]:
@@ -323,6 +323,9 @@ class Executor:
                 self._fail(submission, Disconnected(f"{self._name}: {too_slow()}"))
         else:
             self._after_loss(runner, interrupted, failure)
+        for submission in unfinished:
+            if submission.withdrawn:
+                self.withdraw(submission)
 
     def _after_loss(self, lost: Runner, interrupted: list[Submission[Any]], failure: SessionError) -> None:
         """Let the submissions of a lost connection resume on a new one if they can."""

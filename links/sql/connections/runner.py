@@ -108,6 +108,10 @@ class Runner:
         self._limit_end = now + TIMING.longest_statement
         return self._limit
 
+    def time_out(self) -> None:
+        """End the library's running statement as if its time were up. Work that was started in a thread goes on."""
+        self._limit.cancel()
+
     def excuse(self) -> None:
         """Give the library's running statement more time, because it is making progress."""
         self._limit.deadline = min(trio.current_time() + TIMING.statement, self._limit_end)

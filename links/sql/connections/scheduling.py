@@ -1,36 +1,39 @@
 """Decide when a waiting operation runs, with which others, and on which connection. No I/O; callers pass the time.
 
-A broker has two executors, one for its queues and one for its publishers, and each has a scheduler. A *batch* is what
-one connection works on. Any connection of the pool can take any batch, so the connections below are only roles.
+An *operation* is one call's work, such as a publish, a renewal, or a settlement together with the claim that refills
+its slots. A *batch* is the operations that one connection works on. A broker has two executors, one for its queues and
+one for its publishers. Each has a scheduler, and runs at most six batches at once. They share a pool, which usually has
+two connections. Any connection can take any batch, so the connections below are only roles.
 
 **Whatever is ready shares its round trips.** The *main connection* runs one batch at a time, and meanwhile new
 operations collect. The next batch is the oldest of them, and all that can join it. Operations of one kind, such as
 inserts into one table, form a *group*, which a single statement serves. The groups of a batch, whatever their tables,
 share one transaction and its round trips. A group that spoils that transaction runs again alone, the others run again
-together, and its table is *kept apart* for a few seconds.
+together, and its table is *kept apart* for a few seconds: it gets batches of its own, beside the main connection.
 
-**What meets a lock waits here, not on a connection.** A statement gives up on another transaction's lock almost at
-once. Its operation then waits for that table or row in this scheduler, and so does each new one that needs the same
-lock. One further connection tries the locks in turn, each with its oldest operation. It divides half a second among
-them, so while there are few, it is usually in the server's queue when one is released. When a try succeeds, everything
-that waited for that lock is ready again. If a whole group has met a locked row, it is not known whose row that is. A
-second further connection finds out, by trying ever smaller parts of the group.
+An operation does not wait for the main connection in these cases, unless its table already uses as many connections
+as the operation allows (`Lane.max_connections`, from 1 to 3):
 
-A broker usually has two connections. While the publishers leave theirs free, the settlements of many tables are divided
-between both, so that the server works on one half while this process handles the other.
+* The main batch has run for 0.3 s, or the operation has waited for so long. A server can be slow without a lock.
+* It is a settlement (`Lane.parallel`), and the publishers leave the second connection free. The server then works on
+  one half of the tables while this process handles the other. Settlements that cannot share a transaction, as on
+  tables with triggers, use up to four connections. A batch that a settlement leads is not the main one.
+* It and the running batch are both very large settlements (`Lane.overlaps`). These may even be of one table.
 
-An *extra connection* is opened if a batch is stalled, or if an operation has waited for as long as a stall takes,
-because a server can also be slow without a lock. Settlements that are very large, or that cannot share a transaction
-because their tables have triggers, get a few without waiting.
+**What meets a lock waits here, not on a connection.** A statement gives up on another transaction's lock after 50 ms.
+That can take a second on MySQL, in a trigger, and in a dead-letter move. Its operation then waits for that table or row
+in this scheduler, and so does each new write that needs the same lock. However many locks there are, they occupy at
+most three connections, each with a `Role`. When a try succeeds, everything that waited for that lock is ready again.
+The executor fails what has waited for `TIMING.statement`, or for the server's own timeout.
 
-For example, the tables `mail` and `reports` each have an ack and a claim ready, when a migration locks `reports`:
+For example, the tables `mail` and `reports` each have a settlement ready, when a migration locks `reports`:
 
 1. One batch sends both. After 50 ms, the statement for `reports` gives up, and the transaction is rolled back.
-2. The main connection sends those of `mail` again, and goes on with all other tables.
-3. Another connection runs those of `reports` alone, and finds the table locked. They now wait here. A renewal for
-   `reports` joins them without being tried, and leaves at once if it is cancelled.
-4. The ack is tried again and again, for half a second each time. It would fail after `TIMING.statement`.
-5. The migration commits, and the ack succeeds. The renewal is ready, and soon `reports` shares batches again.
+2. The next batch sends the settlement of `mail` again, with whatever other tables have ready by then.
+3. Another connection runs the settlement of `reports` alone, and finds the table locked. It now waits here. A renewal
+   for `reports` joins it without being tried, and leaves at once if it is cancelled.
+4. The settlement is tried again and again, for half a second each time.
+5. The migration commits, and the settlement succeeds. The renewal is ready, and soon `reports` shares batches again.
 
 On SQLite, a writer locks the whole database. There, one batch runs at a time, in the order of arrival.
 """
@@ -99,6 +102,23 @@ class Setback(enum.Enum):
     ROW_LOCKED = enum.auto()
 
 
+class Role(enum.Enum):
+    """What a batch is for. Except for the first, each role has one connection at most.
+
+    Attributes:
+        READY: It runs operations that are not known to need a lock.
+        TRY: It tries the locks in turn, each with its oldest operation, and divides half a second among them.
+        LONG_TRY: It waits for one row for several seconds, unless its operation is cancelled. Every try joins the
+            server's queue for the row at the back, so brief ones might never get a row that is much in demand.
+        SEARCH: It finds out which operations of a group have met a locked row, by trying ever smaller parts.
+    """
+
+    READY = enum.auto()
+    TRY = enum.auto()
+    LONG_TRY = enum.auto()
+    SEARCH = enum.auto()
+
+
 class _TableLock(NamedTuple):
     """Identifies the lock on a whole table."""
 
@@ -123,15 +143,18 @@ class Batch(Generic[W]):
     Args:
         groups: The operations. Several groups share a transaction.
         lock_wait: The seconds for which a statement may wait for a lock.
+        role: What it is for.
         lock: The lock that it tries, if its operations were waiting for one.
     """
 
-    def __init__(self, groups: list[list[W]], lock_wait: float, lock: Hashable = None) -> None:
+    def __init__(self, groups: list[list[W]], lock_wait: float, role: Role = Role.READY, lock: Hashable = None) -> None:
+        self.role = role
         self.groups = groups
         self.lock_wait = lock_wait
         self.lock = lock
         self.operations = [operation for group in groups for operation in group]
         self.lane = self.operations[0].lane
+        """The lane of the operation that leads it."""
         self.tables = {operation.lane.table for operation in self.operations}
         self.age = 0
         self.slow = lock is not None
@@ -142,7 +165,7 @@ class Batch(Generic[W]):
     @property
     def awaits_lock(self) -> bool:
         """Whether it tries a lock that its operation has certainly met before."""
-        return self.lock is not None and not isinstance(self.lock, _Part)
+        return self.role in (Role.TRY, Role.LONG_TRY)
 
 
 class Scheduler(Generic[W]):
@@ -235,7 +258,7 @@ class Scheduler(Generic[W]):
         lock = self._lock_to_try()
         # If the server allows no further connection, the locks still get one from time to time.
         if lock is not None and (first is None or self._age - self._last_try >= STALLED_AGE):
-            batch = self._try_lock(lock)
+            batch = self._try_lock(lock, now)
         elif first is not None:
             batch = self._batch_from(first)
         else:
@@ -349,18 +372,29 @@ class Scheduler(Generic[W]):
         return TIMING.first_lock_wait / (1 + len(self._blocked) + len(self._apart_until))
 
     def _lock_to_try(self) -> Hashable:
-        """Return the next lock whose connection is free, or None. Parts of groups have a connection of their own."""
+        """Return the next lock whose connection is free, or None."""
         if not self._blocked or len(self.running) >= MAX_CONNECTIONS:
             return None
-        in_use = {isinstance(batch.lock, _Part) for batch in self.running if batch.lock is not None}
-        return next((lock for lock in self._blocked if isinstance(lock, _Part) not in in_use), None)
+        roles = {batch.role for batch in self.running}
+        being_tried = {batch.lock for batch in self.running}
+        for lock in self._blocked:
+            role = Role.SEARCH if isinstance(lock, _Part) else Role.TRY
+            if role not in roles and lock not in being_tried:
+                return lock
+        return None
 
-    def _try_lock(self, lock: Hashable) -> Batch[W]:
+    def _try_lock(self, lock: Hashable, now: float) -> Batch[W]:
         waiting = self._blocked[lock]
         if isinstance(lock, _Part):
             self._blocked[lock] = []
-            return Batch([waiting], self._first_lock_wait, lock)
-        return Batch([[waiting.pop(0)]], TIMING.lock_round / len(self._blocked), lock)
+            return Batch([waiting], self._first_lock_wait, Role.SEARCH, lock)
+        oldest = waiting.pop(0)
+        waited = 0.0 if oldest.blocked_at is None else now - oldest.blocked_at
+        may_wait_long = all(batch.role is not Role.LONG_TRY for batch in self.running)
+        if may_wait_long and waited >= TIMING.long_try_after and not isinstance(lock, _TableLock):
+            seconds = min(waited, TIMING.longest_try, TIMING.statement - waited)
+            return Batch([[oldest]], max(seconds, 0.0), Role.LONG_TRY, lock)
+        return Batch([[oldest]], TIMING.lock_round / len(self._blocked), Role.TRY, lock)
 
     def _joins_known_lock(self, operation: W, now: float) -> bool:
         """Let an operation wait for a lock that others have met, if it needs that one too."""
@@ -375,7 +409,7 @@ class Scheduler(Generic[W]):
     def _block(self, operations: Sequence[W], lock: Hashable, now: float) -> None:
         self._blocked.setdefault(lock, []).extend(operations)
         for operation in operations:
-            if operation.blocked_at is None:
+            if operation.blocked_at is None and not isinstance(lock, _Part):
                 operation.blocked_at = now
 
     # --- what a batch has shown
@@ -406,6 +440,9 @@ class Scheduler(Generic[W]):
             self._locks_expected_until = now + TIMING.kept_apart
             if any(operation.lane.table != table for operation in operations):  # any of them may be the cause
                 setback = Setback.NOT_MERGED
+        # MySQL can lock a range of an index, which the table's next insert would meet too.
+        if setback is Setback.SPOILED or (setback is Setback.ROW_LOCKED and first.lane.row is None):
+            self._apart_until[table] = now + TIMING.kept_apart
         match setback:
             case Setback.TABLE_LOCKED:
                 self._block(operations, _TableLock(table), now)
@@ -419,8 +456,6 @@ class Scheduler(Generic[W]):
                     operation.lane = operation.lane._replace(merge_keys=operation.lane.merge_keys[1:])
                 self.ready += operations
             case Setback.NOT_SHARED | Setback.SPOILED:
-                if setback is Setback.SPOILED:
-                    self._apart_until[table] = now + TIMING.kept_apart
                 for operation in operations:
                     operation.lane = operation.lane._replace(sharing_key=None)
                 self.ready += operations

@@ -186,7 +186,10 @@ class OrderedClaim(Claim):
                 if not (saw_all or was_walking):
                     self._again_in = pause
                 if not saw_all and (freed := turns.freed(self.search.rest.excludes)):
+                    next_lap = turns.next_lap
+                    turns.next_lap = -math.inf  # if the look-up does not end, only a lap would find these keys again
                     turns.add(await self._keys.look_up(session, freed), self.search.rest.excludes)
+                    turns.next_lap = next_lap
                     self._again_in = 0.0  # there may be more
                 turns.add(latest, self.search.rest.excludes)
                 return await self._serve(session) and saw_all

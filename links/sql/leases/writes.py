@@ -11,7 +11,7 @@ import contextlib
 import math
 import time
 from abc import abstractmethod
-from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Collection, Hashable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -36,7 +36,6 @@ from links.sql.model.session import (
     Result,
     Session,
     StatementFailed,
-    lock_timeouts_fail,
 )
 from links.sql.model.timing import TIMING, backoff
 from links.sql.tables.prepared import EveryRowFails, retrying
@@ -120,6 +119,20 @@ async def _apply(
     return [index for index, token in enumerate(tokens) if token in done]
 
 
+@contextlib.asynccontextmanager
+async def _other_locks_fail(session: Session, store: LeaseStore[Any, Any]) -> AsyncGenerator[None, None]:
+    """Turn `Locked` into `StatementFailed`, so that other rows go on, unless the queue's own table is locked."""
+    try:
+        yield
+    except Locked as error:
+        locked = error
+    else:
+        return
+    if await session.is_locked(store.queue.table.name):
+        raise locked
+    raise locked.failure from locked.__cause__
+
+
 async def _move_unless_locked(
     session: Session, store: LeaseStore[Any, Any], actions: Mapping[Token, SettlementAction], table: str
 ) -> Sequence[Token]:
@@ -128,7 +141,7 @@ async def _move_unless_locked(
         raise DestinationLocked(table)
     started = time.monotonic()
     try:
-        with lock_timeouts_fail():
+        async with _other_locks_fail(session, store):
             return await _LeasedDeadLettering(store, actions, session.limit_lock_waits(limit)).run(session)
     except StatementFailed as error:
         if store.dead_waits.note(error, started):
@@ -243,7 +256,9 @@ class _RowOperation(Operation):
     async def _write_once(self, session: Session, batch: Batch) -> Collection[int]:
         self._writing = batch
         try:
-            with lock_timeouts_fail(when=self._store.has_side_effects):  # only some of the rows may need that lock
+            if not self._store.has_side_effects:
+                return await self._write(session, batch)
+            async with _other_locks_fail(session, self._store):
                 return await self._write(session, batch)
         except BaseException as error:
             self._do_not_repeat(batch, error)

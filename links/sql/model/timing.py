@@ -36,6 +36,10 @@ class Timing:
     """How long a shared connection waits for a lock that it meets, before the operation waits in the queue instead."""
     lock_round = 0.5
     """How long one connection takes to wait once for each of the locks for which operations are queued."""
+    long_try_after = 2.0
+    """How long an operation is queued for a row before it may wait for it on the server."""
+    longest_try = 8.0
+    """How long it then waits there at most, before another has that chance."""
     shared_statement = 0.3
     """How long a statement may take in a transaction that several tables share."""
     kept_apart = 5.0

@@ -35,6 +35,7 @@ from links.sql.model.session import (
     Disconnected,
     Failure,
     HandlerHost,
+    Locked,
     Parameters,
     Query,
     Request,
@@ -454,6 +455,8 @@ class MysqlSession(Session):
             await self.batch(*lock_probes(_LOCK_CHECK, table, ()))
         except StatementFailed as error:
             return Failure.TOO_SLOW in error.failure
+        except Locked:
+            return True
         return False
 
     def _translate(self, error: Exception) -> SessionError:

@@ -204,7 +204,7 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
 
     async def extend(self, session: PostgresSession, tokens: Sequence[Token]) -> dict[int, Token]:
         query = for_rows(self.queue.statements.extend, len(tokens)), _token_arrays(tokens) | {"lease": self._lease}
-        (renewed,) = await session.pipeline_after(self._update_waits(session), query)
+        (renewed,) = await session.pipeline_after(self.lock_waits(session), query)
         return {index: tokens[index]._replace(until=until) for index, until in _changed(renewed).items()}
 
     def lock_statement(self, tokens: Sequence[Token]) -> Query:

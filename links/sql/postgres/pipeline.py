@@ -81,6 +81,7 @@ class Pipeline:
 
     def __init__(self, connection: TrioConnection) -> None:
         self._connection = connection
+        connection.warns_of_cancelled_pipelines = False
         self._adapters = Adapters(connection)
         self._known: OrderedDict[str, _Known] = OrderedDict()
         self._name_count = 0
@@ -89,7 +90,7 @@ class Pipeline:
         self.prepares = True
         """False if a pooler or a handler could take prepared statements away."""
         self.completed = 0
-        """How many steps of the latest `run` had succeeded when it ended."""
+        """How many steps of the latest `run` had succeeded when it ended, or -1 if nothing was sent."""
 
     def deallocate(self, mentioning: str = "") -> None:
         """Discard the prepared statements that contain some text. The server is told in the next round trip."""
@@ -113,9 +114,12 @@ class Pipeline:
 
         Cancellation: the statements may or may not have taken effect. If there are several, the connection is closed.
         """
-        self.completed = 0
+        self.completed = -1
         async with self._connection.lock:
+            evicted = len(self._unwanted)  # what these steps evict may be in use among them
             commands = self._commands(steps)
+            commands[:0] = self._deallocations(evicted)
+            self.completed = 0
             exchange = self._pipelined if len(steps) > 1 else self._one_by_one
             results = await self._connection.wait(exchange(commands))
         return [self._read(result, describe=describe) for result in results]
@@ -124,9 +128,6 @@ class Pipeline:
         pgconn = self._connection.pgconn
         commands: list[_Command] = []
         preparing: set[_Known] = set()
-        if self._unwanted and self.prepares and self._connection.transaction_status == TransactionStatus.IDLE:
-            commands += [_Command(pgconn.send_query_params, (b"DEALLOCATE " + name, None)) for name in self._unwanted]
-            self._unwanted = []
         for sql, parameters, binary in steps:
             if parameters is None:
                 commands.append(_Command(pgconn.send_query_params, (sql.encode(), None), is_step=True))
@@ -150,6 +151,14 @@ class Pipeline:
                 arguments = (name, values, formats, int(binary))
                 commands.append(_Command(pgconn.send_query_prepared, arguments, is_step=True))
         return commands
+
+    def _deallocations(self, count: int) -> list[_Command]:
+        """Return the commands for the oldest unwanted statements. An open transaction is not put at risk for them."""
+        if not (count and self.prepares and self._connection.transaction_status == TransactionStatus.IDLE):
+            return []
+        names = self._unwanted[:count]
+        del self._unwanted[:count]
+        return [_Command(self._connection.pgconn.send_query_params, (b"DEALLOCATE " + name, None)) for name in names]
 
     def _is_worth_preparing(self, known: _Known) -> bool:
         return self.prepares and known.preparable and known.uses > _PREPARE_AFTER

@@ -331,7 +331,7 @@ class PostgresSession(Session):
 
     async def send_together(self, requests: Sequence[Request]) -> list[Result]:
         steps: list[Step] = []
-        self.completed = 0
+        self.completed = -1  # a value that cannot be bound must not be blamed on the first statement
         for statements, prepared, binary in requests:
             for each in statements:
                 if isinstance(each, str):
@@ -356,7 +356,7 @@ class PostgresSession(Session):
         try:
             return (await self._pipeline.run([*limiting, *steps], describe=describe))[len(limiting) :]
         except _ERRORS as error:
-            self.completed = max(self._pipeline.completed - len(limiting), 0)
+            self.completed = self._pipeline.completed - len(limiting)
             unreadable = self.completed == len(steps) and getattr(error, "pgresult", None) is None
             if unreadable and len(steps) > 1 and not self.in_transaction:
                 self.close()  # the statements have committed, which `StatementFailed` would deny

@@ -1,8 +1,7 @@
 """Serve concurrent writes by id or unique key with one statement.
 
 These statements cover the usual results only. A write that gets no result here has changed nothing, and runs again
-alone, where it also gets its own error. They wait only briefly for a lock, so that a key which an open transaction
-holds delays only the calls for that key.
+alone, where it also gets its own error.
 """
 
 from __future__ import annotations
@@ -24,7 +23,6 @@ from links.sql.writing.unique_keys import KeyAction, Now, UniqueKeySql
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
-_LOCK_WAIT: Final = 0.1
 _EXACT: Final[Mapping[type, Collection[str]]] = {
     int: ("int2", "int4", "int8"),
     str: ("text", "varchar"),
@@ -140,10 +138,9 @@ async def _write(
     required: Collection[Any] | None,
 ) -> dict[Any, bool]:
     """Commit in the same round trip, or only if all that are `required` have a result."""
-    limit = session.limit_lock_waits(_LOCK_WAIT)
     if required is None:
-        return read(*await session.pipeline_after(limit, *statements))
-    async with session.atomic_after(*limit, *statements) as results:
-        if (found := read(*results[len(limit) :])).keys() != {*required}:
+        return read(*await session.pipeline(*statements))
+    async with session.atomic_after(*statements) as results:
+        if (found := read(*results)).keys() != {*required}:
             raise StatementFailed("some of the concurrent writes need a transaction of their own")
     return found

@@ -143,6 +143,9 @@ class _Driver(Generic[R]):
 class TrioConnection(AsyncConnection[TupleRow]):
     """Create one with `open`. Concurrent tasks take turns, as with any psycopg connection."""
 
+    warns_of_cancelled_pipelines = True
+    """False if all pipelines are the library's own, which expects a cancellation to cost the connection."""
+
     def __init__(self, pgconn: Any, *arguments: Any) -> None:
         super().__init__(pgconn, *arguments)
         self.lock: Any = _Lock()
@@ -215,7 +218,10 @@ class TrioConnection(AsyncConnection[TupleRow]):
         if self.pgconn.pipeline_status != PipelineStatus.OFF:  # the outstanding results are unknown
             with cleaning_up(TIMING.cancellation), contextlib.suppress(errors.Error):
                 await self._send_cancel()  # a server that waits for a lock does not notice a closed connection
-            self._give_up("a pipeline was cancelled")
+            if self.warns_of_cancelled_pipelines:
+                self._give_up("a pipeline was cancelled")
+            else:
+                self._finish()
             return
         if self.transaction_status != TransactionStatus.ACTIVE:
             return

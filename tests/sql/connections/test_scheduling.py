@@ -190,7 +190,7 @@ async def random_calls(rng, executor):
                 (kind,) = rng.choices(["plain", "transaction", "alone", "undoes", "bad"], [30, 8, 1, 1, 1])
                 calls.append(call := Write(rng.choice(tables), kind, rng.choice([None, rng.randrange(10)])))
                 at += 1e-6  # so that their order does not depend on trio's
-                nursery.start_soon(call.call, executor, at, rng.choice([math.inf] * 8 + [0.001, 1]))
+                nursery.start_soon(call.call, executor, at, rng.choice([math.inf] * 8 + [0.001, 1, 3]))
     return sorted(calls, key=lambda call: call.submission.number)
 
 
@@ -251,6 +251,28 @@ async def test_the_backlog_of_a_fault_is_written_in_full_batches(fault, autojump
     server.faults[fault] = 0.0, 1.0
     async with serving(server) as executor:
         await check_batches_are_full(server, executor, TABLES[1:2])
+
+
+async def test_a_row_that_is_always_in_demand_is_won_beside_others_that_stay_locked(autojump_clock, monkeypatch):
+    """Each try joins a queue on the server that takes a second and a half."""
+    monkeypatch.setattr(TIMING, "statement", 30.0)
+    server, calls = Server(), [Write(TABLES[1], key=key) for key in range(3)]
+    server.remaining = lambda lock: 1.5 if lock == calls[-1].lane.row else 600 * isinstance(lock, Row)
+    async with serving(server) as executor, trio.open_nursery() as nursery:
+        for call in calls:
+            nursery.start_soon(call.call, executor)
+    assert server.committed == calls[-1:]
+
+
+async def test_the_servers_lock_timeout_fails_only_the_calls_whose_rows_are_locked(autojump_clock, monkeypatch):
+    monkeypatch.setattr(ModelSession, "lock_timeout", (0.1, "lock timeout"))
+    server, calls = Server(), [Write(TABLES[1], key=key) for key in range(100)]
+    server.faults = {call.lane.row: (0, 600) for call in calls[::2]}
+    async with serving(server) as executor, trio.open_nursery() as nursery:
+        for call in calls:
+            nursery.start_soon(call.call, executor)
+    assert {*server.committed} == {*calls[1::2]}
+    assert all("due to lock timeout" in str(call.submission.error) for call in calls[::2])
 
 
 async def test_transactions_of_several_round_trips_share_each_of_them(autojump_clock):

@@ -10,6 +10,7 @@ from actors import App, Job
 from links.errors import LinkBroken, PublishNotAccepted
 from links.sql import SqlBroker, insert
 from links.sql.connections.batches import ServerRun
+from links.sql.connections.scheduling import Role
 from links.sql.model.timing import TIMING
 from settlement import Ack, DeadLetter, Drop, Retry, RetryAfter
 from tests.support.sql_databases import application_connection, blocked, holding, url_of
@@ -116,6 +117,32 @@ async def test_the_fault_of_one_busy_table_fails_and_repeats_no_work(backend, fa
     assert all(backend.run(f"SELECT count(*) FROM {job.name}") == [(0,)] for job in JOBS)
 
 
+@pytest.mark.parametrize("outcome", [Ack(), DeadLetter("no")], ids=["ack", "dead letter"])
+async def test_a_settlement_waits_for_its_own_table_instead_of_failing(backend, outcome):
+    """With a foreign key or a dead-letter table, a lock could be another table's, for which it would not wait."""
+    started, go, job = trio.Event(), trio.Event(), JOBS[0]
+
+    async def handle(delivery):
+        started.set()
+        await go.wait()
+        return outcome
+
+    app = app_with(backend, [job], handle)
+    await app.broker.create(job)
+    if outcome == Ack():
+        backend.run(f"CREATE TABLE notes (job bigint, FOREIGN KEY (job) REFERENCES {job.name} (id))")
+    async with app.open() as runtime:
+        scheduler = app.broker.database.connections.queues._scheduler
+        await app.publish(job, 1)
+        await started.wait()
+        with await trio.to_thread.run_sync(holding, backend, job.name):
+            go.set()
+            await until(lambda: any(batch.awaits_lock for batch in scheduler.running))
+            assert "dead-letter table" not in str(runtime.statistics()[job.name].degraded)
+        await until(lambda: runtime.statistics()[job.name].in_flight == 0)
+    assert backend.run(f"SELECT count(*) FROM {job.name}") == [(0,)]
+
+
 async def test_held_keys_delay_only_their_own_calls_and_are_reported(backend, monkeypatch):
     monkeypatch.setattr(TIMING, "stall_report", 0.2)
     app, keys, results = app_with(backend, [KEYED], accept), [f"secret-{number}" for number in range(20)], {}
@@ -136,7 +163,7 @@ async def test_held_keys_delay_only_their_own_calls_and_are_reported(backend, mo
                     nursery.start_soon(publish, key)
                 await until(lambda: "a-free" in results and "lock on table 'keyed'" in report(), 60)
                 assert "secret" not in report()
-                await until(lambda: len(blocked(backend)) <= 1)
+                await until(lambda: len(blocked(backend)) <= 2)
                 await app.publish(KEYED, 2)
                 assert await app.broker.publisher(KEYED).cancel("a-first")
                 await runtime.wait_for("keyed", acked=1, within=60)
@@ -147,13 +174,15 @@ async def test_held_keys_delay_only_their_own_calls_and_are_reported(backend, mo
 
 @pytest.mark.parametrize("ending", ["cancelled", "limit"])
 async def test_a_call_that_stops_waiting_for_a_key_writes_nothing(backend, monkeypatch, ending):
+    monkeypatch.setattr(TIMING, "long_try_after", 0.2 if ending == "cancelled" else 600.0)
+    role = Role.LONG_TRY if ending == "cancelled" else Role.TRY
     app = app_with(backend, [KEYED], accept)
     publish = partial(app.publish, KEYED, 1, unique_key="held", delay=600)
     async with app.open(create=True):
         scheduler = app.broker.database.connections.publishing._scheduler
 
         async def end_the_wait(nursery):
-            await until(lambda: any(batch.awaits_lock for batch in scheduler.running))
+            await until(lambda: any(batch.role is role for batch in scheduler.running))
             if ending == "cancelled":
                 nursery.cancel_scope.cancel()
             for batch in scheduler.running if ending == "limit" else ():
@@ -167,7 +196,7 @@ async def test_a_call_that_stops_waiting_for_a_key_writes_nothing(backend, monke
                     await publish()
                 except LinkBroken as error:
                     failure = str(error)
-            await until(lambda: scheduler.idle)
+            await until(lambda: scheduler.idle and not blocked(backend))
     assert ending == "cancelled" or "end that transaction and try again; nothing was changed" in failure
     assert backend.run("SELECT count(*) FROM keyed") == [(0,)]
 
