@@ -84,7 +84,7 @@ class ServerRun(BatchRun):
         else:
             return
         table = self.batch.lane.table
-        whole_table = table is not None and await self._session.is_locked(table)
+        whole_table = table is not None and not self.batch.tries_rows and await self._session.is_locked(table)
         self.setbacks.append((Setback.TABLE_LOCKED if whole_table else Setback.ROW_LOCKED, group))
         # A statement that does not wait at all, as with NOWAIT in a trigger, would be repeated without a pause.
         if self.batch.awaits_lock and (unused := started + self._brief_wait - monotonic()) > 0:

@@ -167,6 +167,11 @@ class Batch(Generic[W]):
         """Whether it tries a lock that its operation has certainly met before."""
         return self.role in (Role.TRY, Role.LONG_TRY)
 
+    @property
+    def tries_rows(self) -> bool:
+        """Whether its operations have already met a lock that was not their table's."""
+        return self.lock is not None and not isinstance(self.lock, _TableLock)
+
 
 class Scheduler(Generic[W]):
     """The operations of one executor on a server. Each is ready, waits for a lock, or is in a running batch."""

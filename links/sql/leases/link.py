@@ -82,7 +82,10 @@ class LeaseLink(SqlLink[R]):
     def _running(self) -> set[Any]:
         committing = (each for each in self._rows.with_transactions if row_of(each).state is State.SETTLING)
         # Weak, so that a finished submission's payloads are freed before the next check.
-        return {weakref.ref(each) for each in (*self._submissions.running, *committing)}
+        running: set[object] = {weakref.ref(each) for each in (*self._submissions.running, *committing)}
+        if self._submissions.gave_up_on_lock:  # the pause before the next try is no recovery
+            running.add("a lock")
+        return running
 
     # --- claiming
 

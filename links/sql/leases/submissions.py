@@ -20,6 +20,8 @@ class LeaseSubmissions:
         self.executor = executor
         self._store = store
         self.running: set[Submission[Any]] = set()
+        self.gave_up_on_lock = False
+        """Whether that is how the latest one has ended, so that the lock is probably still there."""
 
     @property
     def lane(self) -> Lane:
@@ -45,6 +47,7 @@ class LeaseSubmissions:
 
         def done(submission: Submission[P]) -> None:
             self.running.discard(submission)
+            self.gave_up_on_lock = submission.gave_up_on_lock and not submission.withdrawn
             on_done(submission)
 
         self.running.add(submission := Submission(operation, lane, done, timeout))

@@ -109,6 +109,13 @@ _WORKING: Final = "wait_event_type IS DISTINCT FROM 'Client'"
 _FATAL_ERROR: Final = int(ExecStatus.FATAL_ERROR)
 _LIMIT_LOCK_WAITS: Final = "SELECT set_config('lock_timeout', %(lock)s, true)"
 _LIMIT_STATEMENTS: Final = f"{_LIMIT_LOCK_WAITS}, set_config('statement_timeout', %(statement)s, true)"
+_TABLE_LOCKS: Final = """
+SELECT 1 FROM pg_catalog.pg_locks WHERE locktype = 'relation'
+AND mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
+AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())
+AND relation IN (SELECT to_regclass(%(table)s)::oid
+    UNION ALL SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent = to_regclass(%(table)s))"""
+"""The locks on a table or its partitions that hold up a write. One that is only requested does that too."""
 _SHORTEST_OWN_WAIT: Final = 0.01
 _NOTHING: Final = Result([], 0)
 _ERRORS: Final = (psycopg.Error, ValueError, OverflowError)
@@ -393,11 +400,11 @@ class PostgresSession(Session):
         return [(_LIMIT_LOCK_WAITS, {"lock": _milliseconds(max(seconds, _SHORTEST_OWN_WAIT))})]
 
     async def is_locked(self, table: str) -> bool:
-        try:  # the two statements share a transaction, which LOCK requires
-            await self.batch(f"LOCK TABLE {DDL.qualified(split_name(table))} IN ROW EXCLUSIVE MODE NOWAIT", "SELECT 1")
-        except (StatementFailed, Locked) as error:
-            return isinstance(error.__cause__, psycopg.errors.LockNotAvailable)
-        return False
+        """Read the server's list of locks. Trying to take one would add an error to its log each time."""
+        try:
+            return bool((await self.execute(_TABLE_LOCKS, {"table": DDL.qualified(split_name(table))})).rows)
+        except (StatementFailed, Locked):
+            return False
 
     def _inline(self, sql: str, parameters: Parameters) -> str:
         try:
