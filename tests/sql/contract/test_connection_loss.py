@@ -15,8 +15,8 @@ from actors import Subscription, open_runtime
 from links.errors import LinkBroken, OperationFailed, SettlementUnknown
 from links.sql import SqlBroker, SqlQueue, transaction
 from links.sql.connections.watch import Watch
+from links.sql.model.session import Session
 from links.sql.model.timing import TIMING
-from links.sql.mysql.session import _SETTINGS
 from settlement import Delivery, Policy, Retry
 from settlement.sql import Delay, Finish, MoveToTable, PutBack
 from tests.support.faulty_network import Direction, FaultyNetwork, faulty_network
@@ -204,9 +204,8 @@ async def test_an_interrupted_settlement_whose_repeat_fails_stays_in_doubt(backe
         faults.enter_context(proxy.losing(lost, then=lambda: faults.enter_context(table_lock(backend))))
 
     shorten_retry_delays(monkeypatch)
-    monkeypatch.setitem(_SETTINGS, "lock_wait_timeout", "1")
+    monkeypatch.setattr(Session, "lock_timeout", (1.0, "lock timeout"))
     monkeypatch.setattr(TIMING, "schema_cache", 3600.0)  # or a check of the schema could be the request that is lost
-    backend.create_trigger("BEFORE DELETE", "raise")  # without any trigger, PostgreSQL would wait for the table
     backend.add(b"a")
     async with proxied(backend) as proxy:
         with ExitStack() as faults:

@@ -56,7 +56,7 @@ async def test_an_open_transaction_that_has_met_a_duplicate_delays_only_that_row
 @pytest.mark.parametrize("way", ["alone", "shared", "transaction"])
 @pytest.mark.every_case
 async def test_a_cancel_that_waits_for_a_replacement_in_an_ordered_table_cancels_that(site, way, monkeypatch):
-    monkeypatch.setattr("links.sql.postgres.shared_writes._LOCK_WAIT", 60)  # or the calls would soon run alone
+    monkeypatch.setattr("links.sql.model.timing.TIMING.first_lock_wait", 60)  # or the calls would soon run alone
     table = await site.create(Table.standard("work", unique_key=True, ordered=True))
     broker = site.broker()
     jobs = broker.publisher(table)
