@@ -102,7 +102,8 @@ class Database:
                 await self.connections.publishing.execute(submission)
             finally:
                 submission.on_long_wait = None
-                self._long_waits.end(submission)
+                if submission.blocked_at is not None:
+                    self._long_waits.end(submission)
             if not isinstance(submission.error, ConnectionBroken) or (submission.uncertain and not operation.resume()):
                 return submission
 

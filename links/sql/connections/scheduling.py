@@ -273,6 +273,8 @@ class Scheduler(Generic[W]):
         return batch
 
     def _first_to_start(self) -> W | None:
+        if not (self.running and self.ready):
+            return self.ready[0] if self.ready else None
         refused: set[Lane] = set()  # what is true of the oldest operation of a lane is true of the others
         for operation in self.ready:
             if operation.lane not in refused:
@@ -292,16 +294,17 @@ class Scheduler(Generic[W]):
         # Only the first in line may overlap, or the others might never find both connections free.
         if lane.overlaps and operation is self.ready[0] and [each.lane.overlaps for each in self.running] == [True]:
             return True
-        if not self._table_has_room(lane):
-            return False
-        if self._is_overdue(operation):
-            return True
-        quick = [batch for batch in self.running if not batch.slow]
-        if any(lane.table in batch.tables for batch in quick):
-            return False
-        if lane.parallel:
-            return len(quick) < (_UNSHARED_CONNECTIONS if lane.sharing_key is None else USUAL_CONNECTIONS)
-        return all(batch.lane.parallel for batch in quick)
+        return (self._has_its_turn(lane) or self._is_overdue(operation)) and self._table_has_room(lane)
+
+    def _has_its_turn(self, lane: Lane) -> bool:
+        """Return whether none of the quick batches that are running is one for which an operation should wait."""
+        quick = 0
+        for batch in self.running:
+            if not batch.slow:
+                if lane.table in batch.tables or not (lane.parallel or batch.lane.parallel):
+                    return False
+                quick += 1
+        return not lane.parallel or quick < (_UNSHARED_CONNECTIONS if lane.sharing_key is None else USUAL_CONNECTIONS)
 
     def _table_has_room(self, lane: Lane) -> bool:
         """Return whether an operation's table uses fewer connections than it allows. The try of a lock is not counted.
@@ -326,6 +329,8 @@ class Scheduler(Generic[W]):
         Queues that are settled together also run their handlers together. If all did, this process and the server
         would be idle in turns. So they are divided into stages, which are in different phases of their work.
         """
+        if len(self.ready) <= _SMALLEST_STAGE:
+            return _SMALLEST_STAGE
         running = (operation for batch in self.running for operation in batch.operations)
         settlements = sum(operation.lane.parallel for operation in (*self.ready, *running))
         return max(math.ceil(settlements / self._stages), _SMALLEST_STAGE)
@@ -349,7 +354,7 @@ class Scheduler(Generic[W]):
                 return False
             if lane.table != first.lane.table and (apart or lane.table in self._apart_until):
                 return False
-            if not self._table_has_room(lane):
+            if self.running and not self._table_has_room(lane):
                 return False
             if lane.merge_key in groups:
                 return True
@@ -473,16 +478,22 @@ class SingleWriterScheduler(Scheduler[W]):
 
     _stages = 4  # more commits cost little, because those of settlements do not wait for the disk
 
-    def _first_to_start(self) -> W | None:
-        return self.ready[0] if self.ready and not self.running else None
+    @property
+    def wants_connection(self) -> bool:
+        return bool(self.ready) and not self.running
 
     def _may_start(self, operation: W) -> bool:
         return not self.running
 
-    def _batch_from(self, first: W) -> Batch[W]:
-        settlements = [index for index, operation in enumerate(self.ready) if operation.lane.parallel]
-        wanted = self._most_settlements()
-        end = settlements[wanted] if len(settlements) > wanted else len(self.ready)
+    def start(self, now: float) -> Batch[W] | None:
+        if not self.wants_connection:
+            return None
+        end = len(self.ready)
+        if end > (wanted := self._most_settlements()):
+            settlements = [index for index, operation in enumerate(self.ready) if operation.lane.parallel]
+            if len(settlements) > wanted:
+                end = settlements[wanted]
         batch = Batch([self.ready[:end]], lock_wait=0.0)
         del self.ready[:end]
+        self.running.append(batch)
         return batch

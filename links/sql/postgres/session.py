@@ -38,6 +38,7 @@ from links.sql.model.session import (
     Disconnected,
     Failure,
     HandlerHost,
+    Limits,
     Locked,
     Parameters,
     Query,
@@ -190,6 +191,8 @@ class PostgresSession(Session):
     connection: TrioConnection
     _pipeline: Pipeline
     _poll: PreparedPoll
+    _usual_limits: Limits | None = None
+    """The `limits` that the session's own settings apply, which saves most transactions a statement."""
     listens = False
     """Whether it is the listener, which has a session of its own even behind a pooler in session mode."""
 
@@ -255,7 +258,11 @@ class PostgresSession(Session):
         ours = {each: _WANTED[each] for each in unsuitable} if self.for_user else _WANTED
         ours = ours | {each: str(keepalive[each]) for each in unset}
         self.settings = [f"SET {setting} = '{value}'" for setting, value in ours.items()]
+        usual = Limits(TIMING.first_lock_wait) if self.for_executor else None
+        if usual is not None:
+            self.settings = [*self.settings, f"SET lock_timeout = {self._lock_wait(usual)}"]
         await self.batch(*self.settings)
+        self._usual_limits = usual
 
     def _check_pooler(self, name: str, unsuitable: dict[str, str]) -> None:
         self.stop_preparing()
@@ -349,11 +356,16 @@ class PostgresSession(Session):
                     steps.append((self._inline(*each), None, False))
         return await self._send(steps)
 
+    def _lock_wait(self, limits: Limits) -> str:
+        return _milliseconds(min(limits.lock, self.lock_timeout[0]))
+
     def _limiting(self) -> list[Query]:
         """Return what applies `limits` to the transaction that is about to begin. A pooler keeps no other setting."""
-        if self.limits is None or self.in_transaction:
+        if self.limits == self._usual_limits or self.in_transaction:
             return []
-        values = {"lock": _milliseconds(min(self.limits.lock, self.lock_timeout[0]))}
+        if self.limits is None:
+            return [(_LIMIT_LOCK_WAITS, {"lock": None})]  # the server's own setting
+        values = {"lock": self._lock_wait(self.limits)}
         if self.limits.statement is None:
             return [(_LIMIT_LOCK_WAITS, values)]
         return [(_LIMIT_STATEMENTS, values | {"statement": _milliseconds(self.limits.statement)})]

@@ -75,8 +75,8 @@ class Insert(Operation):
         """The generated id, if `returning` was set."""
         self.culprit = ""
         """Names the message that was rejected, if there are several."""
-        self.monitored = sum(len(new.message.body) for new in messages) < SMALL
-        size = sum(len(new.message.body) + ROW_OVERHEAD for new in messages)
+        size = sum([len(new.message.body) for new in messages])
+        self.monitored = size < SMALL
         shapes: tuple[Hashable, ...] = ()
         if len(messages) == 1 and self.monitored and (kind := self._merges_as()) is not None:
             message, when, _ = messages[0]
@@ -86,7 +86,7 @@ class Insert(Operation):
             table.name,
             max_connections=1 if table.fifo else _INSERT_CONNECTIONS,  # a second one could reorder rows
             merge_keys=shapes,
-            sharing_key=writer.sharing_key if size < _SHARED_SIZE else None,
+            sharing_key=writer.sharing_key if size + len(messages) * ROW_OVERHEAD < _SHARED_SIZE else None,
             ordered=table.fifo,
         )
 

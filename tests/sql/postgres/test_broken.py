@@ -286,6 +286,7 @@ async def test_a_publish_that_times_out_has_an_unknown_result(database: str, mon
             other.execute(b"LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
             with monkeypatch.context() as patch:
                 patch.setattr(TIMING, "statement", 0.5)
+                patch.setattr(TIMING, "first_lock_wait", 600.0)  # so that the lock stands for a slow server
                 with pytest.raises(LinkBroken, match="may or may not have been committed"):
                     await publisher.publish(b"b")
         await publisher.publish(b"c")
