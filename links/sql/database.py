@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, TypeAlias, TypeVar
 
 import trio
@@ -50,6 +50,8 @@ class Database:
         self.broker, self.dialect = broker, dialect
         self.pool = TransactionPool(dialect, 1 if dialect.single_writer else pool_size, durable=True)
         """For inboxes and `SqlBroker.transaction`."""
+        self._canonical = lru_cache(maxsize=1024)(dialect.canonical)
+        """Every publish needs it."""
         self._attached: _Attached = {}
         self._problems: dict[tuple[str, PollSchedule], Problems | None] = {}
         """Where each attached link's subscription takes reports, by the link's table and schedule."""
@@ -234,13 +236,13 @@ class Database:
 
     def wake(self, table: str, group: str | None) -> None:
         """See `Wake`."""
-        for _, schedule in _consumers(self._attached, self.dialect.canonical(table), group):
+        for _, schedule in _consumers(self._attached, self._canonical(table), group):
             schedule.wake()
 
     def published(self, table: str, group: str | None) -> None:
         """Announce new rows, to this process and to others."""
         self.wake(table, group)
-        self.connections.announce(table, group)
+        self.connections.notifier.notify(self._canonical(table), group)
 
 
 async def _ping(session: Session) -> None:
