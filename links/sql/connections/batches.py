@@ -103,6 +103,9 @@ class ServerRun(BatchRun):
     async def _run_merged(self, group: Group, session: Session) -> None:
         merged = await group[0].operation.run_merged(session, [submission.operation for submission in group])
         done = {*merged.done}
+        if len(done) == len(group):
+            self.results.update(dict.fromkeys(group))
+            return
         untried = {*merged.untried}
         failed: list[Submission[Any]] = []
         for submission in group:

@@ -149,7 +149,7 @@ class Executor:
         """Queue an operation."""
         if self.error is not None:
             submission.finish(self.error)
-        elif self._scheduler.add(submission, submission.created_at):
+        elif self._scheduler.add(submission, submission.created_at) and not self._pauses:
             self._continue()
 
     def withdraw(self, submission: Submission[Any]) -> None:

@@ -340,6 +340,10 @@ class Scheduler(Generic[W]):
         shares = first.lane.sharing_key is not None and not apart
         if not shares and first.lane.merge_key is None:
             return [[first]]
+        # This is only a shortcut, for a burst of publishes to one table.
+        oldest = self.ready[:MAX_OPERATIONS]
+        if first.lane.merge_keys and all(operation.lane is first.lane for operation in oldest):
+            return [oldest]
         groups: dict[Hashable, list[W]] = {}
         sharing_keys: set[Hashable] = set()
         left_behind: set[str | None] = set()

@@ -19,6 +19,8 @@ class LeaseSubmissions:
     def __init__(self, executor: Executor, store: LeaseStore[Any, Any]) -> None:
         self.executor = executor
         self._store = store
+        self._settling = Lane()
+        self._settling_for: object = None
         self.running: set[Submission[Any]] = set()
         self.gave_up_on_lock = False
         """Whether that is how the latest one has ended, so that the lock is probably still there."""
@@ -30,10 +32,13 @@ class LeaseSubmissions:
 
     def settling(self, *, large: bool) -> Lane:
         """Return the lane of a settlement. A large one would hold up those that shared its transaction."""
-        table = self._store.queue.table.name
+        queue = self._store.queue
         if large:
-            return Lane(table, overlaps=True)
-        return Lane(table, sharing_key=self._store.sharing_key, parallel=True)
+            return Lane(queue.table.name, overlaps=True)
+        if self._settling_for is not queue.statements:  # they are replaced whenever a table has changed
+            self._settling_for = queue.statements
+            self._settling = self.lane._replace(parallel=True)
+        return self._settling
 
     @property
     def urgent(self) -> Lane:

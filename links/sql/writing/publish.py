@@ -81,14 +81,7 @@ class Insert(Operation):
         if len(messages) == 1 and self.monitored and (kind := self._merges_as()) is not None:
             message, when, _ = messages[0]
             shapes = ((writer, kind, not message.headers, message.key is None, type(when), type(message.priority)),)
-        table = writer.table
-        self.lane = Lane(
-            table.name,
-            max_connections=1 if table.fifo else _INSERT_CONNECTIONS,  # a second one could reorder rows
-            merge_keys=shapes,
-            sharing_key=writer.sharing_key if size + len(messages) * ROW_OVERHEAD < _SHARED_SIZE else None,
-            ordered=table.fifo,
-        )
+        self.lane = writer.lane(shapes, small=size + len(messages) * ROW_OVERHEAD < _SHARED_SIZE)
 
     def _merges_as(self) -> Hashable:
         """Return what inserts must have in common to share a statement, besides their columns, or None."""
@@ -278,6 +271,8 @@ class TableWriter:
         self.catalog, self.inserter, self.table = catalog, inserter, table
         self.cache = cached_schema(catalog, table, PublishNotAccepted)
         self.explicit_ids = ExplicitIds(catalog, table)
+        connections = 1 if table.fifo else _INSERT_CONNECTIONS  # a second one could reorder rows
+        self._lane = Lane(table.name, max_connections=connections, ordered=table.fifo)
         self._checked: TableSchema[Column] | None = None
         self.unique_in: TableSchema[Column] | None = None
         """The schema whose index on `unique_key` has been checked."""
@@ -292,6 +287,14 @@ class TableWriter:
         """The `Lane.sharing_key` of the table's writes. A trigger could be slow, or have effects that last."""
         schema = self.cache.known
         return None if schema is None or schema.suppresses_writes or schema.triggers else schema.location
+
+    def lane(self, merge_keys: tuple[Hashable, ...], *, small: bool) -> Lane:
+        """Return the lane of an insert. Usually it is the previous one's, which the scheduler recognizes quickly."""
+        sharing_key = self.sharing_key if small else None
+        lane = self._lane
+        if lane.merge_keys != merge_keys or lane.sharing_key != sharing_key:
+            lane = self._lane = lane._replace(merge_keys=merge_keys, sharing_key=sharing_key)
+        return lane
 
     def check(self, schema: TableSchema[Column]) -> None:
         """Check what does not depend on the message."""
