@@ -8,7 +8,6 @@ asyncio's loop. Nothing waits for a batch to fill.
 from __future__ import annotations
 
 import asyncio
-import math
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -62,15 +61,20 @@ class HandlerTasks:
     async def call(self, handler: Callable[[D], Awaitable[R]], delivery: D) -> R:
         """Run a handler as an asyncio task. Cancellation: see `in_asyncio`."""
         call = _Call(partial(handler, delivery))
-        self._unsent.append(call)
-        if len(self._unsent) == 1:
+        batch = self._unsent
+        batch.append(call)
+        if len(batch) == 1:
             await trio.lowlevel.cancel_shielded_checkpoint()  # The other workers that are ready add their calls.
             self._send()
         try:
-            await _wait_and_report(call)
+            if batch[0] is call:
+                await _wait_and_report(call, batch)
+            del batch  # It would keep the other calls' deliveries in memory.
+            if not call.done.is_set():
+                await call.done.wait()
         except trio.Cancelled as cancelled:
             if call.decided.acquire(blocking=False):
-                _report_blocked_loop()
+                _report_blocked_loop(call)
                 raise never_began(cancelled) from None  # noqa: ASYNC104 -- the group holds it
             with trio.move_on_after(self._close_timeout, shield=True):
                 await self._cancel(call)
@@ -142,17 +146,22 @@ def _resume(calls: list[_Call]) -> None:
         call.done.set()
 
 
-async def _wait_and_report(call: _Call) -> None:
-    """Wait for a call to end. Until it has begun, report at intervals that the asyncio loop is blocked."""
-    while not call.done.is_set():
-        with trio.move_on_after(math.inf if call.decided.locked() else _PATIENCE):
-            await call.done.wait()
-        if not (call.done.is_set() or call.decided.locked()):
-            _report_blocked_loop()
+async def _wait_and_report(first: _Call, batch: list[_Call]) -> None:
+    """Until all calls of a batch have begun, report at intervals that the asyncio loop is blocked.
+
+    Only the first call does this, because a timer is costly. All begin in one turn of the loop, before it can be done.
+    """
+    while batch:
+        with trio.move_on_after(_PATIENCE):
+            await first.done.wait()
+            return
+        batch = [call for call in batch if not call.decided.locked()]
+        for call in batch:
+            _report_blocked_loop(call)
 
 
-def _report_blocked_loop() -> None:
-    if (problems := PROBLEMS.get()) is not None:
+def _report_blocked_loop(call: _Call) -> None:
+    if (problems := call.context.get(PROBLEMS)) is not None:
         problems.linger("calling the handler", _BLOCKED, 2 * _PATIENCE)
 
 

@@ -89,12 +89,14 @@ class Upkeep(Operation):
 
     reads_only = True
 
-    def __init__(self, store: QueueStore[Any]) -> None:
+    def __init__(self, store: QueueStore[Any], *, expects_rows: bool) -> None:
         self.store = store
+        self._expects_rows = expects_rows
 
     async def run(self, session: Session) -> None:
         with contextlib.suppress(StatementFailed, LinkError, Locked):  # the next claim reports it
-            await self.store.queue.refresh(session, max_age=TIMING.schema_cache / 2)
+            if self._expects_rows:  # otherwise this check would be out of date by the next claim
+                await self.store.queue.refresh(session, max_age=TIMING.schema_cache / 2)
             await self.store.finished_rows.watch(session)
 
     async def run_merged(self, session: Session, operations: Sequence[Upkeep]) -> Merged:
@@ -164,12 +166,12 @@ class LookAhead:
             sharing_key=Upcoming,
             may_only_read=True,
         )
-        tend = self._woken or self._store.finished_rows.suspected or self._queues() == 1
+        expects_rows = self._woken or self._queues() == 1
         upcoming = Upcoming(queue, self._polled_at, peek=self._changed)
         self._outdated = self._woken = self._changed = False
-        self._executor.submit(Submission(upcoming, lane, partial(self._on_done, tend=tend)))
+        self._executor.submit(Submission(upcoming, lane, partial(self._on_done, expects_rows=expects_rows)))
 
-    def _on_done(self, submission: Submission[Upcoming], *, tend: bool) -> None:
+    def _on_done(self, submission: Submission[Upcoming], *, expects_rows: bool) -> None:
         now, clock, upcoming = time.monotonic(), trio.current_time(), submission.operation
         took = 0.0 if submission.started_at is None else clock - submission.started_at
         self._started = False
@@ -178,10 +180,11 @@ class LookAhead:
         known = {due: when for due, when in self._expected.items() if when > clock and due in upcoming.waits}
         new = {due: clock - (now - upcoming.read_at) + wait for due, wait in upcoming.waits.items() if due not in known}
         self._expected = known | new
+        tend = expects_rows or self._store.finished_rows.suspected
         if tend and upcoming.read_at > -math.inf and not self._store.queue.catalog.cheap_fingerprint:
             self._executor.submit(
                 Submission(
-                    Upkeep(self._store),
+                    Upkeep(self._store, expects_rows=expects_rows),
                     Lane(submission.lane.table, merge_keys=(Upkeep,), sharing_key=object(), may_only_read=True),
                 )
             )
