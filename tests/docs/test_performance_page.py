@@ -29,9 +29,11 @@ def test_tables_match_the_results(path):
 @pytest.mark.parametrize(
     "case",
     [
-        "postgres-pickup-pgqueuer",
-        "postgres-pickup-graphile",
-        "postgres-work-pgqueuer",
+        "app-pickup",
+        "app-work-100",
+        "app-work-default",
+        "app-huey-10",
+        "app-huey-1",
         "pubsub-consume-100",
         "amqp-read-1000",
         "amqp-read-1000-rhea",
