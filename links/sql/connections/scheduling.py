@@ -348,7 +348,6 @@ class Scheduler(Generic[W]):
         sharing_keys: set[Hashable] = set()
         left_behind: set[str | None] = set()
         """The tables that have an operation which does not join."""
-
         room_for_settlements = self._most_settlements()
 
         def joins(lane: Lane) -> bool:

@@ -36,7 +36,8 @@ def runs(monkeypatch):
 
 def most_tables(runs, kind):
     """Return the greatest number of tables for which one batch has completed an operation of a kind."""
-    return max(len({each.lane.table for each in run.results if type(each.operation).__name__ == kind}) for run in runs)
+    results = [run.results.copy() for run in runs.copy()]  # a thread may still be adding to them
+    return max(len({each.lane.table for each in ended if type(each.operation).__name__ == kind}) for ended in results)
 
 
 def app_with(backend, jobs, handler, **options):
