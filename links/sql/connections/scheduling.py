@@ -71,12 +71,14 @@ class Waiting(Hashable, Protocol):
         number: Its place in the order of arrival.
         arrival: The age of the scheduler when it arrived.
         blocked_at: When it first had to wait for a lock.
+        long_tries: How often it has been in a batch with `Role.LONG_TRY`.
     """
 
     lane: Lane
     number: int
     arrival: int
     blocked_at: float | None
+    long_tries: int
 
 
 W = TypeVar("W", bound=Waiting)
@@ -135,6 +137,10 @@ def _row_lock(operation: Waiting) -> Hashable:
     if lane.ordered:  # the table's later operations must stay behind it
         return "the order of", lane.table
     return lane.row or operation
+
+
+def _time_blocked(operation: Waiting, now: float) -> float:
+    return 0.0 if operation.blocked_at is None else now - operation.blocked_at
 
 
 class Batch(Generic[W]):
@@ -401,13 +407,22 @@ class Scheduler(Generic[W]):
         if isinstance(lock, _Part):
             self._blocked[lock] = []
             return Batch([waiting], self._first_lock_wait, Role.SEARCH, lock)
+        is_long = waiting[0] is self._next_for_long_try(now)
         oldest = waiting.pop(0)
-        waited = 0.0 if oldest.blocked_at is None else now - oldest.blocked_at
-        may_wait_long = all(batch.role is not Role.LONG_TRY for batch in self.running)
-        if may_wait_long and waited >= TIMING.long_try_after and not isinstance(lock, _TableLock):
-            seconds = min(waited, TIMING.longest_try, TIMING.statement - waited)
-            return Batch([[oldest]], max(seconds, 0.0), Role.LONG_TRY, lock)
-        return Batch([[oldest]], TIMING.lock_round / len(self._blocked), Role.TRY, lock)
+        if not is_long:
+            return Batch([[oldest]], TIMING.lock_round / len(self._blocked), Role.TRY, lock)
+        oldest.long_tries += 1
+        waited = _time_blocked(oldest, now)
+        seconds = min(waited, TIMING.longest_try, TIMING.statement - waited)
+        return Batch([[oldest]], max(seconds, 0.0), Role.LONG_TRY, lock)
+
+    def _next_for_long_try(self, now: float) -> W | None:
+        """Of the operations that have waited long for a row, return the one that has had the fewest long tries."""
+        if any(batch.role is Role.LONG_TRY for batch in self.running):
+            return None
+        rows = (waiting for lock, waiting in self._blocked.items() if not isinstance(lock, _TableLock | _Part))
+        due = (waiting[0] for waiting in rows if waiting and _time_blocked(waiting[0], now) >= TIMING.long_try_after)
+        return min(due, key=attrgetter("long_tries"), default=None)
 
     def _joins_known_lock(self, operation: W, now: float) -> bool:
         """Let an operation wait for a lock that others have met, if it needs that one too."""

@@ -56,10 +56,11 @@ class Submission(Generic[P]):
         self.deadline = self.created_at + (TIMING.locked_database if timeout is None else timeout)
         self.started_at: float | None = None
         """A time before the operation's first write, or None while it has certainly written nothing."""
-        # The next three belong to the scheduler; see `scheduling.Waiting`.
+        # The next four belong to the scheduler; see `scheduling.Waiting`.
         self.number = next(_NUMBERS)
         self.arrival = 0
         self.blocked_at: float | None = None
+        self.long_tries = 0
         self.on_long_wait: Callable[[Submission[P]], None] | None = None
         """Called once, if it has waited for a lock for `TIMING.stall_report`."""
         self.withdrawn = False

@@ -253,15 +253,17 @@ async def test_the_backlog_of_a_fault_is_written_in_full_batches(fault, autojump
         await check_batches_are_full(server, executor, TABLES[1:2])
 
 
-async def test_a_row_that_is_always_in_demand_is_won_beside_others_that_stay_locked(autojump_clock, monkeypatch):
+@pytest.mark.parametrize("place", range(3))
+@pytest.mark.every_case
+async def test_a_row_that_is_always_in_demand_is_won_beside_others_that_stay_locked(place, autojump_clock, monkeypatch):
     """Each try joins a queue on the server that takes a second and a half."""
     monkeypatch.setattr(TIMING, "statement", 30.0)
     server, calls = Server(), [Write(TABLES[1], key=key) for key in range(3)]
-    server.remaining = lambda lock: 1.5 if lock == calls[-1].lane.row else 600 * isinstance(lock, Row)
+    server.remaining = lambda lock: 1.5 if lock == calls[place].lane.row else 600 * isinstance(lock, Row)
     async with serving(server) as executor, trio.open_nursery() as nursery:
-        for call in calls:
-            nursery.start_soon(call.call, executor)
-    assert server.committed == calls[-1:]
+        for number, call in enumerate(calls):
+            nursery.start_soon(call.call, executor, 1 + number * 1e-6)
+    assert server.committed == [calls[place]]
 
 
 async def test_the_servers_lock_timeout_fails_only_the_calls_whose_rows_are_locked(autojump_clock, monkeypatch):
