@@ -196,7 +196,7 @@ class Executor:
         else:
             why = f"the operation did not start within {waited}"
         submission.late = True
-        submission.finish(OperationFailed(f"{self._name}: {why}; nothing was changed"))
+        submission.finish(OperationFailed(f"{self._name}: {why}; {submission.effect_so_far}"))
 
     # --- starting
 
@@ -401,7 +401,7 @@ class Executor:
                 self._give_up(submission)
             elif now >= submission.blocked_at + seconds:
                 why = f"gave up on {submission.awaited_lock} due to {setting}, which is {seconds:g} s on the server"
-                self._fail(submission, StatementFailed(f"{why}; nothing was changed", Failure.TRANSIENT))
+                self._fail(submission, StatementFailed(f"{why}; {submission.effect_so_far}", Failure.TRANSIENT))
             elif now >= submission.blocked_at + TIMING.stall_report and submission.on_long_wait is not None:
                 submission.on_long_wait(submission)
                 submission.on_long_wait = None

@@ -12,7 +12,7 @@ share one transaction and its round trips. A group that spoils that transaction 
 together, and its table is *kept apart* for a few seconds: it gets batches of its own, beside the main connection.
 
 An operation does not wait for the main connection in these cases, unless its table already uses as many connections
-as the operation allows (`Lane.max_connections`, from 1 to 3):
+as the operation allows (`Lane.max_connections`, from 1 to 3), or an operation for the same key or id is running:
 
 * The main batch has run for 0.3 s, or the operation has waited for so long. A server can be slow without a lock.
 * It is a settlement (`Lane.parallel`), and the publishers leave the second connection free. The server then works on
@@ -43,6 +43,7 @@ from __future__ import annotations
 import enum
 import math
 from collections.abc import Hashable, Iterable, Sequence
+from functools import cached_property
 from operator import attrgetter
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
@@ -167,6 +168,11 @@ class Batch(Generic[W]):
         """Whether it is known or expected to take long, so that it does not count as the main connection."""
         self.expects_locks = False
         """Whether there have been signs of a lock, so that it is worth a round trip to check for one first."""
+
+    @cached_property
+    def rows(self) -> set[Hashable]:
+        """The keys and ids that its operations write."""
+        return {operation.lane.row for operation in self.operations}
 
     @property
     def awaits_lock(self) -> bool:
@@ -295,12 +301,19 @@ class Scheduler(Generic[W]):
             return True
         lane = operation.lane
         kept_free = 1 if lane.table in self._apart_until else 0  # for the tables that are healthy
-        if len(self.running) >= MAX_CONNECTIONS - kept_free:
+        if len(self.running) >= MAX_CONNECTIONS - kept_free or self._is_being_written(lane.row):
             return False
         # Only the first in line may overlap, or the others might never find both connections free.
         if lane.overlaps and operation is self.ready[0] and [each.lane.overlaps for each in self.running] == [True]:
             return True
         return (self._has_its_turn(lane) or self._is_overdue(operation)) and self._table_has_room(lane)
+
+    def _is_being_written(self, row: Hashable) -> bool:
+        """Return whether a running batch writes a key or id.
+
+        A statement goes on when its call is cancelled. It would overwrite the next call's row, if that overtook it.
+        """
+        return row is not None and any(row in batch.rows for batch in self.running)
 
     def _has_its_turn(self, lane: Lane) -> bool:
         """Return whether none of the quick batches that are running is one for which an operation should wait."""
@@ -363,7 +376,7 @@ class Scheduler(Generic[W]):
                 return False
             if lane.table != first.lane.table and (apart or lane.table in self._apart_until):
                 return False
-            if self.running and not self._table_has_room(lane):
+            if self.running and (self._is_being_written(lane.row) or not self._table_has_room(lane)):
                 return False
             if lane.merge_key in groups:
                 return True
@@ -398,7 +411,7 @@ class Scheduler(Generic[W]):
         being_tried = {batch.lock for batch in self.running}
         for lock in self._blocked:
             role = Role.SEARCH if isinstance(lock, _Part) else Role.TRY
-            if role not in roles and lock not in being_tried:
+            if role not in roles and lock not in being_tried and not self._is_being_written(lock):
                 return lock
         return None
 

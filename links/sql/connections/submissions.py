@@ -85,6 +85,13 @@ class Submission(Generic[P]):
         return f"another transaction's lock on table {self.lane.table!r} or on {what}"
 
     @property
+    def effect_so_far(self) -> str:
+        """Describes what an operation that is back in the queue has written, for a message."""
+        if self.started_at is None:
+            return "nothing was changed"
+        return "an earlier try may have done some or all of the work"
+
+    @property
     def gave_up_on_lock(self) -> bool:
         """Whether it has failed because a lock on a server was held for too long."""
         return self.late and self.blocked_at is not None

@@ -277,6 +277,33 @@ async def test_the_servers_lock_timeout_fails_only_the_calls_whose_rows_are_lock
     assert all("due to lock timeout" in str(call.submission.error) for call in calls[::2])
 
 
+@pytest.mark.parametrize("place", [0, 1], ids=["leading", "joining"])
+@pytest.mark.every_case
+async def test_a_call_does_not_overtake_a_cancelled_one_for_its_key_on_a_stalled_connection(place, autojump_clock):
+    server = Server()
+    server.remaining = lambda fault: 1.5 if fault == "pause" and server.round_trips == 1 else 0
+    cancelled = Write(TABLES[1], key="same")
+    following = Write(TABLES[1], key="same")
+    unrelated = Write(TABLES[1], key="other")
+    async with serving(server) as executor, trio.open_nursery() as nursery:
+        nursery.start_soon(cancelled.call, executor, 1.0, 0.01)
+        nursery.start_soon(unrelated.call, executor, 1.15)
+        nursery.start_soon(following.call, executor, 1.1 + place / 10)
+    assert server.committed == [unrelated, cancelled, following]
+
+
+async def test_a_call_that_gives_up_on_a_lock_does_not_deny_what_a_lost_connection_has_written(autojump_clock):
+    server = Server()
+    call = Write(TABLES[1], key=1)
+    call.resume = lambda: True
+    server.losses = [2]  # the first reply
+    server.remaining = lambda lock: 600 if server.committed and lock == call.lane.row else 0
+    async with serving(server) as executor:
+        await call.call(executor)
+    assert server.committed == [call]
+    assert "an earlier try may have done" in str(call.submission.error)
+
+
 async def test_transactions_of_several_round_trips_share_each_of_them(autojump_clock):
     server = Server()
     async with serving(server) as executor, trio.open_nursery() as nursery:
