@@ -131,11 +131,21 @@ class LookAhead:
         self._outdated = self._woken = self._changed = self._started = self._closed = False
         self._not_before = self._next_routine = -math.inf
 
-    def polling(self, *, woken: bool) -> None:
-        """Note that a poll starts now."""
-        self._polled_at, self._changed = time.monotonic(), False
-        self._woken |= woken
-        self._outdated |= woken or self._polled_at >= self._next_routine
+    def polling(self, *, woken: bool, relaxed: bool) -> None:
+        """Note that a poll starts now.
+
+        Args:
+            woken: Whether the poll has a reason other than its interval.
+            relaxed: Whether the broker listens for so many queues that it polls less often. The turn of each queue
+                would then come too seldom to find many rows before the polls do, so only notifications count.
+        """
+        self._polled_at = time.monotonic()
+        self._changed = False
+        if woken:
+            self._woken = self._outdated = True
+        elif self._polled_at >= self._next_routine:
+            # Only `Upkeep` can end the report of a slowdown.
+            self._outdated |= not relaxed or self._store.finished_rows.slowdown is not None
 
     def missed(self) -> None:
         """Note that rows may have been published without a notification."""

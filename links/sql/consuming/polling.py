@@ -192,7 +192,7 @@ class PollSchedule:
         """Note that a poll starts now, which satisfies all reasons so far."""
         now = trio.current_time()
         if self.look_ahead is not None:
-            self.look_ahead.polling(woken=self.woken)
+            self.look_ahead.polling(woken=self.woken, relaxed=self._is_relaxed(now))
         self._due = self._urgent = False
         while self._times and self._times[0] <= now:
             when = heapq.heappop(self._times)
@@ -203,10 +203,12 @@ class PollSchedule:
         """Return the time between polls without a reason."""
         if self.eager:
             return eager_interval(time.monotonic() - self._found_at, self.eager(), self._interval)
+        return _RELAXED_INTERVAL if self._is_relaxed(now) else self._interval
+
+    def _is_relaxed(self, now: float) -> bool:
+        """Return whether to spare the server, because there are many queues and notifications announce their rows."""
         expects_late_commits = now < self._last_further_look + _LATE_COMMITS
-        if self.automatic and self.notified_queues() > _MANY_QUEUES and not expects_late_commits:
-            return _RELAXED_INTERVAL
-        return self._interval
+        return self.automatic and not expects_late_commits and self.notified_queues() > _MANY_QUEUES
 
     async def until_due(self) -> None:
         """Wait for a reason to poll. Does not yield if there is one. Cancellation: no effect."""

@@ -5,7 +5,7 @@ import trio
 
 from actors import App, Job
 from links.sql import SqlBroker, Table
-from links.sql.consuming import polling
+from links.sql.consuming import look_ahead, polling
 from links.sql.consuming.merged_poll import MergedPoll
 from links.sql.leases.key_turns import OrderedClaim
 from links.sql.model.statements import QueueSpec
@@ -59,15 +59,22 @@ async def test_many_queues_are_polled_less_often_only_while_the_worker_listens(s
     monkeypatch.setattr(polling, "_MANY_QUEUES", len(NAMES) - 1)
     monkeypatch.setattr(polling, "jitter", lambda _: 0.05)
     intervals = record_calls(monkeypatch, polling, "jitter")
+    looks = []
+    monkeypatch.setattr(look_ahead, "jitter", lambda *_: looks.append(len(intervals)) or 0.0)
     handled = []
     app = idle_app(site.url, handled)
     async with app.open(create=True):
         await until(lambda: intervals[-3:] == [(2.0,)] * 3)
+
+        # Ten rounds of polls pass without a query for due times.
+        await until(lambda: looks and len(intervals) > looks[-1] + 10)
         for name in NAMES:
             site.run(f"INSERT INTO {name} (body, partition_key) VALUES ('1', 'a')")
         await until(lambda: len(handled) == len(NAMES))
         app.broker.database.connections.notifier.make_room()
         await until(lambda: intervals[-3:] == [(1.0,)] * 3)
+        looks.clear()
+        await until(lambda: len(looks) > 3 * len(NAMES))
 
 
 @pytest.mark.parametrize(

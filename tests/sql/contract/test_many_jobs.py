@@ -11,6 +11,7 @@ from links.errors import LinkBroken, PublishNotAccepted
 from links.sql import SqlBroker, insert
 from links.sql.connections.batches import ServerRun
 from links.sql.connections.scheduling import Role
+from links.sql.leases.claims import Claim
 from links.sql.model.timing import TIMING
 from settlement import Ack, DeadLetter, Drop, Retry, RetryAfter
 from tests.support.sql_databases import application_connection, blocked, holding, url_of
@@ -142,6 +143,31 @@ async def test_a_settlement_waits_for_its_own_table_instead_of_failing(backend, 
             assert "dead-letter table" not in str(runtime.statistics()[job.name].degraded)
         await until(lambda: runtime.statistics()[job.name].in_flight == 0)
     assert backend.run(f"SELECT count(*) FROM {job.name}") == [(0,)]
+
+
+async def test_giving_up_on_a_locked_table_is_not_reported_as_a_recovery(backend, monkeypatch, caplog):
+    monkeypatch.setattr(TIMING, "stall_report", 0.05)
+    monkeypatch.setattr(TIMING, "tick", 600.0)  # no check counts as late
+    job = JOBS[0]
+    app = app_with(backend, [job], accept)
+
+    def waiting_claim():
+        tries = (batch.operations[0] for batch in scheduler.running if batch.awaits_lock)
+        return next((each for each in tries if isinstance(each.operation, Claim)), None)
+
+    async with app.open(create=True) as runtime:
+        scheduler = app.broker.database.connections.queues._scheduler
+        with await trio.to_thread.run_sync(holding, backend, job.name):
+            await until(lambda: waiting_claim() and runtime.statistics()[job.name].degraded)
+            first = waiting_claim()
+            first.blocked_at = trio.current_time() - TIMING.statement
+            caplog.clear()
+            await until(lambda: waiting_claim() not in (None, first))
+            assert "gave up after waiting" in caplog.text
+            assert "no longer failing" not in caplog.text
+        await app.publish(job, 1)
+        await runtime.wait_for(job.name, acked=1, within=60)
+        await until(lambda: not runtime.statistics()[job.name].degraded)
 
 
 async def test_held_keys_delay_only_their_own_calls_and_are_reported(backend, monkeypatch):

@@ -48,5 +48,5 @@ def test_core_tests_pass_on_postgres_12() -> None:
     """Many other tests set up their cases with functions or syntax that version 12 lacks."""
     with skip_if_unavailable("PostgreSQL 12"):
         prefix = packages.conda("postgresql", "12")
-    more = ("conformance", "create", "ddl", "fifo", "isolation", "outbox", "publish")
+    more = ("conformance", "create", "ddl", "fifo", "idle", "isolation", "many_jobs", "outbox", "publish")
     run_tests(prefix / "bin", *CORE, "postgres/test_row_lock", *(f"contract/test_{name}" for name in more))
