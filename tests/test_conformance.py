@@ -389,6 +389,15 @@ class CountsRenewals(Faulty):
         return await self.inner.extend(held)
 
 
+class CountsRenewalsUntilSettled(CountsRenewals):
+    """A settlement writes the count that the client knows, so the renewals show only if the lease expires."""
+
+    async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
+        for each in settlements:
+            each.received.token.count = each.received.delivery.redelivery_count
+        return await self.inner.settle(settlements)
+
+
 class LeaksSocketErrors(Faulty):
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
         try:
@@ -583,6 +592,7 @@ FAULTS: Sequence[tuple[Fault, str]] = [
     (RemovesInstead, "F-3"),
     (SwallowsRefusals, "F-3"),
     (CountsRenewals, "L-3"),
+    (CountsRenewalsUntilSettled, "L-3"),
     (LeaksSocketErrors, "F-1"),
     (ReceiveLeaksSocketErrors, "F-1"),
     (AlwaysReportsSuccess, "F-1"),
@@ -680,7 +690,7 @@ TOPIC = Capabilities(
 async def test_a_transport_with_fewer_capabilities_conforms(
     check: Check, autojump_clock: trio.testing.MockClock
 ) -> None:
-    await check(TopicHarness(TOPIC))
+    await conforms(check, TopicHarness(TOPIC), impossible=("F-4",))
 
 
 CLAIMS: Sequence[tuple[Capabilities, str]] = [
@@ -753,6 +763,12 @@ async def test_checks_that_cannot_run_are_reported(
         f"HarnessWithoutFaults does not implement {hook}()" for hook in ("cut", "freeze", "refuse", "put_malformed")
     }
     assert all(f"{check} could not run: {reason}" in caplog.text for check, reason in not_run.items())
+
+
+@pytest.mark.parametrize("check", [check for check in CHECKS if check.rules[0].startswith("F-")], ids=str)
+async def test_a_check_without_its_hook_is_skipped(check: Check, autojump_clock: trio.testing.MockClock) -> None:
+    with pytest.raises(pytest.skip.Exception, match="does not implement"):
+        await conforms(check, HarnessWithoutFaults(), impossible=check.rules)
 
 
 class CutsSlowly(MemoryHarness):

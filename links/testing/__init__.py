@@ -14,8 +14,8 @@ the expected result and the actual result. To list all rules::
         print(f"{check}: {check.description}")
 
 If `Capabilities` declares that a feature is missing, the checks verify the documented alternative instead of skipping
-it. A check that needs a fault which the harness cannot inject returns the reason and logs it. The suite does not
-support at-most-once sources.
+it. A check that needs a fault which the harness cannot inject returns the reason and logs it. Pass that reason to
+`pytest.skip`, as above, or the test shows as passed. The suite does not support at-most-once sources.
 """
 
 from __future__ import annotations

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
 import trio
 
 from actors import open_runtime
-from links.abc import Link, Received, Source
+from links.abc import Broker, Link, Received, Source
 from links.errors import LeaseLost
 from links.testing.runner import CheckContext, Recorder, check, expect_return, numbered
 from settlement import Ack, Delivery, Drop, FailFast, Policy, Retry
+
+_RENEWALS = 3
+"""Enough renewals that counting them cannot be mistaken for counting a retry and a detach."""
 
 
 @check("K-24", "K-26")
@@ -140,8 +143,7 @@ async def a_renewal_uses_no_attempt(context: CheckContext) -> None:
     async with broker.connect(), context.attached(broker, name) as (source, link):
         await context.publish(broker, name, b"renewed")
         (held,) = await context.take(link, 1)
-        for _ in range(3):
-            context.equal(list(await link.extend([held])), [], "lost leases")
+        await _renew_repeatedly(context, link, held)
         link.stop()
         plan = source.decide(Retry(), held.delivery, Policy())
         if not (plan.before or plan.after):  # only the runtime runs steps; without it, the detach requeues
@@ -149,6 +151,39 @@ async def a_renewal_uses_no_attempt(context: CheckContext) -> None:
     most = 3 if context.capabilities.counts_detach else 2
     for each in await context.remaining(name):
         context.holds(each.attempt <= most, f"an attempt of at most {most}", each.attempt)
+
+
+@check("L-3")
+async def a_renewed_lease_expires(context: CheckContext) -> None:
+    """A delivery whose lease is renewed and then expires returns with attempt 2, or with 1 if nothing is counted."""
+    lease = context.capabilities.lease
+    if lease is None:
+        return
+    name = await context.queue()
+    broker = context.harness.broker()
+    async with broker.connect(), context.attached(broker, name, lease=lease) as (source, link):
+        await context.publish(broker, name, b"slow")
+        (held,) = await context.take(link, 1)
+        await _renew_repeatedly(context, link, held)
+        async with _second_link(context, broker, name) as other_link:
+            await _expect_lease_lost(context, source, link, held, other_link)
+    await context.remains(name)
+
+
+async def _renew_repeatedly(context: CheckContext, link: Link[Any], held: Received[Any]) -> None:
+    for _ in range(_RENEWALS):
+        context.equal(list(await link.extend([held])), [], "lost leases")
+
+
+@asynccontextmanager
+async def _second_link(context: CheckContext, broker: Broker, name: str) -> AsyncGenerator[Link[Any], None]:
+    """Attach to a queue that the open `broker` already consumes. Cancellation: closes what it has opened."""
+    async with AsyncExitStack() as stack:
+        other = context.harness.broker()  # a broker may allow only one link per queue
+        if other is not broker:
+            await stack.enter_async_context(other.connect())
+        _, link = await stack.enter_async_context(context.attached(other, name, lease=context.capabilities.lease))
+        yield link
 
 
 @check("L-4")
@@ -164,11 +199,7 @@ async def losing_a_lease(context: CheckContext) -> None:
         if lease is None:
             context.equal(await context.settle(source, link, Ack(), *late), [None], "results of settle()")
         else:
-            async with AsyncExitStack() as stack:
-                other = context.harness.broker()  # a broker may allow only one link per queue
-                if other is not broker:
-                    await stack.enter_async_context(other.connect())
-                _, other_link = await stack.enter_async_context(context.attached(other, name, lease=lease))
+            async with _second_link(context, broker, name) as other_link:
                 await _expect_lease_lost(context, source, link, late[0], other_link)
     await context.remains(name)
 

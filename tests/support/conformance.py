@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from urllib.parse import urlsplit
 
+import pytest
+
 from links.testing import CHECKS, Check, Harness
 from tests.support.faulty_network import FaultyNetwork, faulty_network
 
@@ -34,10 +36,15 @@ class ProxiedHarness(Harness):
 
 
 async def conforms(check: Check, harness: Harness, *, url: str | None = None, impossible: tuple[str, ...] = ()) -> None:
-    """Run a check, through a proxy to `url` if it needs one. Only those with an `impossible` label may fail to run."""
+    """Run a check, through a proxy to `url` if it needs one.
+
+    Exactly the checks with an `impossible` label must lack their hook in the harness. Their tests are skipped.
+    """
     if url is not None and check.rules[0] in NETWORK_RULES:
         async with faulty_network("127.0.0.1", urlsplit(url).port) as harness.network:
             reason = await check(harness)
     else:
         reason = await check(harness)
     assert (reason is not None) == (check.rules[0] in impossible), reason
+    if reason is not None:
+        pytest.skip(reason)
