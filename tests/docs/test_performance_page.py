@@ -45,6 +45,12 @@ def test_the_readme_quotes_the_results(case):
     assert any(f"| {page.number(result.ours)} " in row and f": {page.number(result.peer)} " in row for row in rows)
 
 
+def test_one_worker_handles_thousands_of_jobs_a_second():
+    """docs/outgrowing-a-database.md says so."""
+    (result,) = [each for each in RESULTS if each.case == "app-work-100"]
+    assert result.ours >= 2000
+
+
 def test_every_result_has_exactly_one_row():
     text = TEXT + page.DIAGNOSTICS.read_text(encoding="utf-8")
     assert [each.case for each in RESULTS if text.count(f"| `{each.case}` | {each.peer_name} |") != 1] == []
