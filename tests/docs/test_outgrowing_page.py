@@ -168,6 +168,24 @@ async def test_an_outage_of_rabbitmq_spares_even_a_row_on_its_last_attempt(shop,
     assert shop.count("ship_order") == shop.count("dead_ship_order") == 0
 
 
+async def test_a_row_that_rabbitmq_keeps_refusing_becomes_a_dead_letter_in_the_database(shop, rabbit):
+    await rabbit.declare(shop.name, {"x-max-length": 0, "x-overflow": "reject-publish"}, kind="classic")
+    async with shop.new_release()["app"].open(create=True) as runtime:
+        shop.sql("INSERT INTO ship_order (body, attempt) VALUES (%s, %s)", b'"refused"', LAST_ATTEMPT)
+        await runtime.wait_for("old_table", dead_lettered=1, within=PATIENCE)
+    assert shop.count("dead_ship_order") == 1
+
+
+async def test_the_same_recipe_moves_a_job_to_a_database_of_its_own(shop, tmp_path):
+    shop.edit('AmqpBroker(os.environ["AMQP_URL"])', f'SqlBroker("sqlite:///{tmp_path}/jobs.db")')
+    shop.edit(f'publisher("{shop.name}")', "publisher(SHIP_ORDER)")
+    names = shop.new_release()
+    async with names["app"].open(create=True):
+        insert(shop.connection, names["SHIP_ORDER"], "lamp")
+        await until(lambda: shop.shipped)
+    assert shop.count("ship_order") == 0
+
+
 async def test_a_schedule_with_its_old_name_ticks_once_beside_the_old_release(shop, database):
     interval = 0.2
     old_app = App(SqlBroker(database))
