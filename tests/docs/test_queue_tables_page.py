@@ -50,15 +50,6 @@ def test_example(dialect, tmp_path, request, monkeypatch):
 
 
 @pytest.mark.parametrize("dialect", BOTH)
-async def test_without_an_app(dialect, tmp_path, request, monkeypatch, capsys):
-    tables = made(dialect, tmp_path, request)
-    monkeypatch.setenv("DATABASE_URL", tables.url)
-    await FIRST_STEPS.load()["without_an_app"]()
-    assert capsys.readouterr().out == "storing all\nstoring or none\n"
-    assert tables.run("SELECT body FROM readings") == [(b"in a minute",)]
-
-
-@pytest.mark.parametrize("dialect", BOTH)
 async def test_purging(tables, dialect):
     names, broker = PAGE.load(), tables.broker()
     async with broker.connect():

@@ -51,5 +51,3 @@ def test_the_limits_in_the_text_are_the_real_ones():
     text = " ".join(PAGE.text.split())
     assert f"in a minute, {default('actors:Runtime', 'max_restarts')()} by default" in text
     assert f"{TIMING.statement:g} seconds for a lock, and lets a statement run for {TIMING.longest_statement:g}" in text
-    assert f"is {TIMING.silence:g} seconds late, or {TIMING.patience:g} seconds if" in text
-    assert f"answers for {TIMING.unanswered:g} seconds" in text

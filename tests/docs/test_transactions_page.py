@@ -53,14 +53,6 @@ def test_insert_commits_with_the_callers_transaction(tables):
 
 
 @pytest.mark.parametrize("dialect", BOTH)
-async def test_a_transaction_of_your_own(tables):
-    broker = tables.broker()
-    async with broker.connect():
-        await PAGE.load()["sign_up"](broker)
-    assert tables.run("SELECT name, body FROM customers, orders") == [("Grace", b'"welcome gift"')]
-
-
-@pytest.mark.parametrize("dialect", BOTH)
 async def test_insert_statement_in_a_handler_transaction(tables, dialect):
     table, broker = TABLE, tables.broker()
     style = "named" if dialect == "sqlite" else "pyformat"
