@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from links.testing import CHECKS, Check, Harness
+from tests.support.availability import IMPOSSIBLE
 from tests.support.faulty_network import FaultyNetwork, faulty_network
 
 NETWORK_RULES = ("F-1", "F-2")
@@ -47,4 +48,4 @@ async def conforms(check: Check, harness: Harness, *, url: str | None = None, im
         reason = await check(harness)
     assert (reason is not None) == (check.rules[0] in impossible), reason
     if reason is not None:
-        pytest.skip(reason)
+        pytest.skip(IMPOSSIBLE + reason)
