@@ -16,7 +16,7 @@ from links.amqp.management import management
 from links.amqp.publisher import AmqpPublisher
 from links.amqp.rabbitmq import DEFAULT_DELIVERY_LIMIT, Peer
 from links.amqp.source import AmqpSource
-from links.errors import LinkBroken, LinkRefused
+from links.errors import LinkRefused
 from settlement.policy import Policy
 
 __all__ = ["creations"]
@@ -80,7 +80,7 @@ async def _create_by_use(connection: AmqpConnection, address: Address) -> None:
     peer = connection.peer
     remedy = "create it with the broker's own tools"
     if peer.is_artemis:
-        with suppress(LinkBroken, LinkRefused):  # management needs a permission that most users lack
+        with suppress(LinkRefused):  # management needs a permission that most users lack
             async with artemis_management(connection) as client:
                 if await client.queue(address.name) is not None:
                     return

@@ -17,7 +17,7 @@ from links.amqp.base_broker import BaseBroker
 from links.amqp.capacity import ArtemisCapacity, RabbitCapacity
 from links.amqp.deaths import DEATH_RECORDS, Death, death_of
 from links.amqp.deliveries import raw_of
-from links.amqp.management import management
+from links.amqp.management import lacks_permission, management
 from links.amqp.publisher import AmqpPublisher, Encoded
 from links.amqp.rabbitmq import QueueInfo, releases_freely
 from links.amqp.source import AmqpSource
@@ -44,8 +44,8 @@ class AmqpAdmin(QueueAdmin):
         super().__init__(source)
         self._broker, self._source = broker, source
         self._artemis_name = source.address.name.rpartition("::")[2]
-        self._unmanaged: LinkBroken | LinkRefused | None = None
-        """Why Artemis's management cannot be used. It is not tried again."""
+        self._unmanaged: LinkRefused | None = None
+        """Why this user cannot ask Artemis's management. It is not tried again."""
         self._capacity: RabbitCapacity | ArtemisCapacity | None = None
 
     async def resolved(self) -> QueueAdmin:
@@ -62,7 +62,7 @@ class AmqpAdmin(QueueAdmin):
             try:
                 async with artemis_management(connection) as client:
                     return await client.queue(self._source.address.name)
-            except (LinkBroken, LinkRefused) as error:
+            except LinkRefused as error:
                 self._unmanaged = error
         return None
 
@@ -177,12 +177,14 @@ class AmqpAdmin(QueueAdmin):
         return _delay_warning(info)
 
     async def replay_warning(self) -> str | None:
-        """Warn if the source is a topic, or if its limits cannot be read."""
+        """Warn if the source is a topic, or if this user cannot read its limits."""
         if isinstance(self._source.address, Topic) and not is_qualified(self._source.address):
             return f"a replay reaches every subscriber of topic {self.name!r}, and is lost if there is none"
         try:
             await self._read_limits()
         except (LinkBroken, LinkRefused) as error:
+            if isinstance(error, LinkBroken) and not lacks_permission(error):
+                raise  # The next try may find a limit, which this replay would ignore from start to end.
             remedy = _GRANT_MANAGE if self._broker.connection.peer.is_artemis else "replay only as many as fit"
             return (
                 f"cannot read the limits of {self.name!r} ({error}), so a replay can make the broker discard messages "

@@ -30,7 +30,7 @@ from links.amqp.engine.client_connection import ClientConnection
 from links.amqp.engine.events import Terminus
 from links.amqp.engine.sender import Sender
 from links.amqp.engine.session import Session
-from links.amqp.management import ConnectionManagement
+from links.amqp.management import ConnectionManagement, lacks_permission
 from links.amqp.rabbitmq import Peer, QueueInfo
 from links.errors import LinkBroken, LinkRefused
 from settlement.aliases import AttributeAlias
@@ -50,7 +50,6 @@ MAX_SENDER_SESSIONS: Final = 8
 """The maximum number of sessions for sender links. The rest are reserved for subscriptions."""
 _UNMANAGED_INTERVAL: Final = 60.0
 """Seconds for which Artemis's management is not asked again after it has refused."""
-_UNAUTHORIZED: Final = "amqp:unauthorized-access"
 
 
 @attrs.define(eq=False)
@@ -119,7 +118,7 @@ class AmqpConnection:
             try:
                 return await self._lookup(name)
             except LinkBroken as error:
-                if _UNAUTHORIZED not in str(error):  # which says nothing about other queues
+                if not lacks_permission(error):  # which says nothing about other queues
                     self._lookup_error, self._lookup_failed_at = error, trio.current_time()
                 raise
 
@@ -134,10 +133,10 @@ class AmqpConnection:
         return await manager.queue(name)
 
     async def artemis_queue(self, name: str) -> tuple[ArtemisQueue, dict[str, Any]] | None:
-        """Return `ArtemisManagement.describe`, or None if the broker refuses to be asked.
+        """Return `ArtemisManagement.describe`, or None if this user cannot ask the broker.
 
         Raises:
-            LinkBroken: If the broker does not answer. As for `queue`, further lookups then fail for a while.
+            LinkBroken: If the lookup fails for another reason. As for `queue`, further lookups then fail for a while.
             ConnectionBroken: If the connection is lost.
 
         Cancellation:
@@ -255,7 +254,14 @@ class AmqpConnection:
         """Return the `address::queue` by which Artemis must be told of this destination, if it needs one."""
         if is_qualified(address) or isinstance(address, Topic):
             return address.name if is_qualified(address) else None
-        if (found := await self.artemis_queue(address.name)) is not None:
+        try:
+            found = await self.artemis_queue(address.name)
+        except LinkBroken as error:
+            raise LinkBroken(
+                f"cannot look up the queue's address ({error}); try again, or name the queue as 'address::queue', "
+                "which needs no lookup"
+            ) from error
+        if found is not None:
             queue = found[0]
             return f"{queue.address}::{queue.name}" if address.name == queue.name != queue.address else None
         if not self._warned_bare_name:

@@ -30,7 +30,7 @@ from links.amqp.wire.sections import PROPERTIES, VALUE, split, walk
 from links.amqp.wire.values import LIST, MAP, NULL, Undecodable, compound, items, scalar, string
 from links.errors import LinkBroken, LinkRefused
 
-__all__ = ["ConnectionManagement", "Management", "management"]
+__all__ = ["ConnectionManagement", "Management", "lacks_permission", "management"]
 
 REQUEST_TIMEOUT: Final = 10.0
 """Seconds to wait for a response."""
@@ -277,6 +277,11 @@ class ConnectionManagement(Management):
             The token may or may not be replaced.
         """
         await self._request("PUT /auth/tokens", "PUT", "/auth/tokens", token.encode(), hint="see the broker's log")
+
+
+def lacks_permission(error: Exception) -> bool:
+    """Return whether a request failed with AMQP's error for a missing permission, which asking again will not cure."""
+    return "amqp:unauthorized-access" in str(error)
 
 
 # --- HTTP over AMQP
