@@ -13,7 +13,37 @@ from links.amqp.capacity import drops_head, drops_when_full, usable_part
 from links.amqp.rabbitmq import Peer, QueueInfo, releases_freely
 from settlement._prefetch import MAX_PREFETCH
 
-__all__ = ["UNKNOWN_ON_ARTEMIS", "Traits", "artemis_traits", "rabbitmq_traits"]
+__all__ = ["UNKNOWN_ON_ARTEMIS", "ArtemisLimit", "Traits", "artemis_traits", "rabbitmq_traits"]
+
+_DEFAULT_MAX_DELIVERY_ATTEMPTS: Final = 10
+
+
+@attrs.frozen
+class ArtemisLimit:
+    """Artemis's own limit on the deliveries of a message. The default stands for settings that were not read.
+
+    Attributes:
+        deliveries: The address's `max-delivery-attempts`.
+        destination: Its `dead-letter-address`, if it is known to have one.
+        known: Whether the broker has reported these values.
+    """
+
+    deliveries: float = _DEFAULT_MAX_DELIVERY_ATTEMPTS
+    destination: str | None = None
+    known: bool = False
+
+    @property
+    def discards(self) -> bool:
+        """Whether a message that reaches the limit is known to be deleted."""
+        return self.known and not self.destination
+
+    def __str__(self) -> str:
+        when = f"after {self.deliveries} deliveries (max-delivery-attempts)"
+        if not self.known:
+            return f"by default Artemis moves a message to its dead-letter-address, or else discards it, {when}"
+        if self.discards:
+            return f"Artemis discards a message {when}"
+        return f"Artemis moves a message to {self.destination!r} {when}"
 
 
 @attrs.frozen
@@ -30,6 +60,8 @@ class Traits:
             Unsettled messages do not count until they are returned.
         max_bytes: The same limit in bytes.
         max_prefetch: How far the credit of a job may grow. It is 0 if releasing a message could harm it or another.
+        no_isolation: Why an Artemis queue does not allow a suspect of a crash to be handled alone, if it does not.
+        artemis_limit: The delivery limit, if the broker is Artemis.
     """
 
     no_native: str | None = None
@@ -39,6 +71,8 @@ class Traits:
     max_length: float = math.inf
     max_bytes: float = math.inf
     max_prefetch: int = 0
+    no_isolation: str | None = None
+    artemis_limit: ArtemisLimit = ArtemisLimit()
 
     @property
     def overflows(self) -> bool:
@@ -50,7 +84,12 @@ class Traits:
         return count <= max(self.max_length / 2, 1) and (count <= 1 or size <= self.max_bytes / 2)
 
 
-UNKNOWN_ON_ARTEMIS: Final = Traits(no_copies="its settings are not known yet", needs_consumer=True, requeues=False)
+UNKNOWN_ON_ARTEMIS: Final = Traits(
+    no_copies="its settings are not known yet",
+    needs_consumer=True,
+    requeues=False,
+    no_isolation="the queue's settings are not known until a lookup succeeds",
+)
 
 
 def rabbitmq_traits(peer: Peer, info: QueueInfo | None) -> Traits:
@@ -87,6 +126,26 @@ def artemis_traits(queue: ArtemisQueue, settings: Mapping[str, Any]) -> Traits:
     elif queue.ring_size >= 0 or drops_when_full(settings):
         no_copies = "it discards messages when it is full, which a retry copy could cause"
     deleted_with_messages = queue.auto_delete and settings.get("autoDeleteQueuesMessageCount", 0) != 0
+    needs_consumer = queue.purged or deleted_with_messages
+    # Crash isolation releases messages, replaces the link, and expects the suspect to return at once.
+    no_isolation = None
+    if needs_consumer:
+        no_isolation = "the queue loses its messages when it has no consumer"
+    elif queue.last_value:
+        no_isolation = "a last-value queue can discard a message that is returned to it"
+    elif settings.get("redeliveryDelay"):
+        no_isolation = "the address has a redelivery-delay"
     return Traits(
-        no_copies=no_copies, needs_consumer=queue.purged or deleted_with_messages, requeues=not queue.last_value
+        no_copies=no_copies,
+        needs_consumer=needs_consumer,
+        requeues=not queue.last_value,
+        no_isolation=no_isolation,
+        artemis_limit=_artemis_limit(settings),
     )
+
+
+def _artemis_limit(settings: Mapping[str, Any]) -> ArtemisLimit:
+    deliveries = settings.get("maxDeliveryAttempts", _DEFAULT_MAX_DELIVERY_ATTEMPTS)
+    if deliveries <= 0:
+        deliveries = math.inf
+    return ArtemisLimit(deliveries, settings.get("deadLetterAddress"), known=True)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from enum import Enum
 from typing import Final
 
+from links.amqp._traits import ArtemisLimit
 from links.amqp.rabbitmq import Peer, QueueInfo
 from settlement.amqp import Delays
 from settlement.backoff import Backoff
@@ -18,6 +20,8 @@ __all__ = [
     "DROP_REQUEUES",
     "SAFE_OVERFLOW",
     "CopyNeed",
+    "artemis_crash_warning",
+    "artemis_retry_warning",
     "broker_j_warnings",
     "copy_need",
     "is_broker_j",
@@ -29,7 +33,9 @@ __all__ = [
 _SAFE_DELAYS: Final = "pass delays=Hold(…) or delays=Stored(…) to avoid that, or delays=Copies() to accept it"
 COPIES_IN_MEMORY: Final = f"delayed retries wait in memory, so a crash loses them; {_SAFE_DELAYS}"
 SAFE_OVERFLOW: Final = "declare the queue with x-overflow reject-publish or a dead-letter exchange"
-_ARTEMIS_DELIVERY_LIMIT: Final = 10
+_ISOLATION_DELIVERIES: Final = 2
+"""Beyond `max_attempts`, a message that kills its process is delivered to be handled alone, and to be dead-lettered."""
+_NO_LIMIT: Final = "set max-delivery-attempts to -1 for the queue's address"
 _BROKER_J_DELAYS: Final = "pass delays=Hold(…) or delays=Stored(…)"
 _REQUEUES: Final = "Qpid Broker-J requeues a rejected message, so"
 _ENDLESSLY: Final = "is redelivered at once, and without end unless the queue has maximumDeliveryAttempts"
@@ -116,9 +122,7 @@ def overflow_warning(max_length: float, prefetch: int, *, includes_hold: bool) -
     )
 
 
-def startup_warnings(
-    peer: Peer, info: QueueInfo | None, *, default_delays: bool, republishes: bool, broker_attempts: int | None
-) -> Iterator[str]:
+def startup_warnings(peer: Peer, info: QueueInfo | None, *, default_delays: bool, republishes: bool) -> Iterator[str]:
     """Yield the warnings for an at-least-once subscription.
 
     Args:
@@ -126,7 +130,6 @@ def startup_warnings(
         info: The RabbitMQ queue, if known.
         default_delays: Whether `delays` was left at its default.
         republishes: Whether a retry can publish a copy.
-        broker_attempts: The retry limit, if there is one and the broker counts the attempts.
     """
     dead_letter = None if info is None else info.dead_letter
     if default_delays and (dead_letter or peer.is_activemq):
@@ -140,9 +143,42 @@ def startup_warnings(
             f"retry copies have the routing key {info.name!r}, so dead-letter {dead_letter} discards them unless a "
             "binding matches that key; add such a binding, or declare the queue with x-dead-letter-routing-key"
         )
-    if peer.is_artemis and (broker_attempts or 0) > _ARTEMIS_DELIVERY_LIMIT:
-        yield (
-            f"by default Artemis removes a message after {_ARTEMIS_DELIVERY_LIMIT} deliveries, before "
-            f"max_attempts={broker_attempts} is reached; pass count='copies', or raise max-delivery-attempts on the "
-            "broker and ignore this warning"
-        )
+
+
+def artemis_retry_warning(limit: ArtemisLimit, policy: Policy) -> str | None:
+    """Warn if retries that Artemis counts would reach its delivery limit before the policy's."""
+    if policy.max_attempts is None or policy.max_attempts <= limit.deliveries:
+        return None
+    return (
+        f"{limit}, before max_attempts={policy.max_attempts} is reached; pass count='copies', or make sure that "
+        f"max-delivery-attempts is at least {policy.max_attempts}"
+    )
+
+
+def artemis_crash_warning(limit: ArtemisLimit, policy: Policy, obstacle: str | None) -> str | None:
+    """Warn if a job that kills its process can make Artemis remove the healthy jobs that were in flight with it.
+
+    Args:
+        limit: The broker's delivery limit.
+        policy: The job's policy.
+        obstacle: Why the source cannot isolate such a job, if it cannot.
+    """
+    if limit.deliveries == math.inf:
+        return None
+    danger = f"{limit}, and a crash counts for every message in flight"
+    unprotected = f"{danger}. A job that kills its process can take healthy jobs with it"
+    if policy.isolate_crashes:
+        if obstacle is not None:
+            return f"{unprotected}, because {obstacle}; to keep them in the queue, {_NO_LIMIT}"
+        if policy.max_attempts is None or policy.dead_letter is None:
+            return f"{unprotected}; set both max_attempts and dead_letter, or {_NO_LIMIT}"
+        needed = policy.max_attempts + _ISOLATION_DELIVERIES
+        if needed > limit.deliveries:
+            return (
+                f"{danger}. With max_attempts={policy.max_attempts}, it takes {needed} deliveries to dead-letter a job "
+                "that kills its process and spare the others; lower max_attempts, or make sure that "
+                f"max-delivery-attempts is at least {needed}"
+            )
+    if limit.discards:
+        return f"{danger}; configure a dead-letter-address, or {_NO_LIMIT}"
+    return None

@@ -21,6 +21,8 @@ from links.amqp.advice import (
     DROP_REQUEUES,
     SAFE_OVERFLOW,
     CopyNeed,
+    artemis_crash_warning,
+    artemis_retry_warning,
     broker_j_warnings,
     copy_need,
     is_broker_j,
@@ -31,6 +33,7 @@ from links.amqp.advice import (
 from links.amqp.base_broker import BaseBroker
 from links.amqp.connection import ATTACH_TIMEOUT, AmqpConnection
 from links.amqp.deliveries import can_be_counted, raw_of
+from links.amqp.engine.handles import Arrival
 from links.amqp.engine.receiver import Receiver
 from links.amqp.link import AmqpLink
 from links.amqp.publisher import AmqpPublisher
@@ -78,6 +81,8 @@ class AmqpSource(Source[bytes]):
 
     refunds = True
     _durable_copies = False
+    _isolates_on_artemis = False
+    """Whether crash isolation is used on Artemis. A plain subscription leaves crashes to the broker's own limit."""
 
     def __init__(
         self,
@@ -331,15 +336,20 @@ class AmqpSource(Source[bytes]):
         async def look_up_on_artemis() -> None:
             await self._ask_artemis(connection)
             self._check_support(connection, None, subscription, policy)
-            text = "subscription %r: the settings of queue %r are known now"
-            log.info(text, subscription, self.name, extra=log_fields(subscription))
+            self._set_up_isolation(link, connection, None, subscription, policy)
+            log.info(
+                "subscription %r: the settings of queue %r are known now",
+                subscription,
+                self.name,
+                extra=log_fields(subscription),
+            )
 
         async def look_up_on_rabbitmq(queue: str) -> None:
             info = await connection.queue(queue)
             self._info, self._traits = info, rabbitmq_traits(connection.peer, info)
             self._check_support(connection, info, subscription, policy)
             link.counts = self._counted_by_broker and counts(connection.peer, info.kind)
-            link.counts_crashes = self._counts_crashes(connection, info)
+            self._set_up_isolation(link, connection, info, subscription, policy)
             log.info(
                 "subscription %r: queue %r is a %s queue",
                 subscription,
@@ -371,7 +381,7 @@ class AmqpSource(Source[bytes]):
         if warning is not None and policy is not READING_POLICY:
             self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
         link.max_attempts = policy.max_attempts or math.inf
-        link.counts_crashes = self._counts_crashes(connection, info)
+        self._set_up_isolation(link, connection, info, subscription, policy)
         if self._delays is DEFAULT_DELAYS:
             link.on_delayed_copy = partial(
                 self._warn_once, subscription, f"subscription {subscription!r}: {COPIES_IN_MEMORY}"
@@ -390,13 +400,23 @@ class AmqpSource(Source[bytes]):
         return releases_freely(connection.peer, info) or not (self._copies.refusal or connection.has_alarm)
 
     def _counts_crashes(self, connection: AmqpConnection, info: QueueInfo | None) -> bool:
-        """Return `Link.counts_crashes`. It needs exact counts, so it is limited to queues known to keep them."""
+        """Return `Link.counts_crashes`. It is limited to queues that are known to count crashes, but no releases."""
         peer = connection.peer
         if self.at_most_once:
             return False
         if peer.is_rabbitmq:
             return info is not None and info.kind == "quorum"
+        if peer.is_artemis:  # It leaves some crashes uncounted, which only makes isolation begin later.
+            return self._isolates_on_artemis and self._isolation_obstacle() is None
         return isinstance(self._address, Queue) and peer.is_embedded
+
+    def _isolation_obstacle(self) -> str | None:
+        """Return why this source cannot isolate crashes on Artemis, if it cannot."""
+        if not isinstance(self._address, Queue):
+            return "its source is a topic or a raw address"
+        if not self._counted_by_broker:
+            return "count='copies' does not count crashes"
+        return self._traits.no_isolation
 
     @property
     def address(self) -> Address:
@@ -503,12 +523,39 @@ class AmqpSource(Source[bytes]):
                 info,
                 default_delays=self._delays is DEFAULT_DELAYS,
                 republishes=counts_with_copies or not isinstance(self._delays, Hold | Native),
-                broker_attempts=policy.max_attempts if counted else None,
             ):
                 self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
+            if connection.peer.is_artemis:
+                self._check_artemis_limit(subscription, policy)
             if is_broker_j(connection.peer):
                 for warning in broker_j_warnings(policy, self._delays if retries(policy) else None):
                     self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
+
+    def _check_artemis_limit(self, subscription: str, policy: Policy) -> None:
+        """Warn if Artemis's own delivery limit can remove a message before the policy has dealt with it."""
+        limit = self._traits.artemis_limit
+        warning = None
+        if self._isolates_on_artemis:
+            warning = artemis_crash_warning(limit, policy, self._isolation_obstacle())
+        if warning is None and self._counted_by_broker:
+            warning = artemis_retry_warning(limit, policy)
+        if warning is not None:
+            self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
+
+    def _set_up_isolation(
+        self, link: AmqpLink, connection: AmqpConnection, info: QueueInfo | None, subscription: str, policy: Policy
+    ) -> None:
+        """Tell the link whether its queue counts crashes, and have it report the messages for which it does not."""
+        link.counts_crashes = self._counts_crashes(connection, info)
+        if link.counts_crashes and connection.peer.is_artemis and policy is not READING_POLICY:
+            link.on_arrivals = partial(self._warn_of_large_messages, subscription, policy)
+
+    def _warn_of_large_messages(self, subscription: str, policy: Policy, arrivals: Sequence[Arrival]) -> None:
+        """Warn before a message with a stale count reaches its handler. Start-up cannot know if there will be one."""
+        if any(len(each.raw) >= ARTEMIS_LARGE_MESSAGE for each in arrivals):
+            obstacle = f"Artemis does not report the deliveries of a job of {ARTEMIS_LARGE_MESSAGE:,} bytes or more"
+            if warning := artemis_crash_warning(self._traits.artemis_limit, policy, obstacle):
+                self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
 
     def _check_overflow(self, subscription: str, policy: Policy) -> None:
         """`Copies` is never refused, because a subscription that has no delayed retries has it too."""

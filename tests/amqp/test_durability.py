@@ -149,7 +149,7 @@ async def test_publish_to_an_exchange_warns(rabbit: Rabbit, caplog: pytest.LogCa
 async def test_other_brokers_warn_unless_the_user_chose(
     autojump_clock: Clock, caplog: pytest.LogCaptureFixture, durable: bool | None
 ) -> None:
-    server, broker = pretending("Artemis", durable=durable)
+    server, broker = pretending("Another broker", durable=durable)
     async with server.running(), broker.connect():
         await broker.publisher("orders").send(OutgoingMessage(b"x", durable=True))
         assert not warnings(caplog)

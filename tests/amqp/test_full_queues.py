@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from actors import Subscription, connected, open_runtime
+from actors.admin import DeadLetters
 from links.amqp import AmqpBroker
 from links.amqp.artemis import ArtemisManagement, artemis_management
 from links.errors import LinkBroken, LinkRefused, PublishNotAccepted
@@ -345,6 +346,17 @@ async def test_a_consumer_assumes_the_worst_until_artemis_has_described_its_queu
         await producer.publish(b"late")
         await runtime.wait_for(name, acked=2, within=WAIT_TIMEOUT)
     assert [each.body for each in handler.deliveries if artemis.retry_header in each.headers] == [b"late"]
+
+
+async def test_a_replay_does_not_ignore_limits_after_a_lookup_that_may_succeed_later(artemis, silent):
+    subscription, _ = job(artemis, name := uuid.uuid4().hex, Handler())
+    async with connected(artemis):
+        await declare(artemis, dead := f"{name}.dead", {})
+        await artemis.publisher(f"{dead}::{dead}").publish(b"m")
+        with pytest.raises(LinkBroken, match="no answer"):
+            await DeadLetters(subscription).replay()
+        silent.clear()
+        assert (await DeadLetters(subscription).replay()).done == 1
 
 
 @pytest.mark.parametrize("user", ["unmanaged", "permanent", "guest"])
