@@ -62,7 +62,7 @@ class CopyPublisher(AmqpPublisher):
         return self.refusal if self.refusal and trio.current_time() < self._refused_at + _RECENT else None
 
     async def send(self, message: OutgoingMessage) -> None:
-        """Like `AmqpPublisher.send`, but raise `LinkRefused` without a link, which consuming would not cure.
+        """Like `AmqpPublisher.send`, but raise `LinkRefused` for a refused link, which consuming would not cure.
 
         Cancellation:
             The message may or may not be published.
@@ -72,7 +72,7 @@ class CopyPublisher(AmqpPublisher):
             await self._refuse_if_blocked()
             await super().send(attrs.evolve(message, durable=True) if self._durable else message)
         except PublishNotAccepted as error:
-            if isinstance(error.__cause__, LinkError):
+            if isinstance(error.__cause__, LinkRefused):
                 raise LinkRefused(str(error)) from error
             self.refusal, self._refused_at = str(error), trio.current_time()
             raise

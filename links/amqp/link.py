@@ -75,6 +75,8 @@ class AmqpLink(Link[bytes]):
     ) -> None:
         self.on_delayed_copy: Callable[[], None] | None = None
         """Called when a delivery is settled although its retry copy has not been published yet."""
+        self.on_arrivals: Callable[[Sequence[Arrival]], None] | None = None
+        """Called with the messages that `receive` is about to return."""
         self.on_drop: Callable[[], None] | None = None
         """Called when a delivery is rejected in order to remove it."""
         self.max_attempts = math.inf
@@ -139,6 +141,8 @@ class AmqpLink(Link[bytes]):
         self._check()
         if self._probe is not None:
             self._probe.check_not_stream(arrivals)
+        if self.on_arrivals is not None:
+            self.on_arrivals(arrivals)
         if self._at_most_once:
             for arrival in arrivals:
                 receiver.settle(arrival, ACCEPTED)
