@@ -7,7 +7,6 @@ Queues of the same `Shape` share a validation, so `Catalog.shapes` must cover wh
 
 from __future__ import annotations
 
-import contextlib
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Final
@@ -170,10 +169,14 @@ class Validator:
     async def _first_attempt(self, table: Table[Any], column: Column | None) -> Any:
         if table.attempt and table.attempt in table.defaults:
             return table.defaults[table.attempt]
-        with contextlib.suppress(StatementFailed):  # some defaults can be evaluated only by an insert
-            if column and column.integer and column.default:
-                return await self._catalog.default_value(self._session, column)
-        return None
+        if not (column and column.integer and column.default):
+            return None
+        try:
+            return await self._catalog.default_value(self._session, column)
+        except StatementFailed as error:
+            if Failure.TRANSIENT in error.failure:  # a guess would be kept for as long as the schema is
+                raise
+            return None  # some defaults can be evaluated only by an insert
 
     async def outbox(self, table: OutboxTable) -> TableSchema[Column]:
         """Check an outbox table."""

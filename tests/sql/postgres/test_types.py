@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from links.abc import Received
-from links.errors import LinkRefused, PublishNotAccepted
+from links.errors import LinkBroken, LinkRefused, PublishNotAccepted
 from links.sql import Table
 from settlement import Drop, Policy, Retry
 from settlement.sql import Finish, MoveToTable, PutBack
@@ -346,6 +346,14 @@ async def test_attempt_default_other_than_zero_or_one_is_refused(declared: str, 
     tables.run("CREATE DOMAIN counter AS integer DEFAULT 2")
     tables.run(f"CREATE TABLE jobs (id serial PRIMARY KEY, body bytea, lock timestamptz, tries {declared})")
     assert "column 'tries' (attempt) has the default" in await refusal(tables, COUNTED)
+
+
+async def test_the_first_attempt_is_not_guessed_while_the_server_cannot_evaluate_it(database: str) -> None:
+    tables = PostgresTables(database)
+    tables.run("CREATE FUNCTION first_try() RETURNS int LANGUAGE plpgsql AS 'BEGIN RAISE out_of_memory; END'")
+    tables.run("CREATE TABLE jobs (id serial PRIMARY KEY, body bytea, lock timestamptz, tries int DEFAULT first_try())")
+    with pytest.raises(LinkBroken, match="out_of_memory"):
+        await refusal(tables, COUNTED)
 
 
 @pytest.mark.parametrize(
