@@ -9,6 +9,10 @@ HORIZON: Final = 1.0
 """Seconds of work to prefetch, and the period over which the handlers' rate is measured."""
 MAX_PREFETCH: Final = 1000
 """The default limit, however quick the handlers are."""
+MIB: Final = 2**20
+MAX_BYTES: Final = 80 * MIB
+"""The limit of what an AMQP link reads ahead, and also of the retries that wait in its process."""
+_PRESUMED_SIZE: Final = MIB
 
 
 class Pace:
@@ -31,6 +35,22 @@ class Pace:
 def wanted(slots: int, rate: int, limit: int, parked: int = 0) -> int:
     """Return how many messages to hold for handlers that process `slots` at once. `parked` ones occupy no handler."""
     return min(limit, 2 * slots + rate + parked)
+
+
+def affordable(buffered_bytes: int, largest: int) -> int:
+    """Return how many more messages fit into `MAX_BYTES`, given the size of the `largest` recent one.
+
+    Credit counts messages, and the broker uses it before their sizes are known. So each is presumed to be large, even
+    after small ones. The result is negative beyond the limit.
+    """
+    return (MAX_BYTES - buffered_bytes) // max(largest, _PRESUMED_SIZE)
+
+
+def replaceable(count: int, size: int) -> int:
+    """Return how many of `count` waiting retries, with `size` bytes in all, leave their places to new messages."""
+    if size <= MAX_BYTES:
+        return count
+    return count * MAX_BYTES // size
 
 
 def is_excessive(allowed: int, needed: int) -> bool:

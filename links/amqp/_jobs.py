@@ -13,6 +13,7 @@ import attrs
 from links._publishing import Confirmation
 from links._runtime import READING_POLICY
 from links.abc import Link, Lost
+from links.amqp._holding import MAX_HELD
 from links.amqp.addresses import Queue
 from links.amqp.connection import AmqpConnection
 from links.amqp.link import AmqpLink
@@ -30,7 +31,7 @@ from settlement.policy import Ending, Policy
 
 __all__ = ["JobPublisher", "JobSource"]
 
-_HOLD: Final = Hold(100)
+_HOLD: Final = Hold(MAX_HELD)
 _SCHEDULED: Final = Scheduled("x-opt-delivery-delay")
 _DISCARD: Final[Plan[SettlementAction]] = Plan(FinalStatus.DROPPED, Accepted())
 """A rejected message would reach the dead letters, without a cause, and a replay would run it again."""
@@ -87,12 +88,17 @@ class JobSource(AmqpSource):
 
     def _size_prefetch(self, link: AmqpLink, policy: Policy) -> None:
         """A link for one probe or suspect has no `credit` to spare, and one that stays attached in a pause hoards."""
-        credit, most = int(link.limit) - (self.held or 0), self._traits.max_prefetch
-        fixed = self._credit is not None or self.at_most_once or policy is READING_POLICY
+        if policy is READING_POLICY:
+            return
+        credit = int(link.limit) - (self.held or 0)
+        most = self._traits.max_prefetch
+        fixed = self._credit is not None or self.at_most_once
         if 1 < credit < most and link.detaches_on_pause and not fixed:
             link.read_ahead(credit // 2, most)
         elif self._chooses and credit > 0:
             link.prefetch = credit
+        if link.prefetch is not None:
+            link.replace_held(max(self.held or 0, MAX_HELD))
 
     @asynccontextmanager
     async def attach(
@@ -111,7 +117,9 @@ class JobSource(AmqpSource):
             if connection.peer.is_rabbitmq and not self._examined:
                 await self._require_dead_letter_queue(connection, subscription, policy)
             self._examined = True
-            cast("AmqpLink", link).releases_interrupted = True
+            amqp_link = cast("AmqpLink", link)
+            amqp_link.releases_interrupted = True
+            amqp_link.keeps_order = limit == self.limit(concurrency=1, size=size)
             yield link
 
     async def _require_dead_letter_queue(self, connection: AmqpConnection, subscription: str, policy: Policy) -> None:

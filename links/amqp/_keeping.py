@@ -29,6 +29,7 @@ from links.amqp.engine.handles import Arrival
 from links.amqp.engine.receiver import Receiver
 from links.amqp.publisher import AmqpPublisher
 from links.errors import LinkError, LinkRefused, PublishNotAccepted
+from settlement._prefetch import MAX_BYTES, MIB, replaceable
 from settlement.amqp import Kept
 from settlement.delivery import OutgoingMessage
 
@@ -113,7 +114,8 @@ class KeptMessages:
     @property
     def excess(self) -> int:
         """How many of the messages count towards the link's credit."""
-        return max(len(self._waiting) - MAX_KEPT, 0)
+        waiting = len(self._waiting)
+        return waiting - min(replaceable(waiting, self._size), MAX_KEPT)
 
     def add(self, received: Received[bytes], action: Kept) -> None:
         """Keep a message until its delay is over. One that uses no attempt always waits, or it could spin for ever."""
@@ -172,7 +174,10 @@ class KeptMessages:
         if trio.current_time() < self._hurried_at + _QUIET:
             return "the waiting retries would fill half of the queue's length limit, so further ones do not wait"
         if self.excess:
-            return f"more than {MAX_KEPT} messages wait for a retry in this process, so fewer new ones are received"
+            return (
+                f"more than {MAX_KEPT} messages or {MAX_BYTES // MIB} MiB wait for a retry in this process, so fewer "
+                "new ones are received. Fix what makes them fail, or start more workers"
+            )
         if self._copies is not None and (problem := self._copies.problem):
             return f"messages wait for their retries in this process, because copies cannot be published: {problem}"
         return None

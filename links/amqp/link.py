@@ -15,12 +15,14 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final, NoReturn
 
 import trio
 
 from links._runtime import adapt_lost_callback
 from links.abc import Link, Lost, Received, Settlement, Verdict, log, log_fields
+from links.amqp._holding import HeldDeliveries
 from links.amqp._keeping import KeptMessages
 from links.amqp._read_ahead import ReadAhead
 from links.amqp.connection import AmqpConnection
@@ -84,8 +86,9 @@ class AmqpLink(Link[bytes]):
         self.limit = math.inf
         """The most deliveries that the subscription takes, apart from those that it has set aside."""
         self._kept = kept or KeptMessages(receiver, None)
-        self._deferred: set[Arrival] = set()
-        """The deliveries that do not count towards `prefetch`, because their handlers have finished."""
+        self.keeps_order = False
+        """Whether a link that reads ahead takes the time, when it stops, to leave its queue in order."""
+        self._held: HeldDeliveries | None = None
         self._ahead: ReadAhead | None = None
         self._slot_freed = trio.lowlevel.ParkingLot()
         self._replenished = True
@@ -115,6 +118,13 @@ class AmqpLink(Link[bytes]):
         self._ahead = ReadAhead(self._receiver, slots, limit)
         self.prefetch = self._ahead.least
 
+    def replace_held(self, limit: int) -> None:
+        """Leave held deliveries out of `prefetch`, and report when there are `limit` of them or they are too large."""
+        self._held = HeldDeliveries(limit, self._report)
+
+    def _report(self, operation: str, reason: str | None) -> None:
+        self.degraded(operation, reason)  # which the runtime replaces after the attach
+
     async def receive(self, limit: int) -> Sequence[Received[bytes]]:
         """Wait for up to `limit` deliveries. See `Link.receive`.
 
@@ -135,7 +145,6 @@ class AmqpLink(Link[bytes]):
             arrivals = await receiver.receive(limit)
         else:  # a hundredth of the credit more, or quick handlers would need a call for each message
             arrivals = await receiver.receive(min(limit, int(self._room()) + ahead.credit() // 100))
-            ahead.released -= len(arrivals)
         self._check()
         if self._probe is not None:
             self._probe.check_not_stream(arrivals)
@@ -162,8 +171,10 @@ class AmqpLink(Link[bytes]):
         """Return how many more deliveries `prefetch` allows."""
         if self.prefetch is None:
             return math.inf
-        self._deferred.intersection_update(self._in_flight)
-        return self.prefetch + len(self._deferred) - len(self._in_flight)
+        room = self.prefetch - len(self._in_flight)
+        if self._held is not None:
+            room += self._held.replaceable
+        return room
 
     def _top_up(self, free_slots: float, most: float = math.inf, *, postpone: bool = True) -> None:
         """Grant at most `most` credit, so that the broker can fill this many slots, and those of reading ahead."""
@@ -171,9 +182,13 @@ class AmqpLink(Link[bytes]):
             self._slot_freed.unpark()
         elif postpone:
             return
-        ahead = 0 if self._ahead is None else self._ahead.credit() - self._ahead.least
+        ahead = postponable = 0
+        if self._ahead is not None:
+            ahead, postponable = self._ahead.allowance()
         shortfall = min(most, min(free_slots, room) + ahead - self._kept.excess - self._receiver.outstanding)
-        if shortfall > postpone * ahead // 4 and not self._stopped:  # each grant costs a quorum queue a write
+        if postpone and shortfall <= postponable:
+            return
+        if shortfall > 0 and not self._stopped:
             self._replenished |= self._receiver.grant(int(shortfall))
 
     async def _release_surplus(self) -> None:
@@ -185,16 +200,15 @@ class AmqpLink(Link[bytes]):
         with self._until_stopped:
             while ahead is not None:
                 await trio.sleep(HORIZON)
-                if ahead.is_excessive:
-                    await ahead.shrink(self._kept.attempts, CONFIRM_TIMEOUT)
+                if await ahead.shrink(self._kept.attempts, CONFIRM_TIMEOUT):
                     self._top_up(math.inf)
             await trio.sleep_forever()
         self._receiver.release_buffered()
 
     def settlement_deferred(self, received: Received[bytes]) -> None:
         """Let another delivery take this one's place among the prefetched. See `Link.settlement_deferred`."""
-        if self.prefetch is not None:
-            self._deferred.add(received.token)
+        if self._held is not None and received.token in self._in_flight:
+            self._held.add(received.token)
             self._top_up(math.inf, 1)
 
     async def _flush_accepted(self) -> None:
@@ -222,9 +236,8 @@ class AmqpLink(Link[bytes]):
             extra=log_fields(self._subscription, superseded[0].delivery),
         )
         for held in superseded:
-            del self._in_flight[held.token]
+            self._free_slot(held.token)
             self._receiver.settle_as_remote(held.token)
-        self._slot_freed.unpark()
         waiting = [] if self._stopped else [held for held in self._in_flight.values() if not held.started]
         for held in waiting:
             self._release(held.token)
@@ -239,7 +252,12 @@ class AmqpLink(Link[bytes]):
         """Revoke credit, and release any deliveries that still arrive."""
         self._stopped = True
         self._kept.give_back()
-        self._receiver.revoke_credit(withhold=self._supports_echo)  # other brokers may never answer a drain
+        further_credit = None
+        if self._ahead is not None and self.keeps_order:
+            # A message that is still in transit at the detach would lose an attempt, so leave time for the last round.
+            further_credit = partial(self._ahead.credit_for_returned, trio.current_time() + DRAIN_TIMEOUT / 2)
+        # Brokers without an echo may never answer a drain.
+        self._receiver.revoke_credit(withhold=self._supports_echo, further_credit=further_credit)
         # `_release_surplus` releases the buffer, once the caller has released the deliveries that came before it.
         self._until_stopped.cancel()
 
@@ -257,6 +275,8 @@ class AmqpLink(Link[bytes]):
         for settlement in settlements:
             arrival = settlement.received.token
             held.pop(arrival, None)
+            if self._held is not None:
+                self._held.discard(arrival)
             arrivals.append(arrival)
             if type(settlement.plan.verb) is not Accepted:
                 accepted = False
@@ -376,6 +396,8 @@ class AmqpLink(Link[bytes]):
 
     def _free_slot(self, arrival: Arrival) -> None:
         self._in_flight.pop(arrival, None)
+        if self._held is not None:
+            self._held.discard(arrival)
         self._slot_freed.unpark()
 
     async def _finish_drain(self, within: float) -> None:
@@ -461,6 +483,7 @@ class AmqpLink(Link[bytes]):
             receiver.session.end()
             await receiver.session.ended()
         receiver.break_(LinkBroken(f"{self._source}: the link was detached"))
+        self._held = None
         self._connection = None  # a closed link stays in memory until a full garbage collection
 
     def _check(self) -> None:

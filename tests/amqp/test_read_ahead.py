@@ -6,13 +6,18 @@ import attrs
 import pytest
 import trio
 
-from actors import connected, open_runtime
+from actors import App, Job, connected, open_runtime
 from actors.admin import depth
 from links.abc import Settlement
 from links.amqp import AmqpBroker
+from links.amqp._holding import HeldDeliveries
 from links.amqp.engine.events import State
-from settlement import Ack, Breaker, Hold, Policy, RetryAfter
-from tests.support.amqp_fixtures import WAIT_TIMEOUT, backends, declare, never_lost
+from links.amqp.engine.handles import Arrival
+from settlement import Ack, Breaker, FinalStatus, Hold, Policy, RetryAfter
+from settlement._prefetch import MIB
+from settlement.amqp import Kept
+from settlement.plans import Plan
+from tests.support.amqp_fixtures import WAIT_TIMEOUT, backends, declare, never_lost, until
 from tests.support.amqp_trace import BEGIN, DISPOSITION, FLOW, ReceiverTrace
 from tests.support.job_queues import create, job
 from tests.support.rabbitmq_fixtures import shapes
@@ -43,8 +48,8 @@ class Worker:
         async with connected(self.broker):
             await self.publish(count)
 
-    async def publish(self, count):
-        await self._publisher.publish_many([b"%d" % (self.published + each) for each in range(count)])
+    async def publish(self, count, size=0):
+        await self._publisher.publish_many([b"%*d" % (size, self.published + each) for each in range(count)])
         self.published += count
 
     async def _handle(self, delivery):
@@ -101,6 +106,113 @@ async def test_credit_that_a_burst_has_left_does_not_hoard_slow_messages(rabbit)
         await worker.publish(100)
         await worker.until_held(lambda held: held <= HOARD)
         await worker.finish(runtime)
+
+
+@shapes("4.3", "quorum")
+async def test_deploys_keep_the_order_while_the_queue_has_returned_messages(rabbit, monkeypatch):
+    """The first worker has returned them itself. The second one finds them there."""
+    monkeypatch.setattr("links.amqp.link.DRAIN_TIMEOUT", WAIT_TIMEOUT)
+    worker = Worker(rabbit)
+    worker.stalls = {60, 62}
+    await worker.prepare(200)
+    for _ in worker.stalls:
+        async with open_runtime(worker.subscription) as runtime:
+            await worker.until_held(lambda held: held <= HOARD)
+            runtime.drain()
+            worker.resume()
+    remaining = worker.published - len(worker.seen)
+    async with open_runtime(worker.subscription) as runtime:
+        await runtime.wait_for(worker.name, acked=remaining, within=WAIT_TIMEOUT)
+    assert worker.seen == [(number, 1) for number in range(worker.published)]
+
+
+@shapes("4.3", "quorum")
+async def test_failures_do_not_raise_the_credit(rabbit, monkeypatch):
+    monkeypatch.setattr("settlement._prefetch.HORIZON", 1000)
+    worker = Worker(rabbit)
+    worker.failures = set(range(30))
+    worker.stalls = {30}
+    await worker.prepare(100)
+    policy = attrs.evolve(worker.subscription.policy, on_error=RetryAfter(300))
+    async with open_runtime(attrs.evolve(worker.subscription, policy=policy), grace=0) as runtime:
+        await runtime.wait_for(worker.name, delayed=30, within=WAIT_TIMEOUT)
+        assert await worker.held() <= SLOW_CREDIT
+
+
+@backends("4.3-quorum")
+async def test_a_kept_message_is_not_given_back_with_the_surplus(backend):
+    """Only the link knows its attempt."""
+    name = await backend.queue()
+    broker = backend.broker()
+    queue = broker.job_queue(name, None)
+    source = queue.source
+    async with broker.connect(), source.attach("q", never_lost, 5, limit=source.limit(1)) as link:
+        await queue.publisher.publish_many([b"%d" % number for number in range(100)])
+        for _ in range(30):
+            (received,) = await link.receive(1)
+            await link.settle([Settlement(received, source.decide(Ack(), received.delivery, Policy()))])
+        (kept,) = await link.receive(1)
+        await link.settle([Settlement(kept, Plan(FinalStatus.RETRIED, Kept(0, counted=True)))])
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(link.until_broken)
+            await until(lambda: any(each.state[0] == State.RELEASED for each in backend.trace(DISPOSITION, ours=True)))
+            (again,) = await link.receive(1)
+            nursery.cancel_scope.cancel()
+    assert again.delivery.body == kept.delivery.body
+    assert again.delivery.attempt == 2
+
+
+@shapes("4.3", "quorum")
+async def test_credit_that_small_messages_have_earned_fetches_few_large_ones(rabbit, monkeypatch):
+    fitting = 4
+    monkeypatch.setattr("settlement._prefetch.HORIZON", 1000)
+    monkeypatch.setattr("settlement._prefetch.MAX_BYTES", fitting * MIB)
+    worker = Worker(rabbit)
+    worker.stalls = {53}
+    await worker.prepare(50)
+    async with open_runtime(worker.subscription) as runtime:
+        await runtime.wait_for(worker.name, acked=50, within=WAIT_TIMEOUT)
+        await worker.publish(15, size=MIB)
+        assert await worker.held() <= SLOW_CREDIT + fitting
+        await worker.finish(runtime)
+
+
+@shapes("4.3", "classic")
+@pytest.mark.parametrize(("limit", "size"), [(1000, 1), (40, 50_000)], ids=["messages", "bytes"])
+@pytest.mark.every_case
+async def test_held_retries_let_other_jobs_pass_until_health_reports_their_limit(rabbit, limit, size, monkeypatch):
+    for module in ("settlement._prefetch", "links.amqp._holding"):
+        monkeypatch.setattr(f"{module}.MAX_BYTES", 2_000_000)
+    broker = AmqpBroker(rabbit.url)
+    hooks = Job(f"job-{uuid.uuid4().hex}", str)
+    app = App(broker)
+    rabbit.deletes(hooks.name, f"{hooks.name}.dead")
+    await declare(broker, hooks.name, {"x-queue-type": "classic"})
+
+    @app.handle(hooks)
+    async def call(delivery):
+        return Ack() if delivery.message == "healthy" else RetryAfter(300)
+
+    async with app.open(create=True) as runtime:
+        await app.publish_many(hooks, ["x" * size] * (limit - 1) + ["healthy"])
+        await runtime.wait_for(hooks.name, acked=1, within=WAIT_TIMEOUT)
+        assert not runtime.health().degraded
+        await app.publish_many(hooks, ["x" * size] * 20)
+        await until(lambda: "delays=Stored" in str(runtime.health()))
+        assert (await depth(broker.queue(hooks.name))).ready >= 15
+
+
+def test_the_report_of_held_retries_does_not_flap_at_the_limit():
+    reasons = []
+    held = HeldDeliveries(20, lambda _operation, reason: reasons.append(reason))
+    arrivals = [Arrival(None, None, b"x", settled=False) for _ in range(20)]
+    for arrival in arrivals * 2:
+        held.discard(arrival)
+        held.add(arrival)
+    assert len(reasons) == 1
+    for arrival in arrivals:
+        held.discard(arrival)
+    assert reasons[1:] == [None]
 
 
 def hold_writes_until_a_drain(backend, monkeypatch):

@@ -418,6 +418,10 @@ class Engine:
         """Return the remaining credit of a sender or receiver."""
         return int(lib.pn_link_credit(link.pointer)) + self._grants.get(link, 0) if link.alive else 0
 
+    def unsettled(self, link: LinkHandle) -> int:
+        """Return the number of a link's deliveries that this end has not settled."""
+        return int(lib.pn_link_unsettled(link.pointer)) if link.alive else 0
+
     def queued(self, link: LinkHandle) -> int:
         """Return the number of messages held back by link credit or the session window."""
         return int(lib.pn_link_queued(link.pointer)) if link.alive else 0

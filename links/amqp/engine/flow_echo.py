@@ -61,7 +61,8 @@ class FlowEcho:
 
     def _may_write(self, link: LinkHandle) -> bool:
         """Allow one outstanding request, and none while a drain reply could be mistaken for its reply."""
-        return link.attached and not link.drain_unanswered and link.echo_confirmed == link.echo_written
+        draining = link.draining or link.drain_unanswered
+        return link.attached and not draining and link.echo_confirmed == link.echo_written
 
     @property
     def ready(self) -> bool:

@@ -6,7 +6,7 @@ Cancelling an async method does not undo earlier operations, and never removes d
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 
 import trio
 
@@ -30,6 +30,10 @@ class Receiver(LinkEnd):
         super().__init__(driver, session, handle, address)
         self.arrived: deque[Arrival] = deque()
         """Deliveries that `receive` has not returned yet. The granted credit bounds their number."""
+        self.buffered_bytes = 0
+        """The size of the messages in `arrived`."""
+        self.observer: Callable[[Sequence[Arrival]], None] = _ignore
+        """Called with deliveries as they join the buffer."""
         self.superseded: Callable[[frozenset[object]], None] = _ignore
         """Called with the `Arrival.pointer` of each delivery that the peer settled or gave an outcome.
 
@@ -42,6 +46,7 @@ class Receiver(LinkEnd):
         self._barrier = barrier
         self._credit_revoked = self._draining = False
         self._withholds = False
+        self._further_credit: Callable[[], int] | None = None
         self.withheld: list[Arrival] = []
         """Deliveries whose release waits until the peer has no credit. See `revoke_credit`."""
 
@@ -49,6 +54,11 @@ class Receiver(LinkEnd):
     def outstanding(self) -> int:
         """The outstanding credit plus the number of buffered deliveries."""
         return len(self.arrived) + self._credit
+
+    @property
+    def unsettled(self) -> int:
+        """The number of deliveries that have arrived and are not settled, including buffered and withheld ones."""
+        return 0 if self._handle is None else self.driver.engine.unsettled(self._handle)
 
     @property
     def _credit(self) -> int:
@@ -83,8 +93,11 @@ class Receiver(LinkEnd):
         if len(arrived) <= limit:
             taken = list(arrived)
             arrived.clear()
+            self.buffered_bytes = 0
             return taken
-        return [arrived.popleft() for _ in range(limit)]
+        taken = [arrived.popleft() for _ in range(limit)]
+        self.buffered_bytes -= _size(taken)
+        return taken
 
     def settle(self, arrival: Arrival, disposition: Disposition = ACCEPTED) -> bool:
         """Settle a delivery. Return False, sending nothing, if it is already settled or its link is dead."""
@@ -111,20 +124,34 @@ class Receiver(LinkEnd):
         else:
             self.settle(arrival, RELEASED)
 
-    def revoke_credit(self, *, withhold: bool = False) -> None:
+    def revoke_credit(self, *, withhold: bool = False, further_credit: Callable[[], int] | None = None) -> None:
         """Permanently revoke credit without waiting for a reply. Later deliveries are released, after buffered ones.
 
         With `withhold`, no release is sent until the peer has no credit left, or `stop_withholding` is called. RabbitMQ
         postpones a drain while the queue processes an earlier flow, but it does not postpone dispositions. So it would
         deliver the first released messages again, and a quorum queue would then put those behind the others.
+
+        Whenever the peer has no credit left, `further_credit` may return some more, to fetch messages that are to be
+        released together with the withheld ones.
         """
         if not self._credit_revoked:
             self._credit_revoked = True
-            self._withholds = self._start_drain() and withhold
+            self._further_credit = further_credit
+            draining = self._start_drain() or self._drain_further()
+            self._withholds = draining and withhold
+
+    def _drain_further(self) -> bool:
+        """Start another drain if the `further_credit` of `revoke_credit` asks for one. Otherwise return False."""
+        if self._handle is None or self._further_credit is None:
+            return False
+        if credit := self._further_credit():
+            self.driver.engine.grant(self._handle, credit)
+        return self._start_drain()
 
     def stop_withholding(self) -> None:
         """Send the withheld releases in order, and any later ones at once."""
         self._withholds = False
+        self._further_credit = None
         for arrival in self.withheld:
             self.settle(arrival, RELEASED)
         self.withheld.clear()
@@ -198,6 +225,8 @@ class Receiver(LinkEnd):
     def on_arrived(self, arrivals: Sequence[Arrival]) -> None:
         """Buffer incoming deliveries, or release them if credit has been revoked."""
         self.arrived.extend(arrivals)
+        self.buffered_bytes += _size(arrivals)
+        self.observer(arrivals)
         if self._credit_revoked:
             self.release_buffered()
         self._changed.unpark_all()
@@ -211,6 +240,7 @@ class Receiver(LinkEnd):
                 self.arrived.append(arrival)
             else:
                 self.release(arrival)
+        self.buffered_bytes = _size(self.arrived)
         return len(buffered) - len(self.arrived)
 
     def on_remotely_settled(self, pointers: frozenset[object]) -> None:
@@ -219,6 +249,7 @@ class Receiver(LinkEnd):
         for arrival in settled:
             self.arrived.remove(arrival)
             self.settle_as_remote(arrival)
+        self.buffered_bytes -= _size(settled)
         self.grant(len(settled))
         self.superseded(pointers)
 
@@ -227,7 +258,9 @@ class Receiver(LinkEnd):
         self.grant(1)
 
     def on_drained(self) -> None:
-        """Send the releases and wake the tasks that are waiting for the drain."""
+        """Send the releases and wake the tasks that are waiting for the drain, unless another drain follows."""
+        if self._drain_further():
+            return
         self.stop_withholding()
         self._changed.unpark_all()
 
@@ -237,5 +270,9 @@ class Receiver(LinkEnd):
         self._changed.unpark_all()
 
 
-def _ignore(_pointers: frozenset[object]) -> None:
-    """Do nothing. This is the default `superseded` callback."""
+def _size(arrivals: Iterable[Arrival]) -> int:
+    return sum([len(each.raw) for each in arrivals])
+
+
+def _ignore(_deliveries: object) -> None:
+    """Do nothing. This is the default of a receiver's callbacks."""

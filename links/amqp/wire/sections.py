@@ -50,6 +50,7 @@ __all__ = [
     "quick",
     "split",
     "walk",
+    "was_acquired",
 ]
 
 HEADER, DELIVERY_ANNOTATIONS, MESSAGE_ANNOTATIONS, PROPERTIES, APPLICATION_PROPERTIES = range(0x70, 0x75)
@@ -99,6 +100,15 @@ def annotation_offsets(raw: bytes) -> dict[str, int]:
             if code == MESSAGE_ANNOTATIONS:
                 return items(raw, at)
     return {}
+
+
+def was_acquired(raw: bytes) -> bool:
+    """Return whether a message's header allows that it has been delivered before, which is the default."""
+    with suppress(Undecodable):
+        for code, _, at, _ in walk(raw):
+            if code == HEADER and (field := element(raw, at, _FIRST_ACQUIRER)) is not None:
+                return scalar(raw, field) is not True
+    return True
 
 
 def _descriptor(raw: bytes, at: int, end: int) -> tuple[int, int]:
