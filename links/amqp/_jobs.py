@@ -119,7 +119,7 @@ class JobSource(AmqpSource):
             self._examined = True
             amqp_link = cast("AmqpLink", link)
             amqp_link.releases_interrupted = True
-            amqp_link.keeps_order = limit == self.limit(concurrency=1, size=size)
+            amqp_link.serial = limit == self.limit(concurrency=1, size=size)
             yield link
 
     async def _require_dead_letter_queue(self, connection: AmqpConnection, subscription: str, policy: Policy) -> None:

@@ -86,8 +86,8 @@ class AmqpLink(Link[bytes]):
         self.limit = math.inf
         """The most deliveries that the subscription takes, apart from those that it has set aside."""
         self._kept = kept or KeptMessages(receiver, None)
-        self.keeps_order = False
-        """Whether a link that reads ahead takes the time, when it stops, to leave its queue in order."""
+        self.serial = False
+        """Whether the subscription's concurrency is 1. This matters only if the link reads ahead."""
         self._held: HeldDeliveries | None = None
         self._ahead: ReadAhead | None = None
         self._slot_freed = trio.lowlevel.ParkingLot()
@@ -253,7 +253,7 @@ class AmqpLink(Link[bytes]):
         self._stopped = True
         self._kept.give_back()
         further_credit = None
-        if self._ahead is not None and self.keeps_order:
+        if self._ahead is not None and self.serial:
             # A message that is still in transit at the detach would lose an attempt, so leave time for the last round.
             further_credit = partial(self._ahead.credit_for_returned, trio.current_time() + DRAIN_TIMEOUT / 2)
         # Brokers without an echo may never answer a drain.
@@ -285,7 +285,8 @@ class AmqpLink(Link[bytes]):
                 if self.on_drop is not None and settlement.plan.line is FinalStatus.DROPPED:
                     self.on_drop()
         if accepted:
-            skipped = receiver.accept_all(arrivals)
+            # At concurrency 1 no other disposition can share this write, and with reading ahead, credit seldom does.
+            skipped = receiver.accept_all(arrivals, at_once=self.serial and self._ahead is not None)
         else:
             wall, settle = time.time(), receiver.settle
             skipped = [
@@ -409,10 +410,12 @@ class AmqpLink(Link[bytes]):
             self._receiver.stop_withholding()
 
     async def flush(self) -> None:
-        """Write all pending dispositions. See `Link.flush`."""
+        """Write all pending dispositions. This is a checkpoint only if it has to wait. See `Link.flush`."""
         if self._receiver.withheld:
             await self._finish_drain(DRAIN_TIMEOUT)
-        await self._receiver.driver.written()
+        driver = self._receiver.driver
+        if not driver.try_write():
+            await driver.written()
 
     async def proved(self) -> None:
         """Wait until the broker confirms earlier dispositions, by answering an echo request or a session begin.

@@ -6,6 +6,7 @@ caller must schedule a write. Cancellation closes the stream without a close fra
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from typing import Final
 
@@ -52,6 +53,11 @@ class Driver:
         self._write_requested = trio.Event()
         self._written = trio.Event()
         self._writing: trio.Event | None = None
+        self._unsent = b""
+        """Output that `try_write` has taken from the engine, but that the socket did not accept."""
+        self._socket = None
+        if type(stream) is trio.SocketStream and os.name == "posix":
+            self._socket = stream.socket
         self._timer_reset = trio.Event()
         self._scope = trio.CancelScope()
         self._cause: BaseException | None = None
@@ -69,6 +75,28 @@ class Driver:
         if not self._urgent:
             self._write_pending = self._urgent = True
             self._write_requested.set()
+
+    def try_write(self) -> bool:
+        """Write all output so far, if that needs no waiting. Otherwise call `write_now` and return False.
+
+        This saves the three passes of the scheduler that the writer task needs. It works only without TLS, because
+        trio's streams have no synchronous way to send.
+        """
+        if self._socket is None or self._writing is not None or self._unsent or self.close_reason is not None:
+            self.write_now()
+            return False
+        if data := self.engine.data_to_send():
+            self.pulls += 1
+            try:
+                count = os.write(self._socket.fileno(), data)
+            except OSError:  # the socket is full or broken, which the writer task finds out too
+                count = 0
+            self.bytes_written += count
+            self._unsent = data[count:]
+        if self._unsent or self.engine.has_events:
+            self.write_now()
+            return False
+        return True
 
     def close(self, condition: Condition | None = None) -> None:
         """Start a clean close. `run` returns once the peer replies, so the caller should give it a deadline."""
@@ -165,7 +193,8 @@ class Driver:
                     await self._write_requested.wait()
             self._write_pending = self._urgent = False
             self._writing, self._written = self._written, trio.Event()
-            data = engine.data_to_send()
+            data = self._unsent + engine.data_to_send()
+            self._unsent = b""
             self.pulls += 1
             self._dispatch_events()
             if data:

@@ -182,6 +182,11 @@ class Engine:
         self._reader.read()
         return deadline
 
+    @property
+    def has_events(self) -> bool:
+        """Whether `events` would return any."""
+        return bool(self._reader.events)
+
     def events(self) -> list[Event]:
         """Return the events since the last call."""
         return self._reader.take()

@@ -106,10 +106,16 @@ class Receiver(LinkEnd):
             self.driver.write_soon()
         return settled
 
-    def accept_all(self, arrivals: Sequence[Arrival]) -> list[Arrival]:
-        """Settle deliveries as *accepted*. Return those skipped because they are settled or their link is dead."""
+    def accept_all(self, arrivals: Sequence[Arrival], *, at_once: bool = False) -> list[Arrival]:
+        """Settle deliveries as *accepted*. Return those skipped because they are settled or their link is dead.
+
+        With `at_once`, the write does not wait for further dispositions.
+        """
         skipped = self.driver.engine.accept_all(arrivals)
-        self.driver.write_soon()
+        if at_once:
+            self.driver.try_write()
+        else:
+            self.driver.write_soon()
         return skipped
 
     def settle_as_remote(self, arrival: Arrival) -> None:
