@@ -182,6 +182,11 @@ class Engine:
         self._reader.read()
         return deadline
 
+    @property
+    def has_events(self) -> bool:
+        """Whether `events` would return any."""
+        return bool(self._reader.events)
+
     def events(self) -> list[Event]:
         """Return the events since the last call."""
         return self._reader.take()
@@ -417,6 +422,10 @@ class Engine:
     def credit(self, link: LinkHandle) -> int:
         """Return the remaining credit of a sender or receiver."""
         return int(lib.pn_link_credit(link.pointer)) + self._grants.get(link, 0) if link.alive else 0
+
+    def unsettled(self, link: LinkHandle) -> int:
+        """Return the number of a link's deliveries that this end has not settled."""
+        return int(lib.pn_link_unsettled(link.pointer)) if link.alive else 0
 
     def queued(self, link: LinkHandle) -> int:
         """Return the number of messages held back by link credit or the session window."""
