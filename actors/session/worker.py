@@ -427,8 +427,6 @@ class SingleWorker(Worker):
 
         Return the delivery, if any, that was taken from the backlog but not started.
         """
-        handler, batched, drain = self._handler, not self._awaits_settlement, self._drain.requested
-        start, now, undecoded = self._in_flight.start, self._capacity.now, self._undecoded
         opened, decide, policy, keeper = self._in_flight.open, self._source.decide, self._policy, self._keeper
         delivery = self._outcomes.decode(received)
         called: tuple[object, Exception | None] | None = None
@@ -437,11 +435,11 @@ class SingleWorker(Worker):
             while isinstance(delivery, Delivery):
                 called = plan = None
                 self._current = (received,)
-                start(received, self)
-                self.since, self.in_handler = now(), True
+                self._in_flight.start(received, self)
+                self.since, self.in_handler = self._capacity.now(), True
                 try:
                     try:
-                        result = await handler(delivery)
+                        result = await self._handler(delivery)
                     finally:
                         self.in_handler = False
                         if self._context.changed():
@@ -457,20 +455,22 @@ class SingleWorker(Worker):
                 if type(ending) not in _ALWAYS_VALID and not (type(ending) is RetryAfter and ending.counted):
                     break
                 plan = decide(ending, received.delivery, policy)
-                if not (batched and plan.plain) or received.commits or ending is SKIPPED:
+                if not plan.plain or received.commits or ending is SKIPPED:
                     break
                 self._settler.submit(Settlement(received, plan))
                 self._current = ()
+                if self._awaits_settlement:
+                    await self._capacity.unblocked(received).wait()
                 if (following := backlog.take()) is None:
                     received = delivery = _IDLE  # an idle worker must not keep its last body in memory
                     following = await backlog.receive()
-                if following is None or drain.is_set():
+                if following is None or self._drain.requested.is_set():
                     return following
                 if following not in opened or (keeper is not None and keeper.expired(following)):
                     return following  # `_may_start` abandons it
                 received = following
                 delivery = received.delivery
-                if not undecoded or received.unreadable is not None or delivery.attempt > self._last_attempt:
+                if not self._undecoded or received.unreadable is not None or delivery.attempt > self._last_attempt:
                     delivery = self._outcomes.decode(received)
         if isinstance(delivery, Handled):
             await self._apply_outcomes([delivery])

@@ -23,8 +23,8 @@ from links.amqp.rabbitmq import QueueInfo, releases_freely
 from links.amqp.source import AmqpSource
 from links.amqp.wire.editing import with_entries, without_entries
 from links.amqp.wire.messages import with_properties
-from links.amqp.wire.sections import APPLICATION_PROPERTIES, HEADER, MESSAGE_ANNOTATIONS, walk
-from links.amqp.wire.values import Undecodable, element, scalar, string, symbol
+from links.amqp.wire.sections import APPLICATION_PROPERTIES, MESSAGE_ANNOTATIONS, walk, was_acquired
+from links.amqp.wire.values import Undecodable, string, symbol
 from links.errors import LinkBroken, LinkRefused
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.failures import FailureRecord
@@ -33,7 +33,6 @@ from settlement.policy import Policy
 _HISTORY: Final = (*DEATH_RECORDS, "x-delivery-count", "x-acquired-count")
 """The prefixes of the brokers' records of earlier deliveries."""
 _ROUTE: Final = ("x-exchange", "x-routing-key")
-_FIRST_ACQUIRER: Final = 3
 _GRANT_MANAGE: Final = "grant the permissions to manage and to create a temporary queue"
 
 
@@ -276,12 +275,7 @@ class AmqpAdmin(QueueAdmin):
         """Read first-acquirer, which RabbitMQ also clears when it moves a message that it has delivered."""
         if not (peer := self._broker.connection.peer).is_rabbitmq or not releases_freely(peer, None):
             return True  # without a delivery limit, a released message can go behind all others
-        raw = raw_of(delivery) or b""
-        with suppress(Undecodable):
-            for code, _, at, _ in walk(raw):
-                if code == HEADER and (field := element(raw, at, _FIRST_ACQUIRER)) is not None:
-                    return scalar(raw, field) is not True
-        return True
+        return was_acquired(raw_of(delivery) or b"")
 
     def clears(self, header: str) -> bool:
         """Include this broker's retry header, and the brokers' history."""
