@@ -20,7 +20,7 @@ _RECOVERED: Final = 0.9
 class HeldDeliveries:
     """Lets new deliveries take the places of held ones, and calls `degraded` when a limit prevents that.
 
-    The runtime enforces `limit`. The limit in bytes takes effect through `replaceable`.
+    Both `limit` and the limit in bytes take effect through `replaceable`.
     """
 
     def __init__(self, limit: int, degraded: Callable[[str, str | None], None]) -> None:
@@ -48,7 +48,7 @@ class HeldDeliveries:
 
     def _update(self) -> None:
         count = len(self._arrivals)
-        self.replaceable = replaceable(count, self._size)
+        self.replaceable = min(replaceable(count, self._size), self._limit)
         fullness = max(count / self._limit, self._size / MAX_BYTES)
         if fullness >= 1 and not self._reported:
             self._reported = True

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, cast
@@ -32,6 +33,8 @@ from settlement.policy import Ending, Policy
 __all__ = ["JobPublisher", "JobSource"]
 
 _HOLD: Final = Hold(MAX_HELD)
+_MAX_HELD_IF_BOUNDED: Final = 100
+"""The limit on a queue that discards what exceeds its length, because a shutdown returns all held retries at once."""
 _SCHEDULED: Final = Scheduled("x-opt-delivery-delay")
 _DISCARD: Final[Plan[SettlementAction]] = Plan(FinalStatus.DROPPED, Accepted())
 """A rejected message would reach the dead letters, without a cause, and a replay would run it again."""
@@ -99,7 +102,15 @@ class JobSource(AmqpSource):
         elif self._chooses and credit > 0:
             link.prefetch = credit
         if link.prefetch is not None:
-            link.replace_held(max(self.held or 0, MAX_HELD))
+            link.replace_held(_MAX_HELD_IF_BOUNDED if self._holds_few else max(self.held or 0, MAX_HELD))
+
+    @property
+    def _holds_few(self) -> bool:
+        """Whether this source has chosen to hold its retries, on a queue that has no room for `MAX_HELD` of them."""
+        return self._delays is _HOLD and not self._traits.has_room(MAX_HELD, math.inf)
+
+    def _most_waiting(self) -> int:
+        return _MAX_HELD_IF_BOUNDED if self._holds_few else super()._most_waiting()
 
     @asynccontextmanager
     async def attach(

@@ -202,6 +202,24 @@ async def test_held_retries_let_other_jobs_pass_until_health_reports_their_limit
         assert (await depth(broker.queue(hooks.name))).ready >= 15
 
 
+@shapes("4.3", "classic")
+async def test_a_job_without_a_retry_limit_holds_no_more_than_its_bounded_queue_takes_back(rabbit):
+    broker = AmqpBroker(rabbit.url)
+    hooks = Job(f"job-{uuid.uuid4().hex}", str)
+    app = App(broker)
+    rabbit.deletes(hooks.name)
+    await declare(broker, hooks.name, {"x-queue-type": "classic", "x-max-length": 500})
+
+    @app.handle(hooks, max_attempts=None, dead_letter=None, record_failure=False)
+    async def call(delivery):
+        return RetryAfter(300)
+
+    async with app.open() as runtime:
+        await app.publish_many(hooks, ["x"] * 200)
+        await until(lambda: "limit of 100 messages" in str(runtime.health()))
+        assert (await depth(broker.queue(hooks.name))).ready >= 95
+
+
 def test_the_report_of_held_retries_does_not_flap_at_the_limit():
     reasons = []
     held = HeldDeliveries(20, lambda _operation, reason: reasons.append(reason))
