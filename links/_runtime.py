@@ -22,6 +22,8 @@ from links.cleanup import cleaning_up as cleaning_up  # noqa: PLC0414 -- the sam
 from links.sharing import Role as Role  # noqa: PLC0414 -- for the runtime
 from links.sharing import SharedConnection
 from settlement.callables import argument_problem
+from settlement.delivery import Delivery
+from settlement.plans import Plan
 from settlement.policy import Policy
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -119,6 +121,16 @@ class Resource(Hashable, Protocol):
 def guarded(source: Source[Any], handler: F) -> F:
     """See `Source._guarded`."""
     return source._guarded(handler)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def unpublished(source: Source[Any], plan: Plan[Any], delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
+    """See `Source._unpublished`."""
+    return source._unpublished(plan, delivery, policy)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def check_within(source: Source[Any], within: float) -> None:
+    """See `Source._check_within`."""
+    source._check_within(within)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 def trio_function(handler: F) -> F:

@@ -45,7 +45,7 @@ from settlement.attempts import REPLAY_HEADER, RETRY_HEADER
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, publishable
 from settlement.failures import FAILURE_HEADERS, PLACE_HEADER, FailureRecord
 from settlement.ledger import FinalStatus
-from settlement.outcomes import Duration, as_seconds
+from settlement.outcomes import Duration, Retry, as_seconds
 from settlement.plans import Plan, Publish, Step
 from settlement.policy import Ending, Policy
 
@@ -528,6 +528,17 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
 
         return attrs.evolve(plan, before=recording(plan.before), after=recording(plan.after))
 
+    def _unpublished(self, plan: Plan[Any], delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
+        """Return what replaces a plan whose publish was given up, under `Link.broker_dead_letters`. For the runtime.
+
+        By default it counts as a retry does, so as a dead letter only on the last attempt.
+        """
+        retry = self.decide(Retry(), delivery, policy)
+        return Plan(retry.line, plan.instead, notice=retry.notice)
+
+    def _check_within(self, within: float) -> None:
+        """Raise `ValueError` if a handler cannot keep its delivery for so many seconds. For `App`."""
+
     @property
     def place(self) -> Hashable:
         """The identity of the underlying queue. It is equal for sources of one broker that compete for messages."""
@@ -954,6 +965,7 @@ class Creation:
             it needs to. It raises `LinkError` if the server fails or refuses, and `ValueError` if the thing is missing
             but cannot be created from here.
         sql: The statements that create it, if it is a table.
+        advice: What the operator still has to do, which the command prints afterwards.
     """
 
     broker: Broker
@@ -961,6 +973,7 @@ class Creation:
     name: str
     run: Callable[[], Awaitable[None]]
     sql: str | None = None
+    advice: str | None = attrs.field(default=None, kw_only=True)
 
 
 class Broker(InheritsKeywordAliases, ABC):

@@ -55,12 +55,14 @@ class Publish:
         to: An address on the delivery's broker, or a publisher on any broker.
         failure: A record to add to the headers of a dead letter, unless the destination refuses it.
         optional: Whether a refusal before the settlement leads to `Plan.instead`. Otherwise the publish is repeated.
+        required: Whether a refused publish is repeated even on a broker that usually moves dead letters itself.
     """
 
     letter: OutgoingMessage
     to: str | Destination
     failure: FailureRecord | None = attrs.field(default=None, kw_only=True, repr=False)
     optional: bool = attrs.field(default=False, kw_only=True, repr=False)
+    required: bool = attrs.field(default=False, kw_only=True, repr=False)
 
 
 Step: TypeAlias = Wait | Publish

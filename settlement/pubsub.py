@@ -1,4 +1,4 @@
-"""Decide how each outcome is settled on Pub/Sub.
+"""Decide how each outcome is settled on Pub/Sub, for a plain subscription. An app counts a job's attempts itself.
 
 Pub/Sub enforces the retry limit itself: it moves a message to the dead-letter topic when the last attempt is nacked.
 The library therefore publishes no retry copies.

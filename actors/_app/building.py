@@ -16,7 +16,7 @@ from actors._app.signatures import HandlerOptions
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription, BatchSubscription, OfJob, Subscription
 from links._job import Job
-from links._runtime import resources_of, with_resources
+from links._runtime import check_within, resources_of, with_resources
 from links.abc import Broker, SchedulingPublisher
 from settlement.backoff import Backoff
 from settlement.policy import Policy
@@ -77,6 +77,8 @@ class DeclaredHandler:
         handler = with_resources(adapted(self.function, loop, value, is_handler=True), resources)
         kind: Any = _JobBatchSubscription if "size" in options else _JobSubscription
         built: AnySubscription = kind(queue.source, handler, name=job.name, decode=job.decode, policy=policy, **options)
+        if built.within is not None:
+            check_within(queue.source, built.within)
         return built
 
     def _check_option_names(self) -> None:

@@ -51,4 +51,14 @@ def _create(terminal: Terminal, subscription: str, creation: Creation, *, dry_ru
             terminal.line(line)
     elif error is None:
         terminal.line(f"{subscription}: {kind} {name!r} is in place on {broker}")
+    if creation.advice is not None and not dry_run and error is None:
+        _advise(terminal, creation.advice)
     return code
+
+
+def _advise(terminal: Terminal, advice: str) -> None:
+    if terminal.as_json:
+        terminal.note("info", advice)
+        return
+    for line in advice.split("\n"):
+        terminal.line(f"    {line}")

@@ -10,8 +10,9 @@ broker to confirm is therefore set aside, so that consuming goes on.
 
 Restart rule: a failed publish is repeated with backoff for as long as the link holds the delivery, and the subscription
 is degraded meanwhile. A dead letter is never skipped. At the end of a drain's grace period there is one last attempt.
-A refusal is final for a `Publish.optional`, and with `Link.broker_dead_letters`; the plan then has another settlement.
-The actor itself restarts with its link session. Errors other than `PUBLISH_FAILED` stop the runtime.
+A refusal is final for a `Publish.optional`, and with `Link.broker_dead_letters` unless it is `Publish.required`; the
+plan then has another settlement. The actor itself restarts with its link session. Errors other than `PUBLISH_FAILED`
+stop the runtime.
 
 Cancellation: the original stays unsettled. The publish may have succeeded, so the destination may get a duplicate.
 """
@@ -128,7 +129,8 @@ class DeadLetterPublisher:
             try:
                 await self._publishers.publish(pending.step, on_slow)
             except PUBLISH_FAILED as error:
-                if (self._return_refused or pending.step.optional) and isinstance(error, PublishNotAccepted):
+                is_left_to_broker = self._return_refused and not pending.step.required
+                if (is_left_to_broker or pending.step.optional) and isinstance(error, PublishNotAccepted):
                     raise
                 return str(error)
             finally:

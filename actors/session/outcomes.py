@@ -14,6 +14,7 @@ from actors._event_loops import name_remedy
 from actors.errors import HandlerCrashed, HandlerFailed
 from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder
 from actors.subscription import AnySubscription, OfJob
+from links._runtime import unpublished
 from links.abc import Received, log, log_fields
 from links.errors import Unavailable
 from settlement.circuit import Charge
@@ -195,14 +196,10 @@ class Outcomes:
         return plan
 
     def conclude(self, handled: Handled, plan: Plan[Any], published: bool) -> Plan[Any]:
-        """Report and return the final form of a tentative plan.
-
-        Without the publish it counts as a retry does, so as a dead letter only on the last attempt.
-        """
+        """Report and return the final form of a tentative plan."""
         delivery = handled.received.delivery
         if not published:
-            retry = self._source.decide(Retry(), delivery, self._policy)
-            plan = Plan(retry.line, plan.instead, notice=retry.notice)
+            plan = unpublished(self._source, plan, delivery, self._policy)
         self._recorder.decided(delivery, plan, handled.ending, handled.cause)
         return plan
 

@@ -15,7 +15,15 @@ from links.pubsub.metadata import publish_time
 from links.pubsub.names import resource_name
 from links.pubsub.publisher import PubSubPublisher
 from links.pubsub.source import PubSubSource
-from links.pubsub.topology import get_resource, lacks_permission, lacks_subscription, list_subscriptions, read_settings
+from links.pubsub.topology import (
+    SubscriptionSettings,
+    get_resource,
+    lacks_permission,
+    lacks_subscription,
+    list_subscriptions,
+    read_settings,
+    settings_of,
+)
 from links.pubsub.wire import GET_SUBSCRIPTION, GET_TOPIC, Method
 from settlement.delivery import Delivery
 from settlement.failures import FailureRecord
@@ -51,7 +59,7 @@ class TopicAdmin(QueueAdmin):
         super().__init__(publisher)
         self._broker, self._topic = broker, publisher.topic
 
-    async def resolved(self) -> QueueAdmin:
+    async def resolved(self) -> PubSubAdmin:
         """Choose the subscription that is named like the topic, or else its only one."""
         await self._broker.until_up()
         names = await list_subscriptions(self._broker.connection, self._topic) or []
@@ -73,6 +81,8 @@ class PubSubAdmin(QueueAdmin):
         self._broker, self._source = broker, source
         self._ordered = True
         self._delay_warning: str | None = None
+        self.elsewhere: str | None = None
+        """A warning about dead letters that may be in another topic."""
 
     async def _settings(self, *tolerated: str) -> Any:
         return await _get(self._broker, GET_SUBSCRIPTION, self._source.subscription, *tolerated)
@@ -87,6 +97,8 @@ class PubSubAdmin(QueueAdmin):
         elif isinstance(self._source, JobSource):
             self._source.check_order(subscription, ordered=settings.enable_message_ordering)
         declared = policy.dead_letter_name and resource_name("topic", policy.dead_letter_name, broker.project)
+        if settings is not None and isinstance(self._source, JobSource):
+            declared = self._source.operators_topic(settings_of(settings), policy) or declared
         current = settings and settings.dead_letter_policy
         topic = declared or (current and current.dead_letter_topic)
         if topic and not (creates and declared):
@@ -101,12 +113,24 @@ class PubSubAdmin(QueueAdmin):
                 )
         if settings is not None or not creates:
             await self._require("pubsub.subscriptions.consume", "receive from", "roles/pubsub.subscriber")
-            in_force = current and (current.dead_letter_topic, current.max_delivery_attempts)
-            if declared and in_force != (declared, policy.max_attempts):
-                await self._require(
-                    "pubsub.subscriptions.update", "set the dead-letter policy of", "roles/pubsub.editor"
-                )
+            await self._inspect_policy(subscription, None if settings is None else settings_of(settings), policy)
         return False
+
+    async def _inspect_policy(self, subscription: str, settings: SubscriptionSettings | None, policy: Policy) -> None:
+        """Report what start-up would say about the dead-letter policy."""
+        source = self._source
+        update = "pubsub.subscriptions.update"
+        wanted = source._policy_to_write(settings, policy)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        if wanted is not None:
+            if not isinstance(source, JobSource) or settings is None or settings.conflicts_with(wanted):
+                await self._require(update, "set the dead-letter policy of", "roles/pubsub.editor")
+                return
+            if not await lacks_permission(self._broker.connection, source.subscription, update):
+                return
+        if not isinstance(source, JobSource) or settings is None or policy.max_attempts is None:
+            return
+        if warning := source.limit_warning(settings, policy.max_attempts):
+            log.warning("%s: %s", subscription, warning)
 
     async def _require(self, permission: str, purpose: str, role: str) -> None:
         if await lacks_permission(self._broker.connection, self._source.subscription, permission):
@@ -116,10 +140,25 @@ class PubSubAdmin(QueueAdmin):
             )
 
     async def dead_letters(self, policy: Policy) -> QueueAdmin:
-        """Fall back on the subscription's own dead-letter policy."""
+        """Fall back on the subscription's own dead-letter policy, which also overrides a job's default topic."""
+        if isinstance(self._source, JobSource):
+            settings = await self._settings("PERMISSION_DENIED", "NOT_FOUND")
+            if settings is not None and (topic := self._source.operators_topic(settings_of(settings), policy)):
+                return await self._operators_dead_letters(topic, self._source.default_dead_letter)
         if policy.dead_letter is None and (topic := (await self._settings()).dead_letter_policy.dead_letter_topic):
             policy = Policy(dead_letter=topic)
         return await super().dead_letters(policy)
+
+    async def _operators_dead_letters(self, topic: str, default: str) -> QueueAdmin:
+        """Return the admin for an operator's topic. It warns if the job's default topic exists too."""
+        admin = await TopicAdmin(self._broker, PubSubPublisher(self._broker, topic, topic)).resolved()
+        unread = resource_name("topic", default, self._broker.project)
+        if await _get(self._broker, GET_TOPIC, unread, "PERMISSION_DENIED", "NOT_FOUND") is not None:
+            admin.elsewhere = (
+                f"only {topic!r} is read, which the dead-letter policy of {self.name!r} names; topic {default!r} may "
+                "have earlier dead letters, and those of workers that cannot read that policy"
+            )
+        return admin
 
     async def publisher(self) -> Publisher:
         """Publish to the subscription's topic."""
@@ -140,7 +179,7 @@ class PubSubAdmin(QueueAdmin):
                 f"pass, for up to {settings.backoff:g} s; wait that long, or remove the policy"
             )
         counted = await super().read_warning() if settings is None or settings.max_attempts else None
-        return "; ".join(filter(None, (counted, self._delay_warning))) or None
+        return "; ".join(filter(None, (counted, self._delay_warning, self.elsewhere))) or None
 
     async def missed(self) -> str | None:
         """Name the retry policy that `read_warning` found, if any."""

@@ -60,6 +60,7 @@ class PubSubBroker(BaseBroker):
 
         If the `Policy` has `max_attempts` (5 to 100) and `dead_letter` (a topic name), the source writes them to the
         subscription's dead-letter policy at start-up. Otherwise it reads and follows the existing dead-letter policy.
+        As the source of a `Job`, it counts attempts in the process instead, and keeps an operator's policy.
 
         Args:
             name: The subscription ID, or `projects/PROJECT/subscriptions/NAME`. The subscription must exist unless
@@ -102,9 +103,11 @@ class PubSubBroker(BaseBroker):
     def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:
         """Carry a job in a topic and a subscription of its name; see `links.abc.Broker.job_queue`."""
         if source is None:
-            return JobQueue(JobSource(self, name, **options), self.publisher(name), f"{name}.dead")
+            source = JobSource(self, name, **options)
+            return JobQueue(source, self.publisher(name), source.default_dead_letter)
         if isinstance(source, PubSubSource):
-            return JobQueue(source, SubscriptionPublisher(self, source), f"{name}.dead")
+            source = JobSource(self, name, source)
+            return JobQueue(source, SubscriptionPublisher(self, source), source.default_dead_letter)
         return super().job_queue(name, source, **options)
 
     def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:

@@ -32,13 +32,17 @@ class FlowControl:
         limit: The most messages to ask for.
         max_bytes: The most bytes to ask for.
         slots: How many messages the handlers process at once, or None to ask for `limit` regardless of their rate.
+        spare: How many messages may be set aside without counting towards `limit`.
     """
 
-    def __init__(self, outstanding: Outstanding, *, limit: int, max_bytes: int, slots: int | None) -> None:
+    def __init__(
+        self, outstanding: Outstanding, *, limit: int, max_bytes: int, slots: int | None, spare: int = 0
+    ) -> None:
         self._outstanding = outstanding
         self._limit = limit
         self._max_bytes = max_bytes
         self._slots = slots
+        self._spare = spare
         self._pace = Pace(limit)
         self._allowance = self._byte_allowance = 0
         self._gap_start = -math.inf
@@ -91,7 +95,19 @@ class FlowControl:
     def overrun(self) -> bool:
         """Whether the server is ignoring flow control. The margin covers acks that it has applied but not confirmed."""
         outstanding = self._outstanding
-        return (len(outstanding.held) > 2 * self._limit or outstanding.size > 2 * self._max_bytes) and outstanding.full
+        too_many = len(outstanding.held) > 2 * self._limit + self._spare
+        return (too_many or outstanding.size > 2 * self._max_bytes) and outstanding.full
+
+    def is_crowded(self) -> bool:
+        """Return whether the messages that are set aside take room that new ones may need."""
+        if self._spare and len(self._outstanding.aside) > self._spare:
+            return True
+        held_back = self._outstanding.held_back()
+        return len(held_back) >= self._room() or sum(each.token.size for each in held_back) >= self._max_bytes
+
+    def _room(self) -> int:
+        """Return the most messages that the link may hold at present."""
+        return self._limit + min(len(self._outstanding.aside), self._spare)
 
     def should_replace_stream(self, now: float) -> bool:
         """Return whether the current stream's allowance is too far from what the handlers need."""
@@ -99,7 +115,7 @@ class FlowControl:
         carried = [each.token for each in counted if each.token.carried]
         window = self._window(now)
         capacity = self._allowance + len(carried)
-        if sum(not each.token.acking for each in counted) > self._limit:
+        if sum(not each.token.acking for each in counted) > self._limit + self._spare:
             return True
         if self._max_bytes - sum(each.size for each in carried) >= 2 * self._byte_allowance:
             return True
@@ -109,19 +125,20 @@ class FlowControl:
         parked = self._parked()
         if capacity - parked < (self._slots or 1):
             return True
-        return not kept and (window - parked >= 2 * (capacity - parked) or (window == self._limit and not carried))
+        can_reach_limit = window == self._room() and not carried and not self.at_limit
+        return not kept and (window - parked >= 2 * (capacity - parked) or can_reach_limit)
 
     def _window(self, now: float) -> int:
         """Return how many messages the link should hold."""
         if self._slots is None:
             return self._limit
         rate = max(self._pace.rate(now), self._kept_rate if now < self._rate_kept_until else 0)
-        return wanted(self._slots, rate, self._limit, self._parked())
+        return wanted(self._slots, rate, self._room(), self._parked())
 
     def _parked(self) -> int:
         """Count the messages that cannot occupy an idle handler: held delays, and those queued behind a busy key."""
         tokens = [each.token for each in self._outstanding.counted()]
         delayed: int = sum(each.delayed for each in tokens)
-        if self._outstanding.ordered and sum(each.taken for each in tokens) - delayed < (self._slots or 0):
+        if self._outstanding.ordered and sum(each.taken and not each.delayed for each in tokens) < (self._slots or 0):
             return delayed + self._outstanding.behind_busy_keys()
         return delayed

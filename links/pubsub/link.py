@@ -92,7 +92,7 @@ class PubSubLink(Link[bytes]):
         self._abandoned: list[Received[bytes]] = []
         """Deliveries abandoned without a settlement. `close` nacks those whose lease has not expired."""
         self._stale: list[Received[bytes]] = []
-        """Messages that would be out of order if handled now. `_maintain_buffer` nacks them."""
+        """Messages that must not be handled now, as when they would be out of order. `_maintain_buffer` nacks them."""
         self._changed = trio.lowlevel.ParkingLot()
         """`receive` waits here."""
         self._buffer_changed = trio.Event()
@@ -135,6 +135,11 @@ class PubSubLink(Link[bytes]):
             self._receipts_due = due
             self._buffer_changed.set()
 
+    def _renew_soon(self, received: Received[bytes], now: float) -> None:
+        """Extend a lease together with the next receipts."""
+        received.token.confirmed = False
+        self._schedule_receipts(now + _RECEIPT_DELAY)
+
     def _mark_ready(self, fresh: Sequence[Received[bytes]]) -> None:
         self.outstanding.mark_ready(fresh)
         self._changed.unpark_all()
@@ -158,11 +163,18 @@ class PubSubLink(Link[bytes]):
             if stale := self.outstanding.remove_stale(now):
                 self._stale += stale
                 self._buffer_changed.set()
-            if not self._stopped and (taken := self.outstanding.take(limit, now)):
+            if not self._stopped and (taken := self._take(limit, now)):
                 return taken
-            next_deadline = self.outstanding.next_deadline()
-            with trio.move_on_at(math.inf if next_deadline is None else next_deadline):
+            with trio.move_on_at(self._next_deadline()):
                 await self._changed.park()
+
+    def _take(self, limit: int, now: float) -> list[Received[bytes]]:
+        return self.outstanding.take(limit, now)
+
+    def _next_deadline(self) -> float:
+        """Return when `_take` must be called again even if nothing arrives."""
+        deadline = self.outstanding.next_deadline()
+        return math.inf if deadline is None else deadline
 
     def check(self) -> None:
         """Raise the error that ended this link session, if any."""
@@ -318,13 +330,17 @@ class PubSubLink(Link[bytes]):
             await trio.sleep(_STEADY_FLOW_INTERVAL if self.reader.streaming and self._flow.at_limit else _FLOW_INTERVAL)
             self._load_changed = trio.Event()
             now = trio.current_time()
-            self.reader.review()
-            self.degraded("settling messages and extending leases", self._batcher.problem(now))
-            self.degraded("keeping order", _OVERDUE_KEY if self.outstanding.has_overdue_key(now) else None)
+            self._review(now)
             if self.reader.streaming and self._flow.should_replace_stream(now):
                 self._flow.begin_gap(now)
                 self.reader.end_stream()
             self.reader.resume()
+
+    def _review(self, now: float) -> None:
+        """Bring the link's health up to date. This is called about every second, or more often."""
+        self.reader.review()
+        self.degraded("settling messages and extending leases", self._batcher.problem(now))
+        self.degraded("keeping order", _OVERDUE_KEY if self.outstanding.has_overdue_key(now) else None)
 
     # --- buffered messages
 

@@ -76,6 +76,8 @@ class Outstanding:
         """Buffered and in-flight messages, by message ID."""
         self.size = 0
         """Their total size in bytes."""
+        self.aside: set[str] = set()
+        """The IDs of the buffered messages that wait for `bring_back`."""
         self._source = source
         self._lease = lease
         self._max_messages = messages
@@ -169,6 +171,24 @@ class Outstanding:
             received.token.taken = True
         return taken
 
+    def set_aside(self, received: Received[bytes]) -> None:
+        """Return an in-flight message to the buffer until `bring_back`. It still holds its ordering key."""
+        token: MessageState = received.token
+        token.taken = False
+        token.delayed = True
+        token.lease_limit = math.inf
+        # The runtime tells deliveries apart by identity, and may not have finished with this one.
+        self.held[received.delivery.id] = Received(received.delivery, token, received.expires)
+        self.aside.add(received.delivery.id)
+
+    def bring_back(self, message_id: str) -> None:
+        """Make a message available to `take` again, if it is still set aside."""
+        if message_id in self.aside and message_id in self.held:
+            self.aside.remove(message_id)
+            received = self.held[message_id]
+            received.token.delayed = False
+            self._ready.append(received)
+
     def remove_stale(self, now: float) -> list[Received[bytes]]:
         """Remove and return the messages whose ordering key has waited too long for a redelivery."""
         stale: list[Received[bytes]] = [] if self._queues is None else self._queues.remove_stale(now)
@@ -211,10 +231,13 @@ class Outstanding:
             return
         del self.held[delivery.id]
         self.size -= received.token.size
+        self.aside.discard(delivery.id)
         if received in self._ready:
             self._ready.remove(received)
-        elif self._queues is not None and delivery.key is not None:
+        if self._queues is not None and delivery.key is not None:
             self._queues.mark_lost(delivery.key, delivery.id, now)
+            # A message that has been set aside holds its key, instead of waiting in the key's queue.
+            self._queues.finish(delivery.key, delivery.id, now, expect_redelivery=True)
 
     def restore(self, received: Received[bytes]) -> None:
         """Track a message again after its nack failed."""
@@ -226,6 +249,7 @@ class Outstanding:
         """Remove and return all buffered messages."""
         waiting = self.waiting()
         self._ready.clear()
+        self.aside.clear()
         if self._queues is not None:
             self._queues = OrderingQueues(self._queues.wait)
         for received in waiting:
@@ -253,9 +277,18 @@ class Outstanding:
         return self._queues is not None and self._queues.has_overdue(now)
 
     def behind_busy_keys(self) -> int:
-        """Count the buffered messages whose ordering key has a message in flight."""
-        busy = {received.delivery.key for received in self.held.values() if received.token.taken} - {None}
-        return sum(received.delivery.key in busy for received in self.waiting())
+        """Count the buffered messages whose ordering key has another message in flight or set aside."""
+        busy = {each.delivery.key for each in self.held.values() if each.token.taken or each.token.delayed} - {None}
+        return sum(each.delivery.key in busy and not each.token.delayed for each in self.waiting())
+
+    def held_back(self) -> list[Received[bytes]]:
+        """Return the messages that are set aside, and those that wait for their ordering keys."""
+        held = self.held.values()
+        aside = [each for each in held if each.delivery.id in self.aside]
+        if not self.ordered:
+            return aside
+        keys = {each.delivery.key for each in aside} - {None}
+        return [each for each in held if each.delivery.id in self.aside or each.delivery.key in keys]
 
     @property
     def full(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import uuid
-from collections.abc import AsyncGenerator, Hashable
+from collections.abc import AsyncGenerator, Callable, Hashable
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from typing import Any, Final
@@ -98,7 +98,10 @@ class PubSubSource(Source[bytes]):
         self._slots: int | None = None
         self._max_bytes = positive("max_bytes", max_bytes)
         self._facts = Facts(name, None, max_lease)
+        self._spare = 0
+        """How many waiting retries a link may hold beyond its limit."""
         self._warned_unreadable = False
+        self._warned_uncounted = False
         self._checked_dead_letter_topic = False
 
     def __repr__(self) -> str:
@@ -217,8 +220,8 @@ class PubSubSource(Source[bytes]):
         await self._broker.until_up()
         connection, declared = self._broker.connection, self._dead_letter_policy(policy)
         with connection.keep_open(), self._broker.declares(self.subscription, declared):
-            settings = await self._prepare(connection, declared, subscription)
-            link = self._link(connection, limit, close_timeout, subscription)
+            settings = await self._prepare(connection, policy, subscription)
+            link = self._link(connection, limit, close_timeout, subscription, policy)
             if settings is not None:
                 link.configure(exactly_once=settings.exactly_once, ordered=settings.ordered, backoff=settings.backoff)
             link.pipelines = self._adaptive and not (settings is not None and settings.exactly_once)
@@ -235,7 +238,17 @@ class PubSubSource(Source[bytes]):
             except BaseExceptionGroup as group:
                 raise_bare(alone(group))
 
-    def _link(self, connection: PubSubConnection, limit: int, close_timeout: float, subscription: str) -> PubSubLink:
+    def _link_factory(self, policy: Policy) -> Callable[..., PubSubLink]:  # noqa: ARG002 -- for overrides
+        return PubSubLink
+
+    def _link(
+        self,
+        connection: PubSubConnection,
+        limit: int,
+        close_timeout: float,
+        subscription: str,
+        policy: Policy = Policy(),
+    ) -> PubSubLink:
         lease, max_lease = self.lease or 0.0, self._facts.max_lease
         outstanding = Outstanding(
             self.name,
@@ -244,7 +257,7 @@ class PubSubSource(Source[bytes]):
             size=self._max_bytes,
             retry_header=RETRY_HEADER,
         )
-        flow = FlowControl(outstanding, limit=limit, max_bytes=self._max_bytes, slots=self._slots)
+        flow = FlowControl(outstanding, limit=limit, max_bytes=self._max_bytes, slots=self._slots, spare=self._spare)
         client_id = str(uuid.uuid4())  # lets Pub/Sub transfer state from one stream to the next
 
         def initial_request() -> Any:
@@ -270,24 +283,29 @@ class PubSubSource(Source[bytes]):
                     settings = await read_settings(connection, self.subscription)
                 except LinkError:
                     return  # the next stream reports the error if it persists
-                self._update_retry_limit(settings, subscription)
+                self._note_settings(settings, subscription, policy)
                 if settings is not None:
                     link.configure(
                         exactly_once=settings.exactly_once, ordered=settings.ordered, backoff=settings.backoff
                     )
+                await self._check_dead_letter_topic(connection, settings, subscription)
+
+            def on_response(response: Any) -> None:
+                self._warn_if_uncounted(response.received_messages, subscription)
+                link.on_response(response)
 
             return Reader(
                 connection,
                 self.subscription,
                 initial_request,
-                on_response=link.on_response,
+                on_response=on_response,
                 before_reopen=before_reopen,
                 on_degraded=lambda reason: link.degraded("receiving messages", reason),
                 holding=lambda: bool(outstanding.held),
                 lease=lease,
             )
 
-        return PubSubLink(
+        return self._link_factory(policy)(
             connection,
             self.subscription,
             outstanding,
@@ -302,38 +320,75 @@ class PubSubSource(Source[bytes]):
         )
 
     async def _prepare(
-        self, connection: PubSubConnection, declared: DeadLetterPolicy | None, subscription: str
+        self, connection: PubSubConnection, policy: Policy, subscription: str
     ) -> SubscriptionSettings | None:
         """Create and configure resources as requested. Return the settings, or None if reading them is denied."""
+        declared = self._dead_letter_policy(policy)
         try:
             if self._topic is not None and self.creates:
                 await create_missing(connection, self.subscription, self._topic, declared, int(self.lease or 0))
             settings = await read_settings(connection, self.subscription)
-            if declared is not None and (
-                settings is None or DeadLetterPolicy(settings.max_attempts or 0, settings.dead_letter) != declared
-            ):
-                await set_dead_letter_policy(connection, self.subscription, declared)
-                if settings is not None:
-                    settings = attrs.evolve(
-                        settings, max_attempts=declared.max_attempts, dead_letter=declared.dead_letter
-                    )
+            wanted = self._policy_to_write(settings, policy)
+            if wanted is not None:
+                settings = await self._write_policy(connection, settings, wanted, subscription)
         except LinkRefused as error:
             raise LinkRefused(f"subscription {subscription!r} on {self.broker.name}: {error}") from error
-        self._update_retry_limit(settings, subscription, declared)
-        if settings is not None and settings.dead_letter and not self._checked_dead_letter_topic:
-            self._checked_dead_letter_topic = True
-            if await lacks_subscription(connection, settings.dead_letter):
-                log.warning(
-                    "%s: dead-letter topic %r has no subscription, so Pub/Sub discards dead letters; create one",
-                    *(subscription, settings.dead_letter),
-                    extra=log_fields(subscription),
-                )
+        self._note_settings(settings, subscription, policy)
+        await self._check_dead_letter_topic(connection, settings, subscription)
         return settings
 
-    def _update_retry_limit(
-        self, settings: SubscriptionSettings | None, subscription: str, declared: DeadLetterPolicy | None = None
+    def _policy_to_write(self, settings: SubscriptionSettings | None, policy: Policy) -> DeadLetterPolicy | None:
+        """Return the dead-letter policy that start-up gives the subscription, or None to leave it as it is."""
+        declared = self._dead_letter_policy(policy)
+        if settings is not None and DeadLetterPolicy(settings.max_attempts or 0, settings.dead_letter) == declared:
+            return None
+        return declared
+
+    async def _write_policy(
+        self,
+        connection: PubSubConnection,
+        settings: SubscriptionSettings | None,
+        wanted: DeadLetterPolicy,
+        subscription: str,  # noqa: ARG002 -- for overrides
+    ) -> SubscriptionSettings | None:
+        """Set the dead-letter policy, and return the new settings. Cancellation: it may have been set."""
+        await set_dead_letter_policy(connection, self.subscription, wanted)
+        return None if settings is None else settings.with_policy(wanted)
+
+    async def _check_dead_letter_topic(
+        self, connection: PubSubConnection, settings: SubscriptionSettings | None, subscription: str
     ) -> None:
+        """Warn once if dead letters would be discarded. After a failure or cancellation, the next call asks again."""
+        if settings is None or not settings.dead_letter or self._checked_dead_letter_topic:
+            return
+        try:
+            discards = await lacks_subscription(connection, settings.dead_letter)
+        except LinkError:
+            return
+        self._checked_dead_letter_topic = True
+        if discards:
+            log.warning(
+                "%s: dead-letter topic %r has no subscription, so Pub/Sub discards dead letters; create one",
+                *(subscription, settings.dead_letter),
+                extra=log_fields(subscription),
+            )
+
+    def _warn_if_uncounted(self, messages: Any, subscription: str) -> None:
+        """Warn once if messages arrive without a count, although the subscription has a dead-letter policy."""
+        if self._facts.cap is None or self._warned_uncounted or not messages or messages[0].delivery_attempt:
+            return
+        self._warned_uncounted = True
+        log.warning(
+            "%s: Pub/Sub does not count the deliveries of %r, so it dead-letters no message itself, not even one that "
+            "kills its process; give its service agent roles/pubsub.subscriber on the subscription and "
+            "roles/pubsub.publisher on the dead-letter topic. `trio-settlement create` prints the commands",
+            *(subscription, self.name),
+            extra=log_fields(subscription),
+        )
+
+    def _note_settings(self, settings: SubscriptionSettings | None, subscription: str, policy: Policy) -> None:
         """Record the subscription's retry limit, and warn if it has changed or cannot be read."""
+        declared = self._dead_letter_policy(policy)
         if settings is not None:
             if self._facts.cap not in {None, settings.max_attempts} or (
                 settings.max_attempts is None and self._facts.cap is not None

@@ -7,12 +7,15 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 import attrs
 import trio
+from google.protobuf.duration_pb2 import Duration
 from google.protobuf.field_mask_pb2 import FieldMask
 
+from links.abc import log
 from links.errors import LinkBroken, LinkRefused
 from links.pubsub.ack_results import TRANSIENT_CODES, Failure
 from links.pubsub.connection import CallFailed, PubSubConnection
@@ -31,6 +34,7 @@ from links.pubsub.wire import (
 __all__ = [
     "DeadLetterPolicy",
     "SubscriptionSettings",
+    "create_dead_letter_subscription",
     "create_missing",
     "create_subscription",
     "create_topic",
@@ -41,12 +45,16 @@ __all__ = [
     "list_subscriptions",
     "read_settings",
     "set_dead_letter_policy",
+    "settings_of",
+    "status_of",
 ]
 
 _POLICY = raw("DeadLetterPolicy")
 _ADVICE_TIMEOUT: Final = 10.0
 """Seconds to spend on finding out whether a topic has a subscription."""
 _CREATE: Final = "check the name and project ID, or create it with `trio-settlement create` or create_with_topic="
+_LONGEST_RETENTION: Final = 31 * 24 * 3600
+"""The most seconds for which a subscription can keep a message. The default is 7 days."""
 _PAGE_SIZE: Final = 1_000
 _MAX_PAGES: Final = 1_000
 """Ends a listing that would never end. A topic has at most 10,000 subscriptions."""
@@ -70,6 +78,14 @@ class SubscriptionSettings:
     ordered: bool
     backoff: float
 
+    def conflicts_with(self, policy: DeadLetterPolicy) -> bool:
+        """Return whether the subscription sends its dead letters to another topic than this policy does."""
+        return self.dead_letter not in ("", policy.dead_letter)
+
+    def with_policy(self, policy: DeadLetterPolicy) -> SubscriptionSettings:
+        """Return these settings with another dead-letter policy."""
+        return attrs.evolve(self, max_attempts=policy.max_attempts, dead_letter=policy.dead_letter)
+
 
 @attrs.frozen
 class DeadLetterPolicy:
@@ -92,6 +108,11 @@ async def read_settings(connection: PubSubConnection, subscription: str) -> Subs
         if error.failure.code == "PERMISSION_DENIED":
             return None
         raise link_error(subscription, error.failure) from error
+    return settings_of(response)
+
+
+def settings_of(response: Any) -> SubscriptionSettings:
+    """Extract the settings from a protobuf `Subscription`."""
     max_attempts = (
         response.dead_letter_policy.max_delivery_attempts if response.HasField("dead_letter_policy") else None
     )
@@ -117,7 +138,7 @@ async def create_missing(
     if declared is not None and await lacks_subscription(connection, declared.dead_letter):
         name = declared.dead_letter.replace("/topics/", "/subscriptions/")
         with suppress(LinkRefused):  # the source warns instead
-            await create_subscription(connection, name, declared.dead_letter, None, deadline, ordered=True)
+            await create_dead_letter_subscription(connection, name, declared.dead_letter, deadline, ordered=True)
 
 
 async def get_resource(connection: PubSubConnection, method: Method, name: str, *tolerated: str) -> Any:
@@ -178,10 +199,16 @@ async def lacks_permission(connection: PubSubConnection, resource: str, permissi
 
 
 async def lacks_subscription(connection: PubSubConnection, topic: str) -> bool:
-    """Return whether a topic is known to have no subscription. Cancellation: has no effect."""
-    with trio.move_on_after(_ADVICE_TIMEOUT), suppress(LinkRefused, LinkBroken):
-        return await list_subscriptions(connection, topic, enough=1) == []
-    return False
+    """Return whether a topic is known to have no subscription. That is False if it is missing, or we may not ask.
+
+    Raises `LinkRefused` or `LinkBroken` after any other failure. Cancellation: has no effect.
+    """
+    with trio.move_on_after(_ADVICE_TIMEOUT):
+        return (
+            await list_subscriptions(connection, topic, "PERMISSION_DENIED", "NOT_FOUND", "UNIMPLEMENTED", enough=1)
+            == []
+        )
+    raise LinkBroken(f"Pub/Sub did not list the subscriptions of {topic!r} within {_ADVICE_TIMEOUT:g} s; try again")
 
 
 async def create_topic(connection: PubSubConnection, topic: str) -> None:
@@ -198,8 +225,9 @@ async def create_subscription(
     deadline: int,
     *,
     ordered: bool,
+    retention: int | None = None,
 ) -> None:
-    """Create a subscription unless it exists.
+    """Create a subscription unless it exists. It keeps messages for `retention` seconds, or Pub/Sub's default.
 
     Raises `LinkRefused` or `LinkBroken`. Cancellation: it may have been created.
     """
@@ -209,10 +237,28 @@ async def create_subscription(
         ack_deadline_seconds=deadline,
         enable_message_ordering=ordered,
         dead_letter_policy=None if declared is None else _policy(declared),
+        message_retention_duration=None if retention is None else Duration(seconds=retention),
         expiration_policy=raw("ExpirationPolicy")(),  # without a TTL, it never expires
     )
     get_request = GET_SUBSCRIPTION.request(subscription=subscription)
     await _get_or_create(connection, GET_SUBSCRIPTION, get_request, CREATE_SUBSCRIPTION, create_request)
+
+
+async def create_dead_letter_subscription(
+    connection: PubSubConnection, subscription: str, topic: str, deadline: int, *, ordered: bool
+) -> None:
+    """Create a subscription that keeps its messages for as long as possible, unless it exists.
+
+    Raises `LinkRefused` or `LinkBroken`. Cancellation: it may have been created.
+    """
+    create = partial(create_subscription, connection, subscription, topic, None, deadline, ordered=ordered)
+    try:
+        await create(retention=_LONGEST_RETENTION)
+    except LinkRefused as error:
+        if status_of(error) != "INVALID_ARGUMENT":
+            raise
+        await create()  # Google's emulator refuses that retention.
+        log.info("subscription %r keeps dead letters only for the default time: %s", subscription, error)
 
 
 async def _get_or_create(
@@ -235,8 +281,13 @@ def _creation_error(name: str, failure: Failure) -> LinkRefused | LinkBroken:
     return link_error(name, failure, remedy if failure.code == "PERMISSION_DENIED" else "")
 
 
-async def set_dead_letter_policy(connection: PubSubConnection, subscription: str, declared: DeadLetterPolicy) -> None:
-    """Update only the dead-letter policy of a subscription.
+async def set_dead_letter_policy(
+    connection: PubSubConnection,
+    subscription: str,
+    declared: DeadLetterPolicy,
+    alternative: str = "configure the policy in Pub/Sub and remove both options from the Policy",
+) -> None:
+    """Update only the dead-letter policy of a subscription. An error advises the `alternative`.
 
     Raises `LinkRefused` or `LinkBroken`. Cancellation: the policy may or may not have been set.
     """
@@ -250,13 +301,18 @@ async def set_dead_letter_policy(connection: PubSubConnection, subscription: str
             error.failure,
             f"cannot set the dead-letter policy (max_attempts={declared.max_attempts}, "
             f"dead_letter={declared.dead_letter!r}). Make sure that the topic exists (`trio-settlement create` makes "
-            "it) and grant roles/pubsub.editor, or configure the policy in Pub/Sub and remove both options from the "
-            "Policy",
+            f"it) and grant roles/pubsub.editor, or {alternative}",
         ) from error
 
 
 def _policy(declared: DeadLetterPolicy) -> object:
     return _POLICY(dead_letter_topic=declared.dead_letter, max_delivery_attempts=declared.max_attempts)
+
+
+def status_of(error: LinkRefused) -> str | None:
+    """Return the gRPC status code with which a function of this module was refused."""
+    cause = error.__cause__
+    return cause.failure.code if isinstance(cause, CallFailed) else None
 
 
 def link_error(name: str, failure: Failure, remedy: str = "") -> LinkRefused | LinkBroken:

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import attrs
 
+from links.pubsub.embedded.faults import Faults
 from links.pubsub.embedded.scheduler import Scheduler
 
 __all__ = ["Backlog", "BacklogEntry", "Consumer"]
@@ -101,6 +102,7 @@ class Backlog:
         scheduler: Runs lease expiries and delayed redeliveries.
         dead_letter: Publishes an entry to the dead-letter topic.
         changed: Called when messages may have become available.
+        faults: Says whether the service agent has its roles.
     """
 
     def __init__(
@@ -109,11 +111,13 @@ class Backlog:
         scheduler: Scheduler,
         dead_letter: Callable[[BacklogEntry, float], None],
         changed: Callable[[], None],
+        faults: Faults,
     ) -> None:
         self.config = config
         self._scheduler = scheduler
         self._dead_letter = dead_letter
         self._changed = changed
+        self._faults = faults
         self._entries: dict[str, BacklogEntry] = {}
         self._ready = deque[tuple[BacklogEntry, int]]()
         self._keys: dict[str, _Key] = {}
@@ -121,6 +125,11 @@ class Backlog:
     def __len__(self) -> int:
         """Return the number of messages that are neither acknowledged nor dead-lettered."""
         return sum(entry.state is not _State.DONE for entry in self._entries.values())
+
+    @property
+    def counts(self) -> bool:
+        """Whether deliveries are counted, which needs a dead-letter policy and the service agent's roles."""
+        return self.config.HasField("dead_letter_policy") and not self._faults.agent_lacks_roles
 
     @property
     def unsettled(self) -> int:
@@ -220,7 +229,7 @@ class Backlog:
         """Requeue a message, or dead-letter it if it has reached the retry limit."""
         self._end_lease(entry)
         policy = self.config.dead_letter_policy
-        if policy.dead_letter_topic and entry.attempt >= policy.max_delivery_attempts:
+        if self.counts and entry.attempt >= policy.max_delivery_attempts:
             entry.state = _State.DONE
             self._remove(entry)
             self._dead_letter(entry, now)

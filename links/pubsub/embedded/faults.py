@@ -43,6 +43,8 @@ class Faults:
         latency: The delay before each call or stream is served, in seconds or as a `timedelta`.
         early_headers: Whether a stream sends its headers before its first message. If False, the default,
             start-up on an empty subscription waits 0.5 s for a refusal, as it does on Google's emulator.
+        agent_lacks_roles: Whether Pub/Sub's service agent lacks its roles. A dead-letter policy is then accepted, but
+            every `delivery_attempt` is 0, and no message is moved.
     """
 
     # Released names; see docs/compatibility.md.
@@ -53,6 +55,7 @@ class Faults:
         self.transient = 0
         self.latency: Duration = 0.0
         self.early_headers = False
+        self.agent_lacks_roles = False
         self._stream_lifetime: float | None = 90.0
         self.per_response = 100
         self.mute: set[str] = set()

@@ -23,7 +23,7 @@ from google.rpc import error_details_pb2, status_pb2  # pyright: ignore[reportMi
 
 from links.pubsub.ack_results import MAX_IDS
 from links.pubsub.asyncio_bridge import AsyncioBridge
-from links.pubsub.embedded.backlog import BacklogEntry, Consumer
+from links.pubsub.embedded.backlog import Backlog, BacklogEntry, Consumer
 from links.pubsub.embedded.errors import ServiceError
 from links.pubsub.embedded.faults import Faults
 from links.pubsub.embedded.store import Store
@@ -54,7 +54,7 @@ class Service:
 
     def __init__(self, faults: Faults) -> None:
         self.faults = faults
-        self.store = Store(self._changed)
+        self.store = Store(self._changed, faults)
         self.bridge = AsyncioBridge()
         """Replaced by the bridge whose loop runs the gRPC server."""
         self._ending: dict[asyncio.Event, bool] = {}
@@ -250,7 +250,7 @@ class Service:
         backlog = self.store.subscription(request.subscription)
         consumer = Consumer(request.max_messages, math.inf)
         entries = backlog.take(request.max_messages, backlog.config.ack_deadline_seconds, consumer, time.time())
-        return raw("PullResponse")(received_messages=_received(backlog.config, entries))
+        return raw("PullResponse")(received_messages=_received(backlog, entries))
 
     # --- the stream
 
@@ -357,7 +357,7 @@ class Service:
         self._tick()
         config = backlog.config
         response = _RESPONSE(
-            received_messages=_received(config, entries),
+            received_messages=_received(backlog, entries),
             subscription_properties=_PROPERTIES(
                 exactly_once_delivery_enabled=config.enable_exactly_once_delivery,
                 message_ordering_enabled=config.enable_message_ordering,
@@ -376,8 +376,8 @@ def _serialize(response: Any) -> bytes:
     return bytes(response.SerializeToString())
 
 
-def _received(config: Any, entries: Sequence[BacklogEntry]) -> list[Any]:
-    counts = config.HasField("dead_letter_policy")
+def _received(backlog: Backlog, entries: Sequence[BacklogEntry]) -> list[Any]:
+    counts = backlog.counts
     return [
         _RECEIVED(ack_id=entry.ack_id, message=entry.message, delivery_attempt=entry.attempt if counts else 0)
         for entry in entries

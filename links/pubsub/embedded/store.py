@@ -10,6 +10,7 @@ from typing import Any, Final
 from links.pubsub.codec import MAX_BYTES, find_violation
 from links.pubsub.embedded.backlog import Backlog, BacklogEntry
 from links.pubsub.embedded.errors import ServiceError
+from links.pubsub.embedded.faults import Faults
 from links.pubsub.embedded.scheduler import Scheduler
 from links.pubsub.names import resource_name
 from links.pubsub.wire import raw
@@ -26,7 +27,8 @@ _DEADLINES: Final = range(10, 601)
 class Store:
     """The resources of all projects. `changed` receives the name of a subscription that may have messages ready."""
 
-    def __init__(self, changed: Callable[[str], None]) -> None:
+    def __init__(self, changed: Callable[[str], None], faults: Faults | None = None) -> None:
+        self._faults = faults or Faults()
         self.scheduler = Scheduler()
         self.topics: dict[str, Any] = {}
         self.subscriptions: dict[str, Backlog] = {}
@@ -95,7 +97,11 @@ class Store:
             )
         self._check_policy(config)
         self.subscriptions[config.name] = Backlog(
-            config, self.scheduler, partial(self._dead_letter, config.name), partial(self._changed, config.name)
+            config,
+            self.scheduler,
+            partial(self._dead_letter, config.name),
+            partial(self._changed, config.name),
+            self._faults,
         )
         return config
 

@@ -1,0 +1,58 @@
+"""The attempts that a process has counted for the messages of one job. They outlast leases and links."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Hashable
+from typing import Any, Final
+
+import attrs
+
+from links.pubsub.metadata import publish_time
+from settlement.delivery import Delivery
+
+_MAX_RECORDS: Final = 20_000
+"""Ten times what a link holds by default. A record stays behind if another process finishes its message."""
+
+
+@attrs.frozen
+class Record:
+    """What a process knows about a message.
+
+    Attributes:
+        attempt: The attempt of its next delivery.
+        given_up: Whether it is a dead letter that the process could not publish.
+    """
+
+    attempt: int = 1
+    given_up: bool = False
+
+
+_NO_FAILURE: Final = Record()
+
+
+class Attempts:
+    """The records of the messages that have failed most recently."""
+
+    def __init__(self) -> None:
+        self._records = OrderedDict[str, tuple[Hashable, Record]]()
+        self.ids = self._records.keys()
+        """The IDs of the messages that may have a record."""
+
+    def get(self, delivery: Delivery[Any]) -> Record:
+        """Return the record of a message."""
+        published, record = self._records.get(delivery.id, (None, _NO_FAILURE))
+        if published != publish_time(delivery):  # An emulator uses the same IDs again after a restart.
+            return _NO_FAILURE
+        return record
+
+    def put(self, delivery: Delivery[Any], record: Record) -> None:
+        """Store the record of a message, and forget the oldest one if there are too many."""
+        self._records[delivery.id] = (publish_time(delivery), record)
+        self._records.move_to_end(delivery.id)
+        if len(self._records) > _MAX_RECORDS:
+            self._records.popitem(last=False)
+
+    def discard(self, delivery: Delivery[Any]) -> None:
+        """Forget a message."""
+        self._records.pop(delivery.id, None)

@@ -1,0 +1,80 @@
+"""A worker process of version 0.3.0 and a current worker share a job on Pub/Sub."""
+
+import os
+import sys
+from functools import partial
+
+import pytest
+import trio
+
+from links.pubsub import EmbeddedPubSub
+from settlement import Retry
+from tests.support.pubsub_fixtures import until
+from tests.support.pubsub_jobs import Shop
+from tests.support.releases import unpack
+
+pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
+
+WORKER = """
+import sys, trio
+from actors import App, Job
+from links.pubsub import PubSubBroker
+from settlement import Retry
+
+app = App(PubSubBroker("shop", emulator=sys.argv[1]))
+
+@app.handle(Job("orders", int), concurrency=2)
+async def handler(delivery):
+    print(delivery.message, flush=True)
+    while not await trio.Path("go").exists():
+        await trio.sleep(0.02)
+    return Retry() if delivery.message % 4 == 0 else None
+
+async def main():
+    async with app.open():
+        await trio.sleep(120)
+
+trio.run(main)
+"""
+
+
+@pytest.mark.parametrize("release_first", [True, False])
+async def test_both_finish_jobs_and_the_next_start_raises_the_limit_again(tmp_path, release_first):
+    embedded = EmbeddedPubSub()
+    output = tmp_path / "calls"
+    go = tmp_path / "go"
+
+    async def handler(delivery):
+        await until(go.exists)
+        return Retry() if delivery.message % 4 == 0 else None
+
+    async def start_release():
+        environment = {**os.environ, "PYTHONPATH": str(unpack("a6c91892"))}
+        command = [sys.executable, "-c", WORKER, address]
+        with output.open("w") as file:
+            await nursery.start(partial(trio.run_process, command, cwd=tmp_path, env=environment, stdout=file))
+        await until(output.read_text)
+        assert shop.policy == (5, "orders.dead")
+
+    async with embedded.serve() as address, trio.open_nursery() as nursery:
+        shop = Shop(embedded, address)
+        shop.handle(handler, concurrency=2)
+        await shop.publish(range(40))
+        if release_first:
+            await start_release()
+        async with shop.app.open():
+            await until(lambda: shop.calls)
+            if not release_first:
+                await start_release()
+            go.touch()
+            await until(lambda: not shop.size("orders"))
+        called = [*map(int, output.read_text().split()), *(message for message, _ in shop.calls)]
+        for number in range(40):
+            if number % 4:
+                assert called.count(number) == 1
+            else:
+                assert called.count(number) >= 5
+        assert shop.size("orders.dead") == 10
+        await shop.finish()
+        assert shop.policy == (25, "orders.dead")
+        nursery.cancel_scope.cancel()
