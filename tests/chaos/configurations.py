@@ -12,8 +12,6 @@ from tests.chaos.messages import BAD, LAST, PLAIN, RETRY, THROTTLED
 MAX_ATTEMPTS = 8
 APP_MAX_ATTEMPTS = 5
 """The default of an `App`."""
-FORWARDING_JOBS = 2
-"""How many of an app's jobs publish each of their messages to another job."""
 CONCURRENCY = 4
 LEASE = 10.0
 """The length of a SQL lease and of a Pub/Sub lease, in seconds."""
@@ -41,7 +39,7 @@ class Configuration:
     claim: str = ""
     """On SQL: `lease`, `row lock` or `advisory lock`."""
     delays: str = ""
-    """On AMQP: the name of the class that is passed as `delays`."""
+    """On AMQP: the name of the class that is passed as `delays`, or that an app is expected to choose."""
     transaction: bool = False
     """Whether the handler writes an effect in its handler transaction."""
     ordered: bool = False
@@ -61,7 +59,9 @@ class Configuration:
     classic: bool = False
     """On RabbitMQ: a classic queue instead of a quorum queue."""
     app_jobs: int = 0
-    """On SQL: the number of jobs, if it is an `App`. Its messages are divided among them."""
+    """The number of jobs, if it is an `App`. Its messages are divided among them."""
+    forwarding_jobs: int = 0
+    """How many of them publish each of their messages to another job. They would rightly fail at a full queue."""
     workers: tuple = ("a", "b")
 
     @property
@@ -73,11 +73,18 @@ class Configuration:
         return f"dead_{self.queue}"
 
     @property
-    def tables(self):
-        """The names of its queue tables, of which an app has one for each job."""
+    def queues(self):
+        """The names of its queues or queue tables, of which an app has one for each job."""
         if self.app_jobs:
             return [f"{self.queue}_{number}" for number in range(self.app_jobs)]
         return [self.queue]
+
+    @property
+    def dead_letter_queues(self):
+        """On a broker: the names of the queues that receive its dead letters."""
+        if self.app_jobs:
+            return [f"{name}.dead" for name in self.queues]
+        return [self.dead_letters]
 
     @property
     def max_attempts(self):
@@ -95,8 +102,8 @@ class Configuration:
     def last_job_of(self, message):
         """Return the number of the app's job that concludes a message, or None if there is no app."""
         job = self.job_of(message)
-        if job is not None and job < FORWARDING_JOBS:
-            return job + FORWARDING_JOBS
+        if job is not None and job < self.forwarding_jobs:
+            return job + self.forwarding_jobs
         return job
 
     def is_relayed(self, message):
@@ -166,7 +173,7 @@ CONFIGURATIONS = (
     Configuration("inbox-pool", SQL, claim="lease", transaction=True, inbox="pool", breaker="own"),
     Configuration("breaker-batch", SQL_SERVERS, claim="row lock", batch=True, breaker="shared"),
     Configuration("breaker-batch", ("sqlite",), claim="lease", batch=True, breaker="shared"),
-    Configuration("app", SQL, claim="lease", app_jobs=10),
+    Configuration("app", SQL, claim="lease", app_jobs=10, forwarding_jobs=2),
     Configuration("hold", AMQP, delays="Hold"),
     Configuration("serial", AMQP, delays="Hold", keys=4),
     Configuration("hold-batch", AMQP, delays="Hold", batch=True),
@@ -178,12 +185,16 @@ CONFIGURATIONS = (
     Configuration("inbox", ("rabbitmq",), delays="Native", transaction=True, inbox="pool", breaker="shared"),
     Configuration("inbox", ("artemis",), delays="Scheduled", transaction=True, inbox="pool", breaker="shared"),
     Configuration("breaker-batch", AMQP, delays="Hold", batch=True, breaker="shared"),
+    Configuration("app", ("rabbitmq",), delays="Native", app_jobs=3),
+    Configuration("app-classic", ("rabbitmq",), delays="Hold", classic=True, app_jobs=3),
+    Configuration("app", ("artemis",), delays="Scheduled", app_jobs=3),
     Configuration("plain", PUBSUB),
     Configuration("serial", ("pubsub",), keys=4),
     Configuration("batch", PUBSUB, batch=True),
     Configuration("ordered", PUBSUB, ordered=True),
     Configuration("inbox", PUBSUB, transaction=True, inbox="pool", breaker="shared"),
     Configuration("breaker-batch", PUBSUB, batch=True, breaker="shared"),
+    Configuration("app", ("pubsub",), app_jobs=3),
 )
 
 

@@ -4,10 +4,8 @@ import json
 from typing import TypedDict
 
 from actors import App, Job
-from links.sql import Lease, SqlBroker, Table
 from settlement import Retry
 from tests.chaos.children import GRACE
-from tests.chaos.configurations import FORWARDING_JOBS, LEASE
 from tests.chaos.messages import HEADER, ServiceError
 
 
@@ -21,17 +19,23 @@ class Message(TypedDict):
 
 
 class Jobs:
-    """The jobs of a configuration. This object is also the publisher of its route."""
+    """The jobs of a configuration. This object is also the publisher of its route.
 
-    def __init__(self, configuration, url):
+    `source_of` returns the source for a job's name. It serves only to shorten leases: each kill waits for one to end,
+    so with their default length a run would exceed its time limit.
+    """
+
+    def __init__(self, configuration, broker, source_of=lambda _name: None):
         self._configuration = configuration
-        self._broker = SqlBroker(url)
-        # Each kill waits for a lease to end, so with the default length a run would exceed its time limit.
-        self._jobs = [
-            Job(name, Message, source=self._broker.queue(Table.standard(name), claim=Lease(LEASE)))
-            for name in configuration.tables
-        ]
-        self._publishing_app = App(self._broker)
+        self._broker = broker
+        self._jobs = [Job(name, Message, source=source_of(name)) for name in configuration.queues]
+        self._publishing_app = App(broker)
+        self._publishing_app.add(*self._jobs)
+
+    async def create(self):
+        """Make what `trio-settlement create` makes."""
+        async with self._publishing_app.open(consume=False, create=True):
+            pass
 
     def connected(self):
         """Return an async context manager in which `publish` works."""
@@ -51,9 +55,9 @@ class Jobs:
             job = self._jobs[self._configuration.last_job_of(delivery.message["message"])]
             await app.publish(job, delivery.message, headers={HEADER: delivery.headers[HEADER]})
 
-        for job in self._jobs[:FORWARDING_JOBS]:
+        for job in self._jobs[: self._configuration.forwarding_jobs]:
             app.handle(job)(forward)
-        for job in self._jobs[FORWARDING_JOBS:]:
+        for job in self._jobs[self._configuration.forwarding_jobs :]:
             # The default backoff of a bad message would count as time to recover.
             app.handle(job, failures={ServiceError: Retry()})(handler)
         return app

@@ -1,15 +1,28 @@
 """The route of a configuration through a Pub/Sub topic and its subscription."""
 
+from functools import partial
 from urllib.parse import urlsplit
 
 from links.pubsub import PubSubBroker
+from tests.chaos.app.jobs import Jobs
 from tests.chaos.app.process import Route
 from tests.chaos.configurations import LEASE
 
 PROJECT = "lab"
 
 
+def broker_at(url):
+    return PubSubBroker(PROJECT, emulator=urlsplit(url).netloc)
+
+
+def jobs(configuration, url):
+    broker = broker_at(url)
+    return Jobs(configuration, broker, partial(broker.subscription, ack_deadline=int(LEASE)))
+
+
 def route(configuration, url, _folder):
-    broker = PubSubBroker(PROJECT, emulator=urlsplit(url).netloc)
+    if configuration.app_jobs:
+        return Route(None, jobs(configuration, url))
+    broker = broker_at(url)
     source = broker.subscription(configuration.queue, ack_deadline=int(LEASE))
     return Route(source, broker.publisher(configuration.queue), key="key" if configuration.ordered else None)

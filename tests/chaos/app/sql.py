@@ -30,7 +30,7 @@ def queue_table(configuration):
 
 def queue_tables(configuration):
     if configuration.app_jobs:
-        return [Table.standard(name) for name in configuration.tables]
+        return [Table.standard(name) for name in configuration.queues]
     return [queue_table(configuration)]
 
 
@@ -61,9 +61,14 @@ def side_file(configuration, folder):
     return folder / f"{configuration.queue}-aside.db"
 
 
+def jobs(configuration, url):
+    broker = SqlBroker(url)
+    return Jobs(configuration, broker, lambda name: broker.queue(Table.standard(name), claim=Lease(LEASE)))
+
+
 def route(configuration, url, folder):
     if configuration.app_jobs:
-        return Route(None, Jobs(configuration, url))
+        return Route(None, jobs(configuration, url))
     database, table, first = SqlBroker(url), queue_table(configuration), relay_table(configuration)
     broker = SqlBroker(side_file(configuration, folder)) if configuration.queue_is_aside else database
     claims = {"lease": Lease(LEASE), "row lock": RowLock(), "advisory lock": AdvisoryLock(table.name + "-{id}")}

@@ -9,11 +9,12 @@ from contextlib import closing, contextmanager, suppress
 from types import MappingProxyType
 from urllib.parse import urlsplit
 
+import trio
 from proton import Message, Timeout
 from proton.reactor import ReceiverOption
 from proton.utils import BlockingConnection
 
-from tests.chaos.app.amqp import DELAYS, delays_file
+from tests.chaos.app.amqp import DELAYS, delays_file, jobs
 from tests.chaos.backends.base import Backend
 from tests.chaos.history import Leftovers
 from tests.chaos.messages import HEADER, id_in
@@ -55,7 +56,14 @@ class Amqp(Backend):
 
     def empty(self, names):
         chosen = (self.configurations[name] for name in names)
-        return {each.name for each in chosen if not self.stored(each) and self.count(each.queue) == 0}
+        return {each.name for each in chosen if self._is_empty(each)}
+
+    def _is_empty(self, configuration):
+        return not self.stored(configuration) and all(self.count(queue) == 0 for queue in configuration.queues)
+
+    def all_queues(self):
+        """Return the names of the queues that the workers consume."""
+        return [queue for each in self.configurations.values() for queue in each.queues]
 
     def take_all(self, queue):
         """Empty a queue, and return the id and the header of each message."""
@@ -76,10 +84,11 @@ class Amqp(Backend):
         raise AssertionError(f"{queue} does not become empty")
 
     def dead_letters(self, configuration):
-        return self.take_all(configuration.dead_letters)
+        return [each for queue in configuration.dead_letter_queues for each in self.take_all(queue)]
 
     def leftovers(self, configuration):
-        waiting = self.take_all(configuration.queue) + self.stored(configuration)
+        waiting = [each for queue in configuration.queues for each in self.take_all(queue)]
+        waiting += self.stored(configuration)
         return Leftovers.of(waiting, self.dead_letters(configuration), *self.read_inbox(configuration))
 
     def is_up(self):
@@ -107,12 +116,21 @@ class RabbitMq(Amqp):
             self.create_delays_table()
             self.create_inboxes()
             for each in self.configurations.values():
+                if each.app_jobs:
+                    self._create_app(each)
+                    continue
                 arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": each.dead_letters}
                 if each.delays == "Copies":  # an exchange would receive the rejected originals
                     arguments = {"x-delivery-limit": -1}
                 self._declare(each.queue, "classic" if each.classic else "quorum", arguments)
                 self._declare(each.dead_letters, "quorum", {"x-delivery-limit": -1})
             yield
+
+    def _create_app(self, configuration):
+        if configuration.classic:  # `create` makes quorum queues, and keeps a queue that exists
+            for queue in configuration.queues:
+                self._declare(queue, "classic", {})
+        trio.run(jobs(configuration, self.url).create)
 
     def _manage(self, *request):
         return manage(Node(DEFAULT_VERSION, self.url, self.server.management_url), *request)
@@ -128,7 +146,7 @@ class RabbitMq(Amqp):
 
     def limit_queues(self, *, on):
         """Set or remove a policy, which the workers cannot see."""
-        pattern = f"^({'|'.join(each.queue for each in self.configurations.values())})$"
+        pattern = f"^({'|'.join(self.all_queues())})$"
         overflow = {"overflow": "reject-publish"}  # first, or a classic queue drops its head as the limit is set
         for definition in (overflow, overflow | {"max-length": QUEUE_LIMIT}) if on else ():
             self._manage("PUT", "policies/%2F/full", {"pattern": pattern, "definition": definition})
@@ -156,7 +174,10 @@ class Artemis(Amqp):
             self.create_delays_table()
             self.create_inboxes()
             for each in self.configurations.values():
-                self.take_all(each.queue)  # creates it
+                if each.app_jobs:
+                    trio.run(jobs(each, self.url).create)
+                else:
+                    self.take_all(each.queue)  # creates it
             yield
 
     def count(self, queue):
@@ -168,8 +189,8 @@ class Artemis(Amqp):
         operation = {"_AMQ_ResourceName": "broker", "_AMQ_OperationName": "addAddressSettings"}
         with closing(BlockingConnection(self.url, timeout=30, allowed_mechs="PLAIN")) as connection:
             sender = connection.create_sender("activemq.management")
-            for each in self.configurations.values():
-                sender.send(Message(json.dumps([each.queue, settings]), properties=operation))
+            for queue in self.all_queues():
+                sender.send(Message(json.dumps([queue, settings]), properties=operation))
 
     def dead_letters(self, configuration):
         """Include what the broker itself gave up on, other than the originals that `Copies` rejects."""

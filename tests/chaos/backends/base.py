@@ -1,4 +1,7 @@
-"""What the lab needs of a server. A backend reaches it directly, with a plain driver and without the library."""
+"""What the lab needs of a server. A backend reaches it directly, with a plain driver and without the library.
+
+Only an app's queues on a broker are made by the library, because what `create` makes is under test.
+"""
 
 from contextlib import contextmanager
 from types import MappingProxyType

@@ -9,12 +9,14 @@ from functools import partial
 from types import MappingProxyType
 
 import grpc
+import trio
 from google.api_core.exceptions import DeadlineExceeded
 from google.pubsub_v1 import PublisherClient, SubscriberClient
 from google.pubsub_v1.services.publisher.transports import PublisherGrpcTransport
 from google.pubsub_v1.services.subscriber.transports import SubscriberGrpcTransport
 
-from tests.chaos.app.pubsub import PROJECT
+from tests.chaos.app.jobs import Jobs
+from tests.chaos.app.pubsub import PROJECT, broker_at
 from tests.chaos.backends.base import Backend
 from tests.chaos.children import DIE_WITH_PARENT
 from tests.chaos.configurations import LEASE
@@ -48,6 +50,9 @@ class PubSub(Backend):
             self._taken = defaultdict(dict)
             self.create_inboxes()
             for each in self.configurations.values():
+                if each.app_jobs:
+                    trio.run(Jobs(each, broker_at(self.url)).create)
+                    continue
                 self._create(each.dead_letters)
                 self._create(each.queue, enable_message_ordering=each.ordered)
             yield
@@ -62,10 +67,10 @@ class PubSub(Backend):
         return set(names)
 
     def has_dead_lettered(self, configuration, messages):
-        name = configuration.dead_letters
-        if messages <= {id_in(each.data) for each in self._taken[name].values()}:
+        names = configuration.dead_letter_queues
+        if messages <= {id_in(each.data) for name in names for each in self._taken[name].values()}:
             return True
-        return messages <= {body for body, _ in self._take_all(name, timeout=0.2)}
+        return messages <= {body for name in names for body, _ in self._take_all(name, timeout=0.2)}
 
     def _take_all(self, name, timeout=1.5):
         """Empty a subscription, and return the id and the header of each message that was ever taken from it."""
@@ -86,7 +91,8 @@ class PubSub(Backend):
     def leftovers(self, configuration):
         self._leases_end = self._leases_end or time.monotonic() + LEASE + 1  # a leased message cannot be pulled
         time.sleep(max(self._leases_end - time.monotonic(), 0))
-        waiting, dead = self._take_all(configuration.queue), self._take_all(configuration.dead_letters)
+        waiting = [each for name in configuration.queues for each in self._take_all(name)]
+        dead = [each for name in configuration.dead_letter_queues for each in self._take_all(name)]
         return Leftovers.of(waiting, dead, *self.read_inbox(configuration))
 
 

@@ -67,7 +67,7 @@ class Sql(Backend):
 
     def _unfinished(self, configuration):
         """Return a query for the bodies of the unfinished messages."""
-        query = " UNION ALL ".join(f"SELECT body FROM {table}" for table in configuration.tables)
+        query = " UNION ALL ".join(f"SELECT body FROM {table}" for table in configuration.queues)
         if configuration.fifo:
             query += f" WHERE queue = '{GROUP}'"
         if configuration.relay:
@@ -86,7 +86,7 @@ class Sql(Backend):
         return {name for (name,) in rows} | set(filter(self._is_empty, aside))
 
     def leftovers(self, configuration):
-        places = [f"dead_{table}" for table in configuration.tables]
+        places = [f"dead_{table}" for table in configuration.queues]
         if configuration.fifo:
             places = [f"{configuration.queue} WHERE queue = '{configuration.dead_letters}'"]
         dead_letters = " UNION ALL ".join(f"SELECT body, headers FROM {place}" for place in places)
@@ -130,7 +130,7 @@ class Postgres(Sql):
             self.create_tables()
             self.execute(_SLOW_COMMIT)
             for each in self.configurations.values():
-                tables = [effects_table(each)] if each.queue_is_aside else each.tables
+                tables = [effects_table(each)] if each.queue_is_aside else each.queues
                 for table in tables:
                     self.execute(
                         f"CREATE CONSTRAINT TRIGGER slow AFTER INSERT OR UPDATE OR DELETE ON {table} "
