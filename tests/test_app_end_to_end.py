@@ -14,7 +14,6 @@ import pytest
 import trio
 from click.testing import CliRunner
 
-from actors import App
 from actors.admin import Filter
 from actors.cli.commands import command
 from links.pubsub import EmbeddedPubSub
@@ -173,36 +172,3 @@ async def test_nothing_is_lost(server, clock, monkeypatch, caplog):
     assert sorted(lines("shipped ")) == ["lamp", "piano", "sofa", "vase"]
     assert (lines("tried vase "), lines("tried sofa ")) == ([*"12"], [*"123451"])
     assert lines("gave up on ") == ["sofa: no sofa in stock"]
-
-
-async def test_deploys_use_no_attempt_and_a_thread_that_outlasts_one_counts(server, monkeypatch):
-    attempts = []
-    began = trio.Semaphore(0)
-
-    async def slow(delivery):
-        attempts.append(delivery.attempt)
-        began.release()
-        await trio.sleep_forever()
-
-    def slow_in_a_thread(delivery):
-        trio.from_thread.run(slow, delivery)
-
-    def outlasting(delivery):
-        with pytest.raises(trio.Cancelled):
-            slow_in_a_thread(delivery)
-
-    async with server as url:
-        monkeypatch.setenv("SHIPPING_BROKER", url)
-        shop = SimpleNamespace(**runpy.run_module(MODULE))
-        async with shop.app.open(consume=False, create=True):
-            await shop.app.publish(shop.ORDERS, shop.Order("lamp"))
-        for handler in (slow, slow_in_a_thread, outlasting):
-            app = App(shop.app.broker, grace=0, close_timeout=PATIENCE)
-            app.handle(shop.ORDERS)(handler)
-            with trio.fail_after(PATIENCE):
-                async with app.open() as runtime:
-                    await began.acquire()
-
-    counts_every_delivery = url.startswith("pubsub")
-    assert attempts == ([1, 2, 3] if counts_every_delivery else [1, 1, 1])
-    assert runtime.ledger(shop.ORDERS.name).acked == 1

@@ -3,8 +3,6 @@
 It appends what happens to the file `journal` in the current directory, where the test also puts what is in stock.
 """
 
-# ruff: noqa: PLC0415 -- a worker imports only its own transport
-
 import os
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -13,26 +11,7 @@ from pathlib import Path
 from actors import App, Job
 from actors.events import Recorded
 from settlement import Backoff, Delivery, FailureRecord, FinalStatus, Outcome, RetryAfter
-
-
-def broker_at(url):
-    """The only part that depends on the transport."""
-    scheme, _, rest = url.partition("://")
-    if scheme == "memory":
-        from links.memory import MemoryBroker
-
-        return MemoryBroker()
-    if scheme == "amqp":
-        from links.amqp import AmqpBroker
-
-        return AmqpBroker(url)
-    if scheme == "pubsub":
-        from links.pubsub import PubSubBroker
-
-        return PubSubBroker("shop", emulator=rest)
-    from links.sql import SqlBroker
-
-    return SqlBroker(url)
+from tests.support.broker_urls import broker_at
 
 
 @dataclass

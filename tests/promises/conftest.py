@@ -1,0 +1,59 @@
+"""Runs a scenario on every transport."""
+
+import uuid
+from contextlib import ExitStack
+
+import pytest
+
+from tests.promises import servers
+from tests.promises.application import Journal, Shop
+from tests.servers import shared
+from tests.support.availability import skip_if_unavailable
+from tests.support.rabbitmq_fixtures import rabbit_of, version_marks
+from tests.support.sql_databases import MARKS
+from tests.support.sql_variants import Backend
+
+TRANSPORTS = {
+    "memory": [pytest.mark.memory],
+    **MARKS,
+    **{
+        f"rabbitmq {version} {kind}": [pytest.mark.amqp, *version_marks(version)]
+        for version in ("4.3", "4.2")
+        for kind in ("quorum", "classic")
+    },
+    "artemis": [pytest.mark.amqp],
+    "pubsub": [pytest.mark.pubsub],
+}
+
+
+@pytest.fixture(params=[pytest.param(name, marks=marks) for name, marks in TRANSPORTS.items()])
+def transport(request):
+    return request.param
+
+
+@pytest.fixture
+def server(transport, request, monkeypatch):
+    with ExitStack() as stack:
+        match transport.split():
+            case ["memory"]:
+                yield servers.Memory()
+            case ["rabbitmq", version, kind]:
+                yield servers.RabbitMq(stack.enter_context(rabbit_of(version, kind)))
+            case ["artemis"]:
+                with skip_if_unavailable("artemis"):
+                    addresses = shared.addresses("artemis")
+                yield servers.Artemis(*addresses)
+            case ["pubsub"]:
+                yield servers.PubSub(monkeypatch)
+            case [database]:
+                yield servers.Database(Backend.of(f"{database} lease", 1, request))
+
+
+@pytest.fixture
+async def shop(server, tmp_path):
+    """The application, with queue names that no other test has."""
+    async with server.serving():
+        shop = Shop(server.broker(), f"shop_{uuid.uuid4().hex[:12]}", Journal(tmp_path / "journal"))
+        for job in shop.jobs:
+            await server.prepare(job)
+        yield shop

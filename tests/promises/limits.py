@@ -1,0 +1,29 @@
+"""The transports that cannot keep a promise. A reason must lie in the broker, and docs/guarantees.md repeats it."""
+
+from fnmatch import fnmatchcase
+
+import attrs
+
+
+@attrs.frozen
+class Limit:
+    """Patterns for the names of some transports, and the manual's sentence on them."""
+
+    transports: tuple
+    sentence: str
+
+    def applies_to(self, transport):
+        return any(fnmatchcase(transport, pattern) for pattern in self.transports)
+
+
+ENDS_WITH_ITS_PROCESS = Limit(("memory",), "The in-memory broker does not survive a crash.")
+COUNTS_NO_CRASHES = Limit(
+    ("rabbitmq 4.2 classic",),
+    "Before RabbitMQ 4.3, classic queues count no deliveries, so a job that kills its process keeps returning.",
+)
+HAS_NO_ORDER = Limit(
+    ("memory", "rabbitmq *", "artemis"),
+    "RabbitMQ, Artemis and the in-memory broker let a key's later messages overtake a delayed retry, so `ordered=True` "
+    "is refused.",
+)
+LIMITS = (ENDS_WITH_ITS_PROCESS, COUNTS_NO_CRASHES, HAS_NO_ORDER)

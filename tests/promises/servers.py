@@ -1,0 +1,140 @@
+"""The server of each transport, as an operator sees it: without the library's brokers, ledgers or tools."""
+
+# ruff: noqa: S608 -- the SQL is built from the test's own names
+
+import time
+from contextlib import asynccontextmanager
+
+import trio
+
+from links.memory import MemoryBroker
+from links.pubsub import EmbeddedPubSub
+from tests.promises.application import PATIENCE
+from tests.servers import activemq
+from tests.support.broker_urls import PUBSUB_PROJECT, broker_at
+from tests.support.rabbitmq_fixtures import count_ready, manage
+from tests.support.sql_databases import sessions, url_of
+
+POLL_INTERVAL = 0.03
+
+
+async def until(condition):
+    """Wait until a function returns true, or for `PATIENCE`, and return whether it did."""
+    with trio.move_on_after(PATIENCE):
+        while not condition():
+            await trio.sleep(POLL_INTERVAL)
+        return True
+    return False
+
+
+class Server:
+    """A server on which the application has created nothing yet."""
+
+    url = None
+
+    @asynccontextmanager
+    async def serving(self):
+        """Run the server during the block, if it is part of this process."""
+        yield
+
+    def broker(self):
+        """Return the argument of `App`."""
+        return broker_at(self.url)
+
+    async def prepare(self, job):
+        """Do what comes before `create`."""
+
+    def count(self, queue):
+        """Return the number of messages in a queue, including delayed ones and those in flight."""
+        raise NotImplementedError
+
+    def dead_letters(self, job):
+        """Return the number of a job's dead letters."""
+        return self.count(f"{job.name}.dead")
+
+    async def expire_leases(self, jobs):
+        """Skip the wait for the leases of a worker that has ended. On AMQP, they end with its connection."""
+
+
+class Memory(Server):
+    def __init__(self):
+        self._broker = MemoryBroker()
+
+    def broker(self):
+        return self._broker
+
+    def count(self, queue):
+        return len(self._broker.ready(queue)) + len(self._broker.delayed(queue)) + self._broker.unsettled(queue)
+
+
+class Database(Server):
+    def __init__(self, backend):
+        self._backend = backend
+        self.url = url_of(backend)
+
+    def count(self, queue):
+        return self._backend.run(f"SELECT count(*) FROM {queue}")[0][0]
+
+    def dead_letters(self, job):
+        return self.count(f"dead_{job.name}")
+
+    async def expire_leases(self, jobs):
+        past = "1000000000"
+        if not self._backend.sqlite:
+            past = "'2001-09-09 01:46:40'"
+            assert await until(lambda: not sessions(self._backend))  # a last claim may still be running
+        for job in jobs:
+            self._backend.run(f"UPDATE {job.name} SET locked_until = {past} WHERE locked_until IS NOT NULL")
+
+
+class RabbitMq(Server):
+    def __init__(self, rabbit):
+        self._rabbit = rabbit
+        self.url = rabbit.url
+
+    async def prepare(self, job):
+        self._rabbit.deletes(f"{job.name}.dead", job.name)
+        if self._rabbit.kind == "classic":  # `create` makes quorum queues, and keeps a queue that exists
+            await self._rabbit.declare(job.name)
+
+    def count(self, queue):
+        """The total lags behind, and the number of ready messages is exact but leaves out the others."""
+        totals = manage(self._rabbit.node, "GET", f"queues/%2F/{queue}?disable_stats=true&enable_queue_totals=true")
+        return max(totals.get("messages", 0), count_ready(self._rabbit.node, queue))
+
+
+class Artemis(Server):
+    def __init__(self, url, counts_url):
+        self.url = url
+        self._counts_url = counts_url
+
+    def count(self, queue):
+        return activemq.counts(self._counts_url, queue).messages
+
+
+class PubSub(Server):
+    """The embedded service, on a clock that can be put forward."""
+
+    LONGEST_LEASE = 600
+
+    def __init__(self, monkeypatch):
+        self._embedded = EmbeddedPubSub()
+        self._embedded.faults.early_headers = True  # or each start waits to see whether its streams are refused
+        self._seconds_ahead = 0
+        monkeypatch.setattr("links.pubsub.embedded.service.time", self)
+
+    def time(self):
+        return time.time() + self._seconds_ahead
+
+    @asynccontextmanager
+    async def serving(self):
+        async with self._embedded.serve() as address:
+            self.url = f"pubsub://{address}"
+            yield
+
+    def count(self, queue):
+        return self._embedded.size(f"projects/{PUBSUB_PROJECT}/subscriptions/{queue}")
+
+    async def expire_leases(self, _jobs):
+        assert await until(lambda: not self._embedded.service._ending)  # an open stream would take the messages again
+        self._seconds_ahead += self.LONGEST_LEASE + 1

@@ -1,0 +1,193 @@
+"""In ordinary trouble, one `App` loses, dead-letters and holds up no healthy job, on any transport.
+
+The evidence is the handlers' journal and the server's counts. No scenario waits for a lease or a backoff: the server
+is made to expire the leases, and the delays that the default `Backoff` has chosen are scaled.
+"""
+
+import math
+import os
+import signal
+import subprocess
+import sys
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from actors import App, Job
+from settlement import Backoff, RetryAfter
+from tests.promises import limits
+from tests.promises.application import CONCURRENCY, FAILS, FAILS_ONCE, HEALTHY, KILLS, MAX_ATTEMPTS, PATIENCE, Task
+from tests.promises.servers import until
+from tests.support.programs import ROOT
+
+pytestmark = [pytest.mark.servers, pytest.mark.every_case]
+
+DEPLOYS = 10
+MAX_CRASHES = MAX_ATTEMPTS + 1
+"""A job that kills its process gets one more attempt, alone."""
+SOON = 0.01
+"""Scales the first backoff to at most 50 ms."""
+NOT_IN_THIS_TEST = 100
+"""Scales it to more than `PATIENCE`, and to less than the ten minutes for which a message can be held."""
+
+
+def tasks(group, count, kind=HEALTHY):
+    return [Task(f"{group}-{number}", kind) for number in range(count)]
+
+
+def names(some_tasks):
+    return [task.name for task in some_tasks]
+
+
+def group_of(task):
+    return task.name.partition("-")[0]
+
+
+def scale_backoff(monkeypatch, factor):
+    unscaled = Backoff.__call__
+    monkeypatch.setattr(Backoff, "__call__", lambda *arguments: RetryAfter(unscaled(*arguments).delay * factor))
+
+
+async def create_and_publish(shop, *, mails, images, postings):
+    """Make a backlog. Each group of postings has a key."""
+    async with shop.app.open(consume=False, create=True):
+        await shop.app.publish_many(shop.mails, mails)
+        await shop.app.publish_many(shop.images, images)
+        await shop.app.publish_many(shop.postings, postings, key=group_of)
+
+
+def unfinished(shop, some_tasks):
+    return set(names(some_tasks)) - set(shop.journal.subjects("finished"))
+
+
+def stored(server, shop):
+    """Return how many messages wait in all of the app's queues, and how many are dead letters."""
+    return {
+        "waiting": sum(server.count(job.name) for job in shop.jobs),
+        "dead": sum(server.dead_letters(job) for job in shop.jobs),
+    }
+
+
+async def check_stored(server, shop, **expected):
+    """A broker may still be taking back the messages of a closed connection, so wait for the counts."""
+    assert await until(lambda: stored(server, shop) == expected), stored(server, shop)
+
+
+async def work_off(server, shop, some_tasks):
+    """Run the app until it has finished these tasks, and check that it finished each once."""
+    async with shop.app.open() as runtime:
+        await until(lambda: not unfinished(shop, some_tasks))
+        health = runtime.health()
+    assert not unfinished(shop, some_tasks), (stored(server, shop), health)
+    assert sorted(shop.journal.subjects("finished")) == sorted(names(some_tasks))
+
+
+async def test_ten_deploys_during_a_backlog_of_slow_jobs(server, shop, monkeypatch):
+    """Afterwards each job fails once, which shows that the deploys have left it more than a last attempt."""
+    scale_backoff(monkeypatch, SOON)
+    mails = tasks("mail", 4, FAILS_ONCE)
+    images = tasks("image", 3 * CONCURRENCY, FAILS_ONCE)
+    postings = tasks("posting", 1, FAILS_ONCE)
+    await create_and_publish(shop, mails=mails, images=images, postings=postings)
+
+    shop.seconds_of_work = math.inf
+    busy_handlers = 1 + CONCURRENCY + len(postings)
+    for deploy in range(DEPLOYS):
+        async with shop.app.open():
+            assert await until(lambda: shop.running == busy_handlers), (deploy, shop.running, stored(server, shop))
+    assert set(shop.journal.subjects("attempt")) == {"1"}
+
+    shop.seconds_of_work = 0
+    await work_off(server, shop, mails + images + postings)
+    await check_stored(server, shop, waiting=0, dead=0)
+
+
+@asynccontextmanager
+async def process_manager(server, shop):
+    """Yield an async function that starts a worker process. The end of the block drains the last one."""
+    command = [sys.executable, "-m", "tests.promises.manager", server.url, shop.prefix, shop.journal.path]
+    manager = await trio.lowlevel.open_process(command, cwd=ROOT, stdin=subprocess.PIPE, process_group=0)
+    try:
+        async with manager.stdin:
+            yield lambda: manager.stdin.send_all(b"\n")
+        with trio.fail_after(PATIENCE):
+            assert await manager.wait() == 0
+    finally:
+        if manager.returncode is None:
+            os.killpg(manager.pid, signal.SIGKILL)
+            with trio.move_on_after(PATIENCE, shield=True):
+                await manager.wait()
+
+
+@pytest.mark.slow
+async def test_one_job_that_kills_its_process_among_a_hundred(transport, server, shop):
+    if limits.ENDS_WITH_ITS_PROCESS.applies_to(transport):
+        pytest.skip(limits.ENDS_WITH_ITS_PROCESS.sentence)
+    killer = Task("killer", KILLS)
+    mails = tasks("mail", 10)
+    images = tasks("image", 84)
+    postings = tasks("posting", 5)
+    healthy = mails + images + postings
+    await create_and_publish(shop, mails=mails, images=[*images[:3], killer, *images[3:]], postings=postings)
+    crashes = 0
+
+    def has_crashed():
+        return len(shop.journal.subjects("exited")) > crashes
+
+    def is_over():
+        return not unfinished(shop, healthy) and server.dead_letters(shop.images) > 0
+
+    async with process_manager(server, shop) as start_worker:
+        while crashes <= MAX_CRASHES:
+            await start_worker()
+            assert await until(lambda: has_crashed() or is_over()), (unfinished(shop, healthy), stored(server, shop))
+            if not has_crashed():
+                break
+            crashes += 1
+            await server.expire_leases(shop.jobs)
+
+    statuses = [int(status) for status in shop.journal.subjects("exited")]
+    if limits.COUNTS_NO_CRASHES.applies_to(transport):
+        assert statuses == [-signal.SIGKILL] * (MAX_CRASHES + 1)
+        assert await until(lambda: stored(server, shop)["waiting"] >= len(unfinished(shop, [killer, *healthy])))
+        assert stored(server, shop)["dead"] == 0
+        return
+    assert statuses == [-signal.SIGKILL] * crashes + [0]
+    await check_stored(server, shop, waiting=0, dead=1)
+    (letter,) = await shop.app.dead_letters(shop.images).list(limit=1)
+    assert shop.images.decode(letter.body) == killer
+    assert letter.failure.error_type == "HandlerCrashed"
+
+
+async def test_three_hundred_failing_jobs_ahead_of_healthy_ones(server, shop, monkeypatch, caplog):
+    """No retry becomes due, so a healthy job that waits for the failing ones never starts."""
+    scale_backoff(monkeypatch, NOT_IN_THIS_TEST)
+    caplog.set_level("CRITICAL")  # formatting the tracebacks would cost more than the rest of the test
+    failing = tasks("failing", 300, FAILS)
+    mails = tasks("mail", 20)
+    images = tasks("image", 5)
+    postings = tasks("posting", 5)
+    await create_and_publish(shop, mails=failing + mails, images=images, postings=postings)
+
+    await work_off(server, shop, mails + images + postings)
+    assert sorted(shop.journal.subjects("failed")) == sorted(names(failing))
+    await check_stored(server, shop, waiting=len(failing), dead=0)
+
+
+async def test_an_ordered_key_whose_messages_each_fail_once(transport, server, shop, monkeypatch):
+    scale_backoff(monkeypatch, SOON)
+    troubled = tasks("troubled", 2 * MAX_ATTEMPTS, FAILS_ONCE)
+    postings = troubled + tasks("other", 5)
+    mails = tasks("mail", 5)
+    images = tasks("image", 5)
+    await create_and_publish(shop, mails=mails, images=images, postings=postings)
+
+    await work_off(server, shop, mails + images + postings)
+    await check_stored(server, shop, waiting=0, dead=0)
+    if limits.HAS_NO_ORDER.applies_to(transport):
+        with pytest.raises(ValueError, match="ordered"):
+            App(shop.app.broker).add(Job("postings", Task, ordered=True))
+        return
+    events = [(event, name) for event, name in shop.journal.events() if name in names(troubled)]
+    assert events == [(event, task.name) for task in troubled for event in ("started", "failed", "started", "finished")]
