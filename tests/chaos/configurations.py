@@ -134,8 +134,8 @@ class Configuration:
 
     @property
     def refunds(self):
-        """Whether a delay can leave the attempt uncounted, which it cannot on Pub/Sub."""
-        return bool(self.claim or self.delays)
+        """Whether a delay can leave the attempt uncounted, which on Pub/Sub it can only in an app."""
+        return bool(self.claim or self.delays or self.app_jobs)
 
     def kind_for(self, kind):
         """Return the kind of message to publish here in place of this one."""

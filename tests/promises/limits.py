@@ -21,9 +21,10 @@ COUNTS_NO_CRASHES = Limit(
     ("rabbitmq 4.2 classic",),
     "Before RabbitMQ 4.3, classic queues count no deliveries, so a job that kills its process keeps returning.",
 )
+COUNTS_DEPLOYS = Limit(("pubsub",), "Pub/Sub counts deploys and crashes alike, and dead-letters a job after 25.")
 HAS_NO_ORDER = Limit(
     ("memory", "rabbitmq *", "artemis"),
     "RabbitMQ, Artemis and the in-memory broker let a key's later messages overtake a delayed retry, so `ordered=True` "
     "is refused.",
 )
-LIMITS = (ENDS_WITH_ITS_PROCESS, COUNTS_NO_CRASHES, HAS_NO_ORDER)
+LIMITS = (ENDS_WITH_ITS_PROCESS, COUNTS_NO_CRASHES, COUNTS_DEPLOYS, HAS_NO_ORDER)

@@ -9,7 +9,7 @@ import trio
 
 from links.memory import MemoryBroker
 from links.pubsub import EmbeddedPubSub
-from tests.promises.application import PATIENCE
+from tests.promises.application import MAX_ATTEMPTS, PATIENCE
 from tests.servers import activemq
 from tests.support.broker_urls import PUBSUB_PROJECT, broker_at
 from tests.support.rabbitmq_fixtures import count_ready, manage
@@ -31,6 +31,10 @@ class Server:
     """A server on which the application has created nothing yet."""
 
     url = None
+    shared_crashes = MAX_ATTEMPTS
+    """After this many crashes, the messages that were in flight are handled one at a time."""
+    max_crashes = MAX_ATTEMPTS + 1
+    """After this many, the message that causes them is a dead letter."""
 
     @asynccontextmanager
     async def serving(self):
@@ -116,6 +120,8 @@ class PubSub(Server):
     """The embedded service, on a clock that can be put forward."""
 
     LONGEST_LEASE = 600
+    shared_crashes = 12
+    max_crashes = MAX_ATTEMPTS + 20
 
     def __init__(self, monkeypatch):
         self._embedded = EmbeddedPubSub()

@@ -24,8 +24,10 @@ from tests.support.programs import ROOT
 pytestmark = [pytest.mark.servers, pytest.mark.every_case]
 
 DEPLOYS = 10
-MAX_CRASHES = MAX_ATTEMPTS + 1
-"""A job that kills its process gets one more attempt, alone."""
+SLOW = 1.0
+"""The seconds that a job takes at first, so that the same healthy jobs are in flight at each crash."""
+QUICK = 0.01
+"""The same from when they are handled one at a time."""
 SOON = 0.01
 """Scales the first backoff to at most 50 ms."""
 NOT_IN_THIS_TEST = 100
@@ -110,7 +112,7 @@ async def process_manager(server, shop):
     manager = await trio.lowlevel.open_process(command, cwd=ROOT, stdin=subprocess.PIPE, process_group=0)
     try:
         async with manager.stdin:
-            yield lambda: manager.stdin.send_all(b"\n")
+            yield lambda seconds_of_work: manager.stdin.send_all(f"{seconds_of_work}\n".encode())
         with trio.fail_after(PATIENCE):
             assert await manager.wait() == 0
     finally:
@@ -139,8 +141,8 @@ async def test_one_job_that_kills_its_process_among_a_hundred(transport, server,
         return not unfinished(shop, healthy) and server.dead_letters(shop.images) > 0
 
     async with process_manager(server, shop) as start_worker:
-        while crashes <= MAX_CRASHES:
-            await start_worker()
+        while crashes <= server.max_crashes:
+            await start_worker(SLOW if crashes < server.shared_crashes else QUICK)
             assert await until(lambda: has_crashed() or is_over()), (unfinished(shop, healthy), stored(server, shop))
             if not has_crashed():
                 break
@@ -149,7 +151,7 @@ async def test_one_job_that_kills_its_process_among_a_hundred(transport, server,
 
     statuses = [int(status) for status in shop.journal.subjects("exited")]
     if limits.COUNTS_NO_CRASHES.applies_to(transport):
-        assert statuses == [-signal.SIGKILL] * (MAX_CRASHES + 1)
+        assert statuses == [-signal.SIGKILL] * (server.max_crashes + 1)
         assert await until(lambda: stored(server, shop)["waiting"] >= len(unfinished(shop, [killer, *healthy])))
         assert stored(server, shop)["dead"] == 0
         return
@@ -157,7 +159,8 @@ async def test_one_job_that_kills_its_process_among_a_hundred(transport, server,
     await check_stored(server, shop, waiting=0, dead=1)
     (letter,) = await shop.app.dead_letters(shop.images).list(limit=1)
     assert shop.images.decode(letter.body) == killer
-    assert letter.failure.error_type == "HandlerCrashed"
+    if not limits.COUNTS_DEPLOYS.applies_to(transport):  # a broker that moves a message records no cause
+        assert letter.failure.error_type == "HandlerCrashed"
 
 
 async def test_three_hundred_failing_jobs_ahead_of_healthy_ones(server, shop, monkeypatch, caplog):
