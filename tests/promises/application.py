@@ -17,6 +17,12 @@ MAX_ATTEMPTS = 5
 """The default of an `App`."""
 CONCURRENCY = 8
 """That of `Shop.images` and `Shop.postings`. `Shop.mails` has the default of one."""
+LAST_ATTEMPT = 1.0
+"""The seconds before a job kills its process for the last time.
+
+The other jobs receive their own suspects as the worker starts. A crash before they have returned them would use up
+their extra attempt.
+"""
 
 HEALTHY = "healthy"
 FAILS_ONCE = "fails once"
@@ -81,6 +87,8 @@ class Shop:
         self.journal.write("started", task.name)
         self.journal.write("attempt", delivery.attempt)
         if task.kind == KILLS:
+            if delivery.attempt > MAX_ATTEMPTS:
+                await trio.sleep(LAST_ATTEMPT)
             os.kill(os.getpid(), signal.SIGKILL)
         self.running += 1
         try:

@@ -1,4 +1,4 @@
-"""Runs a scenario on every transport."""
+"""The server and the application for the transport that a scenario has as its parameter."""
 
 import uuid
 from contextlib import ExitStack
@@ -9,26 +9,8 @@ from tests.promises import servers
 from tests.promises.application import Journal, Shop
 from tests.servers import shared
 from tests.support.availability import skip_if_unavailable
-from tests.support.rabbitmq_fixtures import rabbit_of, version_marks
-from tests.support.sql_databases import MARKS
+from tests.support.rabbitmq_fixtures import rabbit_of
 from tests.support.sql_variants import Backend
-
-TRANSPORTS = {
-    "memory": [pytest.mark.memory],
-    **MARKS,
-    **{
-        f"rabbitmq {version} {kind}": [pytest.mark.amqp, *version_marks(version)]
-        for version in ("4.3", "4.2")
-        for kind in ("quorum", "classic")
-    },
-    "artemis": [pytest.mark.amqp],
-    "pubsub": [pytest.mark.pubsub],
-}
-
-
-@pytest.fixture(params=[pytest.param(name, marks=marks) for name, marks in TRANSPORTS.items()])
-def transport(request):
-    return request.param
 
 
 @pytest.fixture

@@ -19,12 +19,14 @@ class Limit:
 ENDS_WITH_ITS_PROCESS = Limit(("memory",), "The in-memory broker does not survive a crash.")
 COUNTS_NO_CRASHES = Limit(
     ("rabbitmq 4.2 classic",),
-    "Before RabbitMQ 4.3, classic queues count no deliveries, so a job that kills its process keeps returning.",
+    "Before RabbitMQ 4.3, classic queues count no deliveries, so the crashes continue.",
+)
+MISSES_CRASHES = Limit(
+    ("artemis",), "Artemis misses some crashes, so the process's other queues can get healthy dead letters."
 )
 COUNTS_DEPLOYS = Limit(("pubsub",), "Pub/Sub counts deploys and crashes alike, and dead-letters a job after 25.")
 HAS_NO_ORDER = Limit(
     ("memory", "rabbitmq *", "artemis"),
-    "RabbitMQ, Artemis and the in-memory broker let a key's later messages overtake a delayed retry, so `ordered=True` "
-    "is refused.",
+    "On AMQP and in memory, later messages overtake a retry, so `ordered=True` is refused.",
 )
-LIMITS = (ENDS_WITH_ITS_PROCESS, COUNTS_NO_CRASHES, COUNTS_DEPLOYS, HAS_NO_ORDER)
+LIMITS = (ENDS_WITH_ITS_PROCESS, COUNTS_NO_CRASHES, MISSES_CRASHES, COUNTS_DEPLOYS, HAS_NO_ORDER)

@@ -108,6 +108,9 @@ class RabbitMq(Server):
 
 
 class Artemis(Server):
+    max_crashes = 100
+    """It counts about every second crash, at random, so this only ends a loop."""
+
     def __init__(self, url, counts_url):
         self.url = url
         self._counts_url = counts_url

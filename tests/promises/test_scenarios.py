@@ -20,9 +20,22 @@ from tests.promises import limits
 from tests.promises.application import CONCURRENCY, FAILS, FAILS_ONCE, HEALTHY, KILLS, MAX_ATTEMPTS, PATIENCE, Task
 from tests.promises.servers import until
 from tests.support.programs import ROOT
+from tests.support.rabbitmq_fixtures import version_marks
+from tests.support.sql_databases import MARKS
 
 pytestmark = [pytest.mark.servers, pytest.mark.every_case]
 
+TRANSPORTS = {
+    "memory": [pytest.mark.memory],
+    **MARKS,
+    **{
+        f"rabbitmq {version} {kind}": [pytest.mark.amqp, *version_marks(version)]
+        for version in ("4.3", "4.2")
+        for kind in ("quorum", "classic")
+    },
+    "artemis": [pytest.mark.amqp],
+    "pubsub": [pytest.mark.pubsub],
+}
 DEPLOYS = 10
 SLOW = 1.0
 """The seconds that a job takes at first, so that the same healthy jobs are in flight at each crash."""
@@ -32,6 +45,14 @@ SOON = 0.01
 """Scales the first backoff to at most 50 ms."""
 NOT_IN_THIS_TEST = 100
 """Scales it to more than `PATIENCE`, and to less than the ten minutes for which a message can be held."""
+
+
+def on_every_transport(*, long=None):
+    """Parametrize `transport`. The one that `long` names runs only under `--long`."""
+    marks = dict(TRANSPORTS)
+    if long is not None:
+        marks[long] = [*marks[long], pytest.mark.long]
+    return pytest.mark.parametrize("transport", [pytest.param(name, marks=marks[name]) for name in marks])
 
 
 def tasks(group, count, kind=HEALTHY):
@@ -85,6 +106,7 @@ async def work_off(server, shop, some_tasks):
     assert sorted(shop.journal.subjects("finished")) == sorted(names(some_tasks))
 
 
+@on_every_transport()
 async def test_ten_deploys_during_a_backlog_of_slow_jobs(server, shop, monkeypatch):
     """Afterwards each job fails once, which shows that the deploys have left it more than a last attempt."""
     scale_backoff(monkeypatch, SOON)
@@ -123,6 +145,7 @@ async def process_manager(server, shop):
 
 
 @pytest.mark.slow
+@on_every_transport(long="pubsub")  # it takes 25 crashes, and half of them follow a pause of the library's
 async def test_one_job_that_kills_its_process_among_a_hundred(transport, server, shop):
     if limits.ENDS_WITH_ITS_PROCESS.applies_to(transport):
         pytest.skip(limits.ENDS_WITH_ITS_PROCESS.sentence)
@@ -130,6 +153,10 @@ async def test_one_job_that_kills_its_process_among_a_hundred(transport, server,
     mails = tasks("mail", 10)
     images = tasks("image", 84)
     postings = tasks("posting", 5)
+    if limits.MISSES_CRASHES.applies_to(transport):  # only the killer's own queue is safe
+        images += mails + postings
+        mails = []
+        postings = []
     healthy = mails + images + postings
     await create_and_publish(shop, mails=mails, images=[*images[:3], killer, *images[3:]], postings=postings)
     crashes = 0
@@ -163,6 +190,7 @@ async def test_one_job_that_kills_its_process_among_a_hundred(transport, server,
         assert letter.failure.error_type == "HandlerCrashed"
 
 
+@on_every_transport()
 async def test_three_hundred_failing_jobs_ahead_of_healthy_ones(server, shop, monkeypatch, caplog):
     """No retry becomes due, so a healthy job that waits for the failing ones never starts."""
     scale_backoff(monkeypatch, NOT_IN_THIS_TEST)
@@ -178,6 +206,7 @@ async def test_three_hundred_failing_jobs_ahead_of_healthy_ones(server, shop, mo
     await check_stored(server, shop, waiting=len(failing), dead=0)
 
 
+@on_every_transport()
 async def test_an_ordered_key_whose_messages_each_fail_once(transport, server, shop, monkeypatch):
     scale_backoff(monkeypatch, SOON)
     troubled = tasks("troubled", 2 * MAX_ATTEMPTS, FAILS_ONCE)
