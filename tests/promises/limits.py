@@ -1,0 +1,32 @@
+"""The transports that cannot keep a promise. A reason must lie in the broker, and docs/guarantees.md repeats it."""
+
+from fnmatch import fnmatchcase
+
+import attrs
+
+
+@attrs.frozen
+class Limit:
+    """Patterns for the names of some transports, and the manual's sentence on them."""
+
+    transports: tuple
+    sentence: str
+
+    def applies_to(self, transport):
+        return any(fnmatchcase(transport, pattern) for pattern in self.transports)
+
+
+ENDS_WITH_ITS_PROCESS = Limit(("memory",), "The in-memory broker does not survive a crash.")
+COUNTS_NO_CRASHES = Limit(
+    ("rabbitmq 4.2 classic",),
+    "Before RabbitMQ 4.3, classic queues count no deliveries, so the crashes continue.",
+)
+MISSES_CRASHES = Limit(
+    ("artemis",), "Artemis misses some crashes, so the process's other queues can get healthy dead letters."
+)
+COUNTS_DEPLOYS = Limit(("pubsub",), "Pub/Sub counts deploys and crashes alike, and dead-letters a job after 25.")
+HAS_NO_ORDER = Limit(
+    ("memory", "rabbitmq *", "artemis"),
+    "On AMQP and in memory, later messages overtake a retry, so `ordered=True` is refused.",
+)
+LIMITS = (ENDS_WITH_ITS_PROCESS, COUNTS_NO_CRASHES, MISSES_CRASHES, COUNTS_DEPLOYS, HAS_NO_ORDER)
