@@ -55,7 +55,7 @@ class JobSource(AmqpSource):
     """
 
     _durable_copies = True
-    _isolates_on_artemis = True
+    _isolates_where_possible = True
 
     def __init__(self, like: AmqpSource) -> None:
         self._chooses = like._delays is DEFAULT_DELAYS and not like.at_most_once

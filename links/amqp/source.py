@@ -81,8 +81,8 @@ class AmqpSource(Source[bytes]):
 
     refunds = True
     _durable_copies = False
-    _isolates_on_artemis = False
-    """Whether crash isolation is used on Artemis. A plain subscription leaves crashes to the broker's own limit."""
+    _isolates_where_possible = False
+    """Whether crashes are isolated on Artemis and classic queues too. A plain subscription leaves them to the broker."""
 
     def __init__(
         self,
@@ -405,9 +405,11 @@ class AmqpSource(Source[bytes]):
         if self.at_most_once:
             return False
         if peer.is_rabbitmq:
+            if info is not None and info.kind == "classic":
+                return self._isolates_where_possible and counts(peer, info.kind)
             return info is not None and info.kind == "quorum"
         if peer.is_artemis:  # It leaves some crashes uncounted, which only makes isolation begin later.
-            return self._isolates_on_artemis and self._isolation_obstacle() is None
+            return self._isolates_where_possible and self._isolation_obstacle() is None
         return isinstance(self._address, Queue) and peer.is_embedded
 
     def _isolation_obstacle(self) -> str | None:
@@ -535,7 +537,7 @@ class AmqpSource(Source[bytes]):
         """Warn if Artemis's own delivery limit can remove a message before the policy has dealt with it."""
         limit = self._traits.artemis_limit
         warning = None
-        if self._isolates_on_artemis:
+        if self._isolates_where_possible:
             warning = artemis_crash_warning(limit, policy, self._isolation_obstacle())
         if warning is None and self._counted_by_broker:
             warning = artemis_retry_warning(limit, policy)

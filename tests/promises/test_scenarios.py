@@ -19,6 +19,7 @@ from settlement import Backoff, RetryAfter
 from tests.promises import limits
 from tests.promises.application import CONCURRENCY, FAILS, FAILS_ONCE, HEALTHY, KILLS, MAX_ATTEMPTS, PATIENCE, Task
 from tests.promises.servers import until
+from tests.support.availability import IMPOSSIBLE
 from tests.support.programs import ROOT
 from tests.support.rabbitmq_fixtures import version_marks
 from tests.support.sql_databases import MARKS
@@ -148,7 +149,7 @@ async def process_manager(server, shop):
 @on_every_transport(long="pubsub")  # it takes 25 crashes, and half of them follow a pause of the library's
 async def test_one_job_that_kills_its_process_among_a_hundred(transport, server, shop):
     if limits.ENDS_WITH_ITS_PROCESS.applies_to(transport):
-        pytest.skip(limits.ENDS_WITH_ITS_PROCESS.sentence)
+        pytest.skip(IMPOSSIBLE + limits.ENDS_WITH_ITS_PROCESS.sentence)
     killer = Task("killer", KILLS)
     mails = tasks("mail", 10)
     images = tasks("image", 84)
