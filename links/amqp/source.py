@@ -82,7 +82,7 @@ class AmqpSource(Source[bytes]):
     refunds = True
     _durable_copies = False
     _isolates_where_possible = False
-    """Whether crashes are isolated on Artemis and classic queues too. A plain subscription leaves them to the broker."""
+    """Whether crashes are isolated on Artemis and classic queues too. Plain subscriptions leave them to the broker."""
 
     def __init__(
         self,
