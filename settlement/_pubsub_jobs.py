@@ -29,6 +29,7 @@ from typing import Any, Final, TypeAlias
 
 import attrs
 
+from settlement.backoff import Backoff
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, DeadLetter, Drop, RetryAfter
@@ -92,8 +93,13 @@ def is_suspect(delivery: Delivery[Any], limit: int | None) -> bool:
     return deliveries(delivery) > trusted
 
 
-def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy, topic: str) -> Plan[JobAction]:
-    """Turn an outcome into a plan. `topic` takes the dead letters."""
+def decide(
+    outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Policy, topic: str, *, retry_policy: Backoff | None
+) -> Plan[JobAction]:
+    """Turn an outcome into a plan. `topic` takes the dead letters.
+
+    Pub/Sub applies the subscription's `retry_policy` only after a nack, so here it is the shortest wait of a failure.
+    """
     if isinstance(outcome, Ack):
         return _ACK
     if isinstance(outcome, Drop):
@@ -104,9 +110,12 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
         return _delayed(outcome.delay, delivery.attempt, facts)
     if policy.retry_decision(delivery.attempt) is not RetryDecision.BACK:
         return attrs.evolve(_dead_letter(delivery, facts, topic), notice=CapReached(delivery.attempt, topic))
+    shortest = 0.0
+    if retry_policy is not None:
+        shortest = min(retry_policy(delivery).delay, facts.max_lease)
     if isinstance(outcome, RetryAfter):
-        return _delayed(outcome.delay, delivery.attempt + 1, facts)
-    return Plan(FinalStatus.RETRIED, Keep(0.0, delivery.attempt + 1))
+        return _delayed(max(outcome.delay, shortest), delivery.attempt + 1, facts)
+    return Plan(FinalStatus.RETRIED, Keep(shortest, delivery.attempt + 1))
 
 
 def decide_unpublished(delivery: Delivery[Any], facts: Facts, topic: str) -> Plan[JobAction]:

@@ -28,6 +28,7 @@ from links.pubsub.topology import (
 )
 from links.pubsub.wire import GET_SUBSCRIPTION
 from settlement._pubsub_jobs import SPARE_DELIVERIES, decide, decide_unpublished, delivery_limit
+from settlement.backoff import Backoff
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.plans import Plan
 from settlement.policy import Ending, Policy
@@ -62,6 +63,7 @@ class JobSource(PubSubSource):
             self._spare = _MAX_KEPT
         self._attempts = Attempts()
         self._operators_topic: str | None = None
+        self._retry_policy: Backoff | None = None
         self._latest_warning: str | None = None
 
     @property
@@ -75,7 +77,8 @@ class JobSource(PubSubSource):
         """See `links.abc.Source.decide`."""
         if policy.max_attempts is None:
             return super().decide(outcome, delivery, policy)
-        return decide(outcome, delivery, self._facts, policy, self._operators_topic or str(policy.dead_letter))
+        topic = self._operators_topic or str(policy.dead_letter)
+        return decide(outcome, delivery, self._facts, policy, topic, retry_policy=self._retry_policy)
 
     def _unpublished(self, plan: Plan[Any], delivery: Delivery[Any], policy: Policy) -> Plan[Any]:  # noqa: ARG002
         return decide_unpublished(delivery, self._facts, self._operators_topic or str(policy.dead_letter))
@@ -140,6 +143,7 @@ class JobSource(PubSubSource):
         if settings is not None:
             self._facts = attrs.evolve(self._facts, cap=settings.max_attempts)
             self._operators_topic = self.operators_topic(settings, policy)
+            self._retry_policy = settings.retry_policy
         warning = self.limit_warning(settings, policy.max_attempts)
         if warning is not None and warning != self._latest_warning:
             self._latest_warning = warning

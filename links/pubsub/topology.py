@@ -30,6 +30,7 @@ from links.pubsub.wire import (
     Method,
     raw,
 )
+from settlement.backoff import Backoff
 
 __all__ = [
     "DeadLetterPolicy",
@@ -70,6 +71,7 @@ class SubscriptionSettings:
         exactly_once: Whether exactly-once delivery is enabled.
         ordered: Whether message ordering is enabled.
         backoff: The maximum backoff of the retry policy, in seconds.
+        min_backoff: Its minimum backoff.
     """
 
     max_attempts: int | None
@@ -77,6 +79,14 @@ class SubscriptionSettings:
     exactly_once: bool
     ordered: bool
     backoff: float
+    min_backoff: float = 0.0
+
+    @property
+    def retry_policy(self) -> Backoff | None:
+        """About the delays with which Pub/Sub redelivers a nacked message, if it has any."""
+        if self.min_backoff <= 0:
+            return None
+        return Backoff(self.min_backoff, maximum=max(self.backoff, self.min_backoff), jitter=0)
 
     def conflicts_with(self, policy: DeadLetterPolicy) -> bool:
         """Return whether the subscription sends its dead letters to another topic than this policy does."""
@@ -122,6 +132,7 @@ def settings_of(response: Any) -> SubscriptionSettings:
         response.enable_exactly_once_delivery,
         response.enable_message_ordering,
         response.retry_policy.maximum_backoff.ToTimedelta().total_seconds(),
+        response.retry_policy.minimum_backoff.ToTimedelta().total_seconds(),
     )
 
 

@@ -1,5 +1,7 @@
 """Under an app, the process counts a job's attempts, and keeps a failed message for its retry."""
 
+from itertools import pairwise
+
 import pytest
 import trio
 
@@ -229,3 +231,18 @@ def test_a_time_limit_beyond_the_lease_is_refused(embedded):
     Shop(embedded, "127.0.0.1:1", source={"max_lease": 7200}).handle(fail, within=7200)
     with pytest.raises(ValueError, match=r"within=7200 cannot be honored.*max_lease=7200"):
         Shop(embedded, "127.0.0.1:1").handle(fail, within=7200)
+
+
+async def test_a_retry_waits_for_the_backoff_of_the_subscriptions_retry_policy(fast_clock, shop):
+    outcomes = iter([Retry(), RetryAfter(0.01), RetryAfter(6), Drop()])
+
+    async def handler(delivery):
+        return next(outcomes)
+
+    shop.handle(handler)
+    await shop.publish([7])
+    shop.config().retry_policy.minimum_backoff.seconds = 2
+    shop.config().retry_policy.maximum_backoff.seconds = 4
+    await shop.finish()
+    for (earlier, later), delay in zip(pairwise(shop.times), [2, 4, 6], strict=True):
+        assert later >= earlier + delay
