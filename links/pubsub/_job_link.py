@@ -95,7 +95,8 @@ class JobLink(PubSubLink):
             self._leave_to_pubsub(received, now, expect_redelivery=True)
             return False
         received.delivery = attrs.evolve(delivery, attempt=record.attempt)
-        if self._isolate_crashes and is_suspect(delivery, limit):
+        was_survived = delivery.id in self._attempts.ids
+        if self._isolate_crashes and is_suspect(delivery, limit) and not was_survived:
             return self._admit_suspect(received, now)
         return True
 
@@ -156,6 +157,11 @@ class JobLink(PubSubLink):
     def _end_turn(self, suspect: Suspect) -> None:
         self._suspects.pop(suspect, None)
         self._turns.leave(suspect, trio.current_time())
+
+    def will_handle_again(self, received: Received[bytes]) -> None:
+        """Also pass on the turn, because a breaker needs other messages to find out whether the service is down."""
+        super().will_handle_again(received)
+        self._end_turn(self._suspect_of(received))
 
     def _notify_removed(self) -> None:
         super()._notify_removed()

@@ -7,6 +7,8 @@ it releases the other messages, and each release would count too.
 Instead, the suspects of a process take turns, while other messages are handled as usual. They go in the order of their
 names, which is reversed with each delivery. Suppose that B kills the process. At the 13th delivery the order is A, B,
 C, so A is acknowledged. At the 14th it is C, B. From then on B is the only suspect, until Pub/Sub moves it.
+
+A message needs one turn per process. If its retries took turns too, the first names could keep the others waiting.
 """
 
 from __future__ import annotations

@@ -246,3 +246,23 @@ async def test_a_retry_waits_for_the_backoff_of_the_subscriptions_retry_policy(f
     await shop.finish()
     for (earlier, later), delay in zip(pairwise(shop.times), [2, 4, 6], strict=True):
         assert later >= earlier + delay
+
+
+@pytest.mark.parametrize("breaker", [None, Breaker(ConnectionError, after=1, wait=1, max_wait=1)])
+async def test_suspects_that_keep_waiting_leave_turns_for_the_others(fast_clock, shop, breaker):
+    async def handler(delivery):
+        await trio.sleep(1)
+        if breaker is not None:
+            raise ConnectionError
+        return RetryAfter(0.5, counted=False)
+
+    shop.handle(handler, concurrency=5, breaker=breaker)
+    await shop.publish(range(5))
+    shop.set_policy(5, "failures")
+    for _ in range(2):
+        async with shop.app.open() as runtime:
+            await runtime.wait_for("orders", received=5)
+    shop.calls.clear()
+    async with shop.app.open():
+        await until(lambda: len(shop.calls) >= 20)
+    assert {message for message, _ in shop.calls} == {*range(5)}
