@@ -6,7 +6,7 @@ message, because an extension that arrived later would undo the nack.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import trio
@@ -15,7 +15,7 @@ from links.abc import Received, Verdict
 from links.errors import OperationFailed
 from links.pubsub.ack_results import TRANSIENT_CODES, AckResult, Failure, chunks, results_for, verdict
 from links.pubsub.connection import CallFailed, PubSubConnection
-from links.pubsub.outstanding import MessageState
+from links.pubsub.outstanding import MessageState, Outstanding
 from links.pubsub.reader import backoff
 from links.pubsub.wire import ACKNOWLEDGE, MODIFY_ACK_DEADLINE, Method
 
@@ -40,19 +40,17 @@ class AckBatcher:
         connection: The connection to send them on.
         name: The subscription's resource name.
         lease: The ack deadline in seconds.
-        holds: Returns whether a delivery is still outstanding.
+        outstanding: The link's messages.
     """
 
-    def __init__(
-        self, connection: PubSubConnection, name: str, lease: float, holds: Callable[[Received[bytes]], bool]
-    ) -> None:
+    def __init__(self, connection: PubSubConnection, name: str, lease: float, outstanding: Outstanding) -> None:
         self.exactly_once = False
         """Whether the subscription has exactly-once delivery."""
         self._connection = connection
         self._name = name
         self._lease = lease
-        self._holds = holds
-        self._extending: set[Received[bytes]] = set()
+        self._outstanding = outstanding
+        self._extending: set[MessageState] = set()
         self._extended = trio.Event()
         self._failing: dict[Method, tuple[float, float, Failure]] = {}
         """For each method whose latest call failed transiently: since when, when last, and with what status."""
@@ -72,7 +70,7 @@ class AckBatcher:
 
     async def nack(self, batch: Sequence[Received[bytes]]) -> list[Verdict]:
         """Nack the deliveries. Results, errors and cancellation are as for `acknowledge`."""
-        while not self._extending.isdisjoint(batch):
+        while not self._extending.isdisjoint(each.token for each in batch):
             await self._extended.wait()
         return await self._settle(batch, 0)
 
@@ -144,7 +142,7 @@ class AckBatcher:
         Cancellation: the previous expiry times apply.
         """
         lost: list[Received[bytes]] = []
-        self._extending.update(batch)
+        self._extending.update(each.token for each in batch)
         try:
             remaining = batch
             for ids in chunks([received.token.ack_id for received in batch]):
@@ -157,7 +155,7 @@ class AckBatcher:
 
     def _finish_extending(self, extended: Iterable[Received[bytes]]) -> None:
         """Wake the nacks that are waiting for these extensions."""
-        self._extending.difference_update(extended)
+        self._extending.difference_update(each.token for each in extended)
         changed, self._extended = self._extended, trio.Event()
         changed.set()
 
@@ -180,8 +178,7 @@ class AckBatcher:
                 if token.ack_id != ack_id:
                     continue  # redelivered during the call, with a new lease
                 if result is AckResult.DONE:
-                    received.expires = min(sent_at + self._lease, token.lease_limit)
-                    token.confirmed = True
+                    self._outstanding.mark_renewed(received, sent_at)
                 elif result is AckResult.REFUSED:
                     lost.append(received)
             if AckResult.FAILED in results:
@@ -196,9 +193,9 @@ class AckBatcher:
             retry = [
                 index
                 for index, result in enumerate(results)
-                if result is AckResult.TRY_AGAIN and self._holds(chunk[index])
+                if result is AckResult.TRY_AGAIN and self._outstanding.holds(chunk[index])
             ]
             if not retry:
                 return lost
             chunk, ids = [chunk[index] for index in retry], [ids[index] for index in retry]
-            self._extending.update(chunk)
+            self._extending.update(each.token for each in chunk)

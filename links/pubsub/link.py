@@ -83,7 +83,7 @@ class PubSubLink(Link[bytes]):
         self._load_changed = trio.Event()
         self._subscription = subscription
         self._lease = lease
-        self._batcher = AckBatcher(connection, name, lease, outstanding.holds)
+        self._batcher = AckBatcher(connection, name, lease, outstanding)
         self._max_lease = max_lease
         self._renewal = renewal
         self._retry_limit = retry_limit

@@ -224,6 +224,16 @@ class Outstanding:
                 if self._queues is not None and delivery.key is not None:
                     self._queues.finish(delivery.key, delivery.id, now, expect_redelivery=expect_redelivery)
 
+    def mark_renewed(self, received: Received[bytes], sent_at: float) -> None:
+        """Record that Pub/Sub has confirmed an extension of the lease, which was requested at `sent_at`."""
+        token: MessageState = received.token
+        token.confirmed = True
+        received.expires = min(sent_at + self._lease, token.lease_limit)
+        # `set_aside` may have replaced the delivery during the call.
+        current = self.held.get(received.delivery.id)
+        if current is not None and current.token is token:
+            current.expires = received.expires
+
     def mark_lost(self, received: Received[bytes], now: float) -> None:
         """Remove a buffered message whose lease was lost. In-flight messages are left to the lease keeper."""
         delivery = received.delivery

@@ -266,3 +266,19 @@ async def test_suspects_that_keep_waiting_leave_turns_for_the_others(fast_clock,
     async with shop.app.open():
         await until(lambda: len(shop.calls) >= 20)
     assert {message for message, _ in shop.calls} == {*range(5)}
+
+
+async def test_a_renewal_counts_although_the_message_is_retried_meanwhile(fast_clock, embedded, address):
+    shop = Shop(embedded, address, source={"create_with_topic": "orders", "ack_deadline": 10})
+    redeliveries = set()
+
+    async def handler(delivery):
+        redeliveries.add(delivery.redelivery_count)
+        return RetryAfter(0.5, counted=False)
+
+    shop.handle(handler)
+    await shop.publish([7])
+    async with shop.app.open():
+        embedded.faults.latency = 1
+        await until(lambda: len(shop.calls) >= 28)
+    assert redeliveries == {0}
