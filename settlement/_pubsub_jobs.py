@@ -137,5 +137,7 @@ def _dead_letter(delivery: Delivery[Any], facts: Facts, topic: str) -> Plan[JobA
     # messages of its key would go on waiting for it after the move.
     is_uncounted = not deliveries(delivery)
     would_strand_key = delivery.key is not None and facts.cap is None
-    step = Publish(OutgoingMessage.of(delivery), topic, required=is_uncounted or would_strand_key)
+    has_outlived_limit = deliveries(delivery) > (facts.cap or CAP_RANGE[-1])
+    required = is_uncounted or would_strand_key or has_outlived_limit
+    step = Publish(OutgoingMessage.of(delivery), topic, required=required)
     return Plan(FinalStatus.DEAD_LETTERED, Acknowledge(), before=(step,), instead=Nack())

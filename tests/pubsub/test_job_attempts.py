@@ -282,3 +282,18 @@ async def test_a_renewal_counts_although_the_message_is_retried_meanwhile(fast_c
         embedded.faults.latency = 1
         await until(lambda: len(shop.calls) >= 28)
     assert redeliveries == {0}
+
+
+async def test_a_dead_letter_that_pubsub_fails_to_move_is_not_handled_for_ever(shop, embedded):
+    shop.handle(fail, max_attempts=1)
+    await shop.publish([7])
+    shop.set_policy(6, "orders.dead")
+    embedded.faults.denied = {"Publish"}
+    async with shop.app.open() as runtime:
+        embedded.faults.denied.add("GetSubscription")
+        shop.set_policy(1000, "orders.dead")  # To the worker, the service now ignores its limit.
+        await until(lambda: len(shop.calls) >= 3)
+        await until(lambda: "orders.dead" in repr(runtime.health()) or len(shop.calls) > 3)
+        embedded.faults.denied.remove("Publish")
+        await until(lambda: shop.size("orders.dead"))
+    assert len(shop.calls) == 3
