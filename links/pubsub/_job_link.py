@@ -114,7 +114,7 @@ class JobLink(PubSubLink):
     def _suspect_of(self, received: Received[bytes]) -> Suspect:
         delivery = received.delivery
         if self.outstanding.ordered and delivery.key is not None:
-            return Suspect(self._name, f"key {delivery.key}", id(self))
+            return Suspect(self._name, delivery.key, id(self), is_key=True)
         return Suspect(self._name, delivery.id, id(self))
 
     def _admit_suspect(self, received: Received[bytes], now: float) -> bool:
@@ -178,8 +178,10 @@ class JobLink(PubSubLink):
         """Return whether a suspect belongs to this link, and has no message left that needs the turn."""
         if suspect.link != id(self):
             return False
+        if not suspect.is_key:
+            return suspect.name not in self.outstanding.held
         limit = self._retry_limit()
-        messages = (each for each in self.outstanding.counted() if self._suspect_of(each) == suspect)
+        messages = (each for each in self.outstanding.counted() if each.delivery.key == suspect.name)
         return not any(is_suspect(each.delivery, limit) for each in messages)
 
     # --- settlement

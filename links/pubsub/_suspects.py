@@ -15,9 +15,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
-import attrs
 import trio
 
 _GATHERING: Final = 1.0
@@ -26,19 +25,20 @@ _LONGEST_TURN: Final = 600.0
 """Seconds after which the next suspect starts anyway, because a job may be paused or stuck."""
 
 
-@attrs.frozen(order=True)
-class Suspect:
+class Suspect(NamedTuple):
     """A message, or all messages of an ordering key, which share a turn.
 
     Attributes:
         source: The name of the subscription.
         name: The message ID or the key.
         link: Tells apart the links that one process has to the subscription.
+        is_key: Whether `name` is a key.
     """
 
     source: str
     name: str
     link: int
+    is_key: bool = False
 
 
 class Turns:
