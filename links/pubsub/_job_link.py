@@ -129,7 +129,9 @@ class JobLink(PubSubLink):
             log.warning(
                 "%s: message %s was delivered %d times without finishing, so it probably kills its process. It is "
                 "nacked for Pub/Sub to dead-letter, because one more crash would take the later messages of its key",
-                *(self._subscription, delivery.id, deliveries(delivery)),
+                self._subscription,
+                delivery.id,
+                deliveries(delivery),
                 extra=log_fields(self._subscription, delivery),
             )
             self._leave_to_pubsub(received, now, expect_redelivery=False)
@@ -239,7 +241,10 @@ class JobLink(PubSubLink):
             log.warning(
                 "%s: %d returned message(s), such as %s, have reached the subscription's limit of %d deliveries, so "
                 "Pub/Sub dead-letters them instead of delivering them again; replay those that are healthy",
-                *(self._subscription, len(last), last[0].id, limit),
+                self._subscription,
+                len(last),
+                last[0].id,
+                limit,
                 extra=log_fields(self._subscription),
             )
         return await super()._nack(batch)

@@ -131,7 +131,10 @@ class JobSource(PubSubSource):
             log.warning(
                 "%s: the job's dead_letter= has replaced %r with %r as the dead-letter topic of %r; earlier dead "
                 "letters stay where they are",
-                *(subscription, settings.dead_letter, wanted.dead_letter, self.name),
+                subscription,
+                settings.dead_letter,
+                wanted.dead_letter,
+                self.name,
                 extra=log_fields(subscription),
             )
         return settings.with_policy(wanted)

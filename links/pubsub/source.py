@@ -369,7 +369,8 @@ class PubSubSource(Source[bytes]):
         if discards:
             log.warning(
                 "%s: dead-letter topic %r has no subscription, so Pub/Sub discards dead letters; create one",
-                *(subscription, settings.dead_letter),
+                subscription,
+                settings.dead_letter,
                 extra=log_fields(subscription),
             )
 
@@ -382,7 +383,8 @@ class PubSubSource(Source[bytes]):
             "%s: Pub/Sub does not count the deliveries of %r, so it dead-letters no message itself, not even one that "
             "kills its process; give its service agent roles/pubsub.subscriber on the subscription and "
             "roles/pubsub.publisher on the dead-letter topic. `trio-settlement create` prints the commands",
-            *(subscription, self.name),
+            subscription,
+            self.name,
             extra=log_fields(subscription),
         )
 
@@ -395,7 +397,10 @@ class PubSubSource(Source[bytes]):
             ):
                 log.warning(
                     "%s: the retry limit of Pub/Sub subscription %r was changed from %s to %s; using the new setting",
-                    *(subscription, self.name, self._facts.cap, settings.max_attempts or "unlimited"),
+                    subscription,
+                    self.name,
+                    self._facts.cap,
+                    settings.max_attempts or "unlimited",
                     extra=log_fields(subscription),
                 )
             self._facts = attrs.evolve(self._facts, cap=settings.max_attempts)
@@ -407,6 +412,7 @@ class PubSubSource(Source[bytes]):
                 "%s: no permission to read the dead-letter policy of Pub/Sub subscription %r, so Drop deletes a "
                 "message even on its last attempt instead of dead-lettering it; grant roles/pubsub.viewer on the "
                 "subscription",
-                *(subscription, self.name),
+                subscription,
+                self.name,
                 extra=log_fields(subscription),
             )
