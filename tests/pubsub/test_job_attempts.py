@@ -274,13 +274,14 @@ async def test_a_renewal_counts_although_the_message_is_retried_meanwhile(fast_c
 
     async def handler(delivery):
         redeliveries.add(delivery.redelivery_count)
-        return RetryAfter(0.5, counted=False)
+        fast_clock.jump(0.2)
+        return RetryAfter(0.02, counted=False)
 
     shop.handle(handler)
     await shop.publish([7])
     async with shop.app.open():
         embedded.faults.latency = 1
-        await until(lambda: len(shop.calls) >= 28)
+        await until(lambda: len(shop.calls) >= 70)
     assert redeliveries == {0}
 
 
