@@ -4,7 +4,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, cast
@@ -16,6 +15,7 @@ from links._runtime import READING_POLICY
 from links.abc import Link, Lost
 from links.amqp._holding import MAX_HELD
 from links.amqp.addresses import Queue
+from links.amqp.capacity import drops_head, usable_part
 from links.amqp.connection import AmqpConnection
 from links.amqp.link import AmqpLink
 from links.amqp.publisher import AmqpPublisher
@@ -38,6 +38,13 @@ _MAX_HELD_IF_BOUNDED: Final = 100
 _SCHEDULED: Final = Scheduled("x-opt-delivery-delay")
 _DISCARD: Final[Plan[SettlementAction]] = Plan(FinalStatus.DROPPED, Accepted())
 """A rejected message would reach the dead letters, without a cause, and a replay would run it again."""
+
+
+def _is_short(info: QueueInfo | None) -> bool:
+    """Return whether the return of `MAX_HELD` retries could make a RabbitMQ queue remove its oldest messages."""
+    if info is None or not drops_head(info):
+        return False
+    return usable_part(info.arguments.get("x-max-length"), consumers=1) < MAX_HELD
 
 
 class JobPublisher(AmqpPublisher):
@@ -107,7 +114,13 @@ class JobSource(AmqpSource):
     @property
     def _holds_few(self) -> bool:
         """Whether this source has chosen to hold its retries, on a queue that has no room for `MAX_HELD` of them."""
-        return self._delays is _HOLD and not self._traits.has_room(MAX_HELD, math.inf)
+        return self._delays is _HOLD and _is_short(self._info)
+
+    def most_unsettled(self, limit: int, info: QueueInfo | None) -> int:
+        """Return how much of a subscription's `limit` its link uses on this queue."""
+        if self._chooses and _is_short(info):
+            return limit - MAX_HELD + _MAX_HELD_IF_BOUNDED
+        return limit
 
     def _most_waiting(self) -> int:
         return _MAX_HELD_IF_BOUNDED if self._holds_few else super()._most_waiting()

@@ -213,6 +213,8 @@ class AmqpAdmin(QueueAdmin):
         if self._capacity is None or not self._capacity.bounded:
             return None
         if isinstance(self._capacity, RabbitCapacity):
+            if isinstance(self._source, JobSource):
+                prefetch = self._source.most_unsettled(prefetch, await self._info())
             self._capacity.prefetch = prefetch
         if not isinstance(dead, AmqpAdmin):
             return None

@@ -13,7 +13,7 @@ from links.amqp import AmqpBroker
 from links.amqp._holding import HeldDeliveries
 from links.amqp.engine.events import State
 from links.amqp.engine.handles import Arrival
-from settlement import Ack, Breaker, FinalStatus, Hold, Policy, RetryAfter
+from settlement import Ack, Breaker, DeadLetter, FinalStatus, Hold, Policy, RetryAfter
 from settlement._prefetch import MIB
 from settlement.amqp import Kept
 from settlement.plans import Plan
@@ -218,6 +218,31 @@ async def test_a_job_without_a_retry_limit_holds_no_more_than_its_bounded_queue_
         await app.publish_many(hooks, ["x"] * 200)
         await until(lambda: "limit of 100 messages" in str(runtime.health()))
         assert (await depth(broker.queue(hooks.name))).ready >= 95
+
+
+@shapes("4.3", "classic")
+@pytest.mark.parametrize("overflow", [{}, {"x-dead-letter-exchange": "amq.direct"}], ids=["discards", "moves"])
+@pytest.mark.every_case
+async def test_a_replay_passes_more_through_a_bounded_queue_than_it_holds(rabbit, overflow):
+    broker = AmqpBroker(rabbit.url)
+    hooks = Job(f"job-{uuid.uuid4().hex}", str)
+    app = App(broker)
+    rabbit.deletes(hooks.name, f"{hooks.name}.dead")
+    await declare(broker, hooks.name, {"x-queue-type": "classic", "x-max-length": 220, **overflow})
+    outcome = DeadLetter()
+
+    @app.handle(hooks)
+    async def call(delivery):
+        return outcome
+
+    async with app.open(create=True) as runtime:
+        for total in (125, 250):
+            await app.publish_many(hooks, ["x"] * 125)
+            await runtime.wait_for(hooks.name, dead_lettered=total, within=WAIT_TIMEOUT)
+        outcome = Ack()
+        report = await app.dead_letters(hooks).replay()
+        assert not report.incomplete
+        await runtime.wait_for(hooks.name, acked=250, within=WAIT_TIMEOUT)
 
 
 def test_the_report_of_held_retries_does_not_flap_at_the_limit():
