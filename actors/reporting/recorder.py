@@ -79,6 +79,7 @@ class LedgerRecorder:
         """Whether anything reads the deliveries of an entry."""
         self._warned: set[Notice] = set()
         """The notices that are logged as a warning only once."""
+        self._warned_of_hold = False
 
     def latest_error(self) -> tuple[str, float] | None:
         """Return the value of `Statistics.latest_error`. Any thread can call this."""
@@ -119,6 +120,18 @@ class LedgerRecorder:
         self._latest_error = type(leaves(error)[0]).__name__, now(), now
         if self._dispatch:
             self._dispatch(HandlerRaised(self.subscription, delivery, error, answer))
+
+    def hold_filled(self) -> None:
+        """Warn once that a delayed retry occupies a worker, because the source holds no more of them."""
+        if self._warned_of_hold:
+            return
+        self._warned_of_hold = True
+        log.warning(
+            "%s: no more delayed retries can be held, so each further one occupies a handler, and other messages "
+            "wait; fix what makes them fail, or raise the limit of Hold(…) in the delays of the job's source",
+            self.subscription,
+            extra=log_fields(self.subscription),
+        )
 
     def skipped(self, delivery: Delivery[Any]) -> None:
         """Count, log and report a duplicate."""

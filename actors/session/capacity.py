@@ -118,6 +118,11 @@ class Capacity:
 
     # --- deliveries held unsettled during a delay
 
+    @property
+    def can_hold(self) -> bool:
+        """Whether `hold` would find room without waiting."""
+        return self._holds is None or self._holds.value > 0
+
     async def hold(self, received: Received[Any]) -> None:
         """Wait for room to hold a delivery, if the source limits that. Cancellation: nothing is reserved."""
         if self._holds is not None:

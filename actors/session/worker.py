@@ -205,7 +205,7 @@ class Worker:
                 waits = isinstance(plan.before[0], Wait)
                 if waits:
                     unblocked += self._submit(ready)
-                    if not await self._reserve(received, self._capacity.hold):
+                    if not await self._reserve(received, self._hold):
                         continue
                 conclude = (
                     partial(self._outcomes.conclude, handled, plan) if self._pre_settlement.tentative(plan) else None
@@ -272,6 +272,12 @@ class Worker:
         events = [self._capacity.unblocked(each.received) for each in awaited]
         ready.clear()
         return events
+
+    async def _hold(self, received: Received[Any]) -> None:
+        """Wait for room to hold a delivery during its delay. Cancellation: nothing is reserved."""
+        if not self._capacity.can_hold and isinstance(self._subscription, OfJob):
+            self._recorder.hold_filled()
+        await self._capacity.hold(received)
 
     async def _reserve(self, received: Received[Any], take: Callable[[Received[Any]], Awaitable[None]]) -> bool:
         """Wait for capacity. Abandon the delivery and return False if it is revoked or the grace period ends."""

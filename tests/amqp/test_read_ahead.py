@@ -245,6 +245,26 @@ async def test_a_replay_passes_more_through_a_bounded_queue_than_it_holds(rabbit
         await runtime.wait_for(hooks.name, acked=250, within=WAIT_TIMEOUT)
 
 
+@shapes("4.3", "classic")
+async def test_a_job_warns_once_that_its_own_hold_is_full(rabbit, caplog):
+    broker = AmqpBroker(rabbit.url)
+    name = f"job-{uuid.uuid4().hex}"
+    hooks = Job(name, str, source=broker.queue(name, delays=Hold(2)))
+    app = App(broker, grace=0.01)
+    rabbit.deletes(name, f"{name}.dead")
+    calls = []
+
+    @app.handle(hooks, concurrency=2)
+    async def call(delivery):
+        calls.append(delivery)
+        return RetryAfter(300)
+
+    async with app.open(create=True):
+        await app.publish_many(hooks, ["x"] * 10)
+        await until(lambda: len(calls) == 4)
+    assert caplog.text.count("raise the limit of Hold") == 1
+
+
 def test_the_report_of_held_retries_does_not_flap_at_the_limit():
     reasons = []
     held = HeldDeliveries(20, lambda _operation, reason: reasons.append(reason))
