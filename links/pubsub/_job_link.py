@@ -95,7 +95,8 @@ class JobLink(PubSubLink):
             self._leave_to_pubsub(received, now, expect_redelivery=True)
             return False
         received.delivery = attrs.evolve(delivery, attempt=record.attempt)
-        if self._isolate_crashes and is_suspect(delivery, limit):
+        was_survived = delivery.id in self._attempts.ids
+        if self._isolate_crashes and is_suspect(delivery, limit) and not was_survived:
             return self._admit_suspect(received, now)
         return True
 
@@ -113,7 +114,7 @@ class JobLink(PubSubLink):
     def _suspect_of(self, received: Received[bytes]) -> Suspect:
         delivery = received.delivery
         if self.outstanding.ordered and delivery.key is not None:
-            return Suspect(self._name, f"key {delivery.key}", id(self))
+            return Suspect(self._name, delivery.key, id(self), is_key=True)
         return Suspect(self._name, delivery.id, id(self))
 
     def _admit_suspect(self, received: Received[bytes], now: float) -> bool:
@@ -128,7 +129,9 @@ class JobLink(PubSubLink):
             log.warning(
                 "%s: message %s was delivered %d times without finishing, so it probably kills its process. It is "
                 "nacked for Pub/Sub to dead-letter, because one more crash would take the later messages of its key",
-                *(self._subscription, delivery.id, deliveries(delivery)),
+                self._subscription,
+                delivery.id,
+                deliveries(delivery),
                 extra=log_fields(self._subscription, delivery),
             )
             self._leave_to_pubsub(received, now, expect_redelivery=False)
@@ -157,6 +160,11 @@ class JobLink(PubSubLink):
         self._suspects.pop(suspect, None)
         self._turns.leave(suspect, trio.current_time())
 
+    def will_handle_again(self, received: Received[bytes]) -> None:
+        """Also pass on the turn, because a breaker needs other messages to find out whether the service is down."""
+        super().will_handle_again(received)
+        self._end_turn(self._suspect_of(received))
+
     def _notify_removed(self) -> None:
         super()._notify_removed()
         if self._explained_keys:
@@ -172,8 +180,10 @@ class JobLink(PubSubLink):
         """Return whether a suspect belongs to this link, and has no message left that needs the turn."""
         if suspect.link != id(self):
             return False
+        if not suspect.is_key:
+            return suspect.name not in self.outstanding.held
         limit = self._retry_limit()
-        messages = (each for each in self.outstanding.counted() if self._suspect_of(each) == suspect)
+        messages = (each for each in self.outstanding.counted() if each.delivery.key == suspect.name)
         return not any(is_suspect(each.delivery, limit) for each in messages)
 
     # --- settlement
@@ -231,7 +241,10 @@ class JobLink(PubSubLink):
             log.warning(
                 "%s: %d returned message(s), such as %s, have reached the subscription's limit of %d deliveries, so "
                 "Pub/Sub dead-letters them instead of delivering them again; replay those that are healthy",
-                *(self._subscription, len(last), last[0].id, limit),
+                self._subscription,
+                len(last),
+                last[0].id,
+                limit,
                 extra=log_fields(self._subscription),
             )
         return await super()._nack(batch)

@@ -7,15 +7,16 @@ it releases the other messages, and each release would count too.
 Instead, the suspects of a process take turns, while other messages are handled as usual. They go in the order of their
 names, which is reversed with each delivery. Suppose that B kills the process. At the 13th delivery the order is A, B,
 C, so A is acknowledged. At the 14th it is C, B. From then on B is the only suspect, until Pub/Sub moves it.
+
+A message needs one turn per process. If its retries took turns too, the first names could keep the others waiting.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
-import attrs
 import trio
 
 _GATHERING: Final = 1.0
@@ -24,19 +25,20 @@ _LONGEST_TURN: Final = 600.0
 """Seconds after which the next suspect starts anyway, because a job may be paused or stuck."""
 
 
-@attrs.frozen(order=True)
-class Suspect:
+class Suspect(NamedTuple):
     """A message, or all messages of an ordering key, which share a turn.
 
     Attributes:
         source: The name of the subscription.
         name: The message ID or the key.
         link: Tells apart the links that one process has to the subscription.
+        is_key: Whether `name` is a key.
     """
 
     source: str
     name: str
     link: int
+    is_key: bool = False
 
 
 class Turns:

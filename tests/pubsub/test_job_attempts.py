@@ -1,5 +1,7 @@
 """Under an app, the process counts a job's attempts, and keeps a failed message for its retry."""
 
+from itertools import pairwise
+
 import pytest
 import trio
 
@@ -229,3 +231,70 @@ def test_a_time_limit_beyond_the_lease_is_refused(embedded):
     Shop(embedded, "127.0.0.1:1", source={"max_lease": 7200}).handle(fail, within=7200)
     with pytest.raises(ValueError, match=r"within=7200 cannot be honored.*max_lease=7200"):
         Shop(embedded, "127.0.0.1:1").handle(fail, within=7200)
+
+
+async def test_a_retry_waits_for_the_backoff_of_the_subscriptions_retry_policy(fast_clock, shop):
+    outcomes = iter([Retry(), RetryAfter(0.01), RetryAfter(6), Drop()])
+
+    async def handler(delivery):
+        return next(outcomes)
+
+    shop.handle(handler)
+    await shop.publish([7])
+    shop.config().retry_policy.minimum_backoff.seconds = 2
+    shop.config().retry_policy.maximum_backoff.seconds = 4
+    await shop.finish()
+    for (earlier, later), delay in zip(pairwise(shop.times), [2, 4, 6], strict=True):
+        assert later >= earlier + delay
+
+
+@pytest.mark.parametrize("breaker", [None, Breaker(ConnectionError, after=1, wait=1, max_wait=1)])
+async def test_suspects_that_keep_waiting_leave_turns_for_the_others(fast_clock, shop, breaker):
+    async def handler(delivery):
+        await trio.sleep(1)
+        if breaker is not None:
+            raise ConnectionError
+        return RetryAfter(0.5, counted=False)
+
+    shop.handle(handler, concurrency=5, breaker=breaker)
+    await shop.publish(range(5))
+    shop.set_policy(5, "failures")
+    for _ in range(2):
+        async with shop.app.open() as runtime:
+            await runtime.wait_for("orders", received=5)
+    shop.calls.clear()
+    async with shop.app.open():
+        await until(lambda: len(shop.calls) >= 20)
+    assert {message for message, _ in shop.calls} == {*range(5)}
+
+
+async def test_a_renewal_counts_although_the_message_is_retried_meanwhile(fast_clock, embedded, address):
+    shop = Shop(embedded, address, source={"create_with_topic": "orders", "ack_deadline": 10})
+    redeliveries = set()
+
+    async def handler(delivery):
+        redeliveries.add(delivery.redelivery_count)
+        fast_clock.jump(0.2)
+        return RetryAfter(0.02, counted=False)
+
+    shop.handle(handler)
+    await shop.publish([7])
+    async with shop.app.open():
+        embedded.faults.latency = 1
+        await until(lambda: len(shop.calls) >= 70)
+    assert redeliveries == {0}
+
+
+async def test_a_dead_letter_that_pubsub_fails_to_move_is_not_handled_for_ever(shop, embedded):
+    shop.handle(fail, max_attempts=1)
+    await shop.publish([7])
+    shop.set_policy(6, "orders.dead")
+    embedded.faults.denied = {"Publish"}
+    async with shop.app.open() as runtime:
+        embedded.faults.denied.add("GetSubscription")
+        shop.set_policy(1000, "orders.dead")  # To the worker, the service now ignores its limit.
+        await until(lambda: len(shop.calls) >= 3)
+        await until(lambda: "orders.dead" in repr(runtime.health()) or len(shop.calls) > 3)
+        embedded.faults.denied.remove("Publish")
+        await until(lambda: shop.size("orders.dead"))
+    assert len(shop.calls) == 3
