@@ -127,8 +127,8 @@ class JobLink(PubSubLink):
             return False
         if self._endangers_its_key(received):
             log.warning(
-                "%s: message %s was delivered %d times without finishing, so it probably kills its process. It is "
-                "nacked for Pub/Sub to dead-letter, because one more crash would take the later messages of its key",
+                "%s: message %s was delivered %d times without finishing, because of crashes or deploys. It is "
+                "nacked for Pub/Sub to dead-letter, because one more would take the later messages of its key too",
                 self._subscription,
                 delivery.id,
                 deliveries(delivery),
@@ -136,6 +136,14 @@ class JobLink(PubSubLink):
             )
             self._leave_to_pubsub(received, now, expect_redelivery=False)
             return False
+        log.warning(
+            "%s: message %s was delivered %d times without finishing, because of crashes or deploys. It is handled "
+            "apart from other such messages, so if the process dies now, this one is the likely cause",
+            self._subscription,
+            delivery.id,
+            deliveries(delivery),
+            extra=log_fields(self._subscription, delivery),
+        )
         return True
 
     def _start_turn(self, suspect: Suspect, message_id: str) -> None:

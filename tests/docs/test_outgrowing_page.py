@@ -186,6 +186,19 @@ async def test_the_same_recipe_moves_a_job_to_a_database_of_its_own(shop, tmp_pa
     assert shop.count("ship_order") == 0
 
 
+async def test_an_ordered_job_keeps_its_order_once_the_old_workers_have_stopped(shop, tmp_path):
+    shop.edit('AmqpBroker(os.environ["AMQP_URL"])', f'SqlBroker("sqlite:///{tmp_path}/jobs.db")')
+    shop.edit(f'publisher("{shop.name}")', "publisher(SHIP_ORDER)")
+    shop.edit(f'Job("{shop.name}", str)', f'Job("{shop.name}", str, ordered=True)')
+    shop.edit(f'Table.standard("{shop.name}")', f'Table.standard("{shop.name}", ordered=True)')
+    names = shop.new_release()
+    messages = [f"{key} {number}" for key in "abc" for number in range(10)]
+    async with names["app"].open(create=True):
+        await names["app"].publish_many(names["OLD_TABLE"], messages, key=lambda message: message[0])
+        await until(lambda: len(shop.shipped) == len(messages))
+    assert sorted(shop.messages(), key=lambda message: message[0]) == messages
+
+
 async def test_a_schedule_with_its_old_name_ticks_once_beside_the_old_release(shop, database):
     interval = 0.2
     old_app = App(SqlBroker(database))

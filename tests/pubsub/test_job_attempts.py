@@ -249,7 +249,7 @@ async def test_a_retry_waits_for_the_backoff_of_the_subscriptions_retry_policy(f
 
 
 @pytest.mark.parametrize("breaker", [None, Breaker(ConnectionError, after=1, wait=1, max_wait=1)])
-async def test_suspects_that_keep_waiting_leave_turns_for_the_others(fast_clock, shop, breaker):
+async def test_suspects_that_keep_waiting_leave_turns_for_the_others(fast_clock, shop, breaker, caplog):
     async def handler(delivery):
         await trio.sleep(1)
         if breaker is not None:
@@ -266,6 +266,7 @@ async def test_suspects_that_keep_waiting_leave_turns_for_the_others(fast_clock,
     async with shop.app.open():
         await until(lambda: len(shop.calls) >= 20)
     assert {message for message, _ in shop.calls} == {*range(5)}
+    assert caplog.text.count("this one is the likely cause") >= 5
 
 
 async def test_a_renewal_counts_although_the_message_is_retried_meanwhile(fast_clock, embedded, address):
