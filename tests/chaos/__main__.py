@@ -26,6 +26,8 @@ TIME_LIMIT = 15 * 60 - 10
 """The seconds after which a run is aborted, which leaves time to clean up."""
 PLAY_LIMIT = TIME_LIMIT - 70
 """The seconds after which the faults end, which leaves time to read the server's state."""
+CHECK_LIMIT = 5 * 60
+"""The seconds that the checker gets afterwards, so that a run which has ended just in time is not thrown away."""
 OUT_OF_TIME = "The run had reached its time limit."
 
 
@@ -84,6 +86,7 @@ def run(arguments, folder):
     ):
         rows = play(lab, [soaking.fault] if soaking else faults, started)
         history = lab.finish()
+    signal.alarm(CHECK_LIMIT)
     rows += [attrs.asdict(cell) for cell in checker.check(history)]
     for role, usage in soaking.usage.items() if soaking and history.episodes else ():
         (folder / f"usage-{role}.txt").write_text("".join(f"{each}\n" for each in usage))
