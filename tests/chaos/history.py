@@ -150,6 +150,8 @@ class History:
     """By configuration."""
     ticks: list = attrs.field(factory=list)
     """For each delivery of a schedule's message: the configuration, when it came, its tick and its row's id."""
+    _by_case: dict = attrs.field(factory=lambda: defaultdict(dict))
+    """An index of `publishes`. The lab asks several times a second, and shares the CPU with the workers."""
     _running: dict = attrs.field(factory=dict)
 
     def add(self, record):
@@ -157,9 +159,7 @@ class History:
         time, process = record["time"], record["process"]
         match record:
             case {"event": "publishing", "message": message}:
-                self.publishes[message] = Publish(
-                    message, record["configuration"], record["fault"], record["kind"], time
-                )
+                self.add_publish(Publish(message, record["configuration"], record["fault"], record["kind"], time))
             case {"event": "published", "message": message}:
                 self.publishes[message].end, self.publishes[message].result = time, record["result"]
             case {"event": "called", "message": message}:
@@ -177,6 +177,10 @@ class History:
             case {"event": "health", "health": health}:
                 self.samples += [Sample(process, name, time, *state) for name, state in health.items()]
 
+    def add_publish(self, publish):
+        self.publishes[publish.message] = publish
+        self._by_case[publish.configuration, publish.fault][publish.message] = publish
+
     def add_exit(self, ended):
         """Add the end of a process, after its last record."""
         self.exits.append(ended)
@@ -184,7 +188,7 @@ class History:
             self._running.pop(key).end = ended.time
 
     def published(self, configuration, fault):
-        return [each for each in self.publishes.values() if (each.configuration, each.fault) == (configuration, fault)]
+        return [*self._by_case[configuration, fault].values()]
 
     def conclusions(self, message):
         """Return the calls that acknowledged or dead-lettered a message, in the order in which they returned."""

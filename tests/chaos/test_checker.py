@@ -24,7 +24,7 @@ class Story:
         self.history.ticks.append((name, 1.0, "first", "1"))
 
     def publish(self, message, time=1.0, kind=PLAIN, result="confirmed"):
-        self.history.publishes[message] = Publish(message, self.name, "fault", kind, time, time + 0.01, result)
+        self.history.add_publish(Publish(message, self.name, "fault", kind, time, time + 0.01, result))
 
     def call(self, message, start, outcome="Ack", *, seconds=0.1, process="a-1", attempt=1, **fields):
         self.history.calls[message].append(Call(message, process, attempt, start, start + seconds, outcome, **fields))
@@ -477,7 +477,7 @@ def test_a_call_that_ignores_a_shared_breaker_is_found(name, process, found):
     """The fifth call of a round is one too many."""
     story = outage()
     story.history.configurations[name] = CONFIGURATIONS[name]
-    story.history.publishes["other"] = Publish("other", name, "fault", PLAIN, INJECTED)
+    story.history.add_publish(Publish("other", name, "fault", PLAIN, INJECTED))
     for number in (1, 2, 3):
         story.publish(f"new{number}", INJECTED)
         story.call(f"new{number}", INJECTED + 5 + number / 5, FAILED)
