@@ -24,6 +24,7 @@ as the operation allows (`Lane.max_connections`, from 1 to 3), or an operation f
 That can take a second on MySQL, in a trigger, and in a dead-letter move. Its operation then waits for that table or row
 in this scheduler, and so does each new write that needs the same lock. However many locks there are, they occupy at
 most three connections, each with a `Role`. When a try succeeds, everything that waited for that lock is ready again.
+If that was a table's lock, so is what waited for other tables, because a backup or a migration frees them together.
 The executor fails what has waited for `TIMING.statement`, or for the server's own timeout.
 
 For example, the tables `mail` and `reports` each have a settlement ready, when a migration locks `reports`:
@@ -469,10 +470,23 @@ class Scheduler(Generic[W]):
             if operations:
                 changed = True
                 self._set_back(setback, operations, now)
+        if isinstance(batch.lock, _TableLock) and batch.lock not in self._blocked:
+            self._unblock_tables(now)
         if changed:
             self.ready.sort(key=attrgetter("number"))
             if self._blocked:
                 self.ready = [each for each in self.ready if not self._joins_known_lock(each, now)]
+
+    def _unblock_tables(self, now: float) -> None:
+        """Let the operations of all locked tables run side by side, the oldest first.
+
+        A backup may lock the tables again in a moment. Tried in turn, some could miss every such gap, and lose their
+        leases. They are kept apart, in case they are still locked.
+        """
+        for lock in [*self._blocked]:
+            if isinstance(lock, _TableLock):
+                self.ready += self._blocked.pop(lock)
+                self._apart_until[lock.table] = now + TIMING.kept_apart
 
     def _set_back(self, setback: Setback, operations: Sequence[W], now: float) -> None:
         first = operations[0]

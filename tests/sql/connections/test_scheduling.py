@@ -304,6 +304,18 @@ async def test_a_call_that_gives_up_on_a_lock_does_not_deny_what_a_lost_connecti
     assert "an earlier try may have done" in str(call.submission.error)
 
 
+async def test_tables_that_are_locked_together_all_use_a_brief_gap(autojump_clock):
+    server = Server()
+    calls = [Write(table, "transaction") for table in TABLES]
+    server.faults = dict.fromkeys(TABLES, (0, 3))
+    async with serving(server) as executor, trio.open_nursery() as nursery:
+        for call in calls:
+            nursery.start_soon(call.call, executor)
+        await trio.sleep_until(3 + 2 * len(TABLES) * ROUND_TRIP)  # in turn, each would need three round trips
+        server.faults = dict.fromkeys(TABLES, (0, 600))
+    assert {*server.committed} == {*calls}
+
+
 async def test_transactions_of_several_round_trips_share_each_of_them(autojump_clock):
     server = Server()
     async with serving(server) as executor, trio.open_nursery() as nursery:
