@@ -351,4 +351,5 @@ class RunningSubscription:
             breaker=None if self._breaker is None else self._throttle.phase.value,
             duplicates=self.recorder.duplicates,
             latest_error=self.recorder.latest_error(),
+            failures=self.recorder.failures,
         )

@@ -136,6 +136,7 @@ class Runtime:
             if not isinstance(instrument, Instrument):
                 raise TypeError(f"instruments must be Instrument objects, such as Metrics(), not {instrument!r}")
         self._subscriptions: dict[str, RunningSubscription] = {}
+        self._unconsumed: list[AnySubscription] = []
         self._on_asyncio: list[str] = []
         """The subscriptions whose handlers need an asyncio loop."""
         self._from_asyncio: Callable[..., Awaitable[Any]] | None = None
@@ -550,6 +551,14 @@ def uses_asyncio(runtime: Runtime) -> bool:
 def running_schedules(runtime: Runtime) -> Mapping[str, RunningSchedule]:
     """Internal. Return what is known about each schedule, by name."""
     return runtime._schedules  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+
+
+def unconsumed(runtime: Runtime) -> list[AnySubscription]:
+    """Internal. Return the list of the jobs that the app knows but this runtime does not consume, for monitoring.
+
+    The app fills it before the runtime starts, but after `Instrument.bind`. These subscriptions never run.
+    """
+    return runtime._unconsumed  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
 
 async def until_cancelled(runtime: Runtime) -> None:

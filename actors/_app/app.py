@@ -28,7 +28,7 @@ from actors._app.placement import Placement, PlacementForTest
 from actors._app.service import Service
 from actors._app.signatures import BatchDecorator, Decorator, HandlerOptions, RuntimeOptions
 from actors._app.unawaited import mark_as_async, must_be_awaited
-from actors.runtime import Instrument, Runtime
+from actors.runtime import Instrument, Runtime, unconsumed
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription, BatchSubscription, Subscription
 from actors.supervision.stored_delay_relay import relay_subscriptions
@@ -585,6 +585,11 @@ class App(Generic[S]):
         ]
         return subscriptions, schedules
 
+    def _without_handlers(self, placement: Placement) -> list[AnySubscription]:
+        """Describe the jobs that this app only publishes or schedules."""
+        jobs = [job for name, job in self._jobs.items() if name not in self._handlers]
+        return [subscription_without_handler(job, placement) for job in jobs]
+
     def _service(
         self, placement: Placement, lifespan: Lifespan[S] | None = None, *, consume: bool = True, **overrides: Any
     ) -> Service:
@@ -602,6 +607,7 @@ class App(Generic[S]):
                     "or open it with consume=False"
                 )
             service.runtime = Runtime(*subscriptions, schedules=schedules, **options)
+            unconsumed(service.runtime).extend(self._without_handlers(placement))
         service.brokers = [*dict.fromkeys(brokers)]
         return service
 
@@ -619,8 +625,7 @@ def everything_of(app: App[Any], placement: Placement | None = None) -> tuple[li
     """Internal. Build what `create` covers: what the app runs, and a subscription for each job that has no handler."""
     placement = placement or Placement(app.broker)
     subscriptions, schedules = app._parts(placement, None)
-    others = [job for name, job in app._jobs.items() if name not in app._handlers]
-    subscriptions += [subscription_without_handler(job, placement) for job in others]
+    subscriptions += app._without_handlers(placement)
     return [*subscriptions, *relay_subscriptions(subscriptions)], schedules
 
 

@@ -75,6 +75,7 @@ class Statistics:
         duplicates: The deliveries that `Inbox.tracked` or `Outbox.tracked` has skipped, because they had a record.
         latest_error: The class name of the handler's or decoder's latest exception, and its age in seconds, or None if
             there has been none. For an exception group, it is the class of the first exception inside.
+        failures: The deliveries whose handler or decoder has failed, including by a time limit or a failed commit.
     """
 
     attached: bool
@@ -90,6 +91,7 @@ class Statistics:
     breaker: str | None = attrs.field(default=None, eq=False)
     duplicates: int = attrs.field(default=0, eq=False)
     latest_error: tuple[str, float] | None = attrs.field(default=None, eq=False)
+    failures: int = attrs.field(default=0, eq=False)
 
     @property
     def in_flight(self) -> int:

@@ -65,6 +65,8 @@ class LedgerRecorder:
         self.ledger = Ledger()
         self.duplicates = 0
         """How many deliveries an inbox or outbox has skipped."""
+        self.failures = 0
+        """How many deliveries have reached the policy with an exception."""
         self._latest_error: tuple[str, float, Callable[[], float]] | None = None
         """Its class and time, and the clock, which other threads cannot look up."""
         self.rapid_retries = RapidRetries(subscription)
@@ -116,6 +118,7 @@ class LedgerRecorder:
 
     def handler_raised(self, delivery: Delivery[Any], error: Exception, answer: Answer) -> None:
         """Note a handler's or decoder's exception, and report it with the policy's response to the observers."""
+        self.failures += 1
         now = trio.lowlevel.current_clock().current_time
         self._latest_error = type(leaves(error)[0]).__name__, now(), now
         if self._dispatch:
