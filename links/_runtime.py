@@ -23,6 +23,7 @@ from links.sharing import Role as Role  # noqa: PLC0414 -- for the runtime
 from links.sharing import SharedConnection
 from settlement.callables import argument_problem
 from settlement.delivery import Delivery
+from settlement.failures import FailureRecord
 from settlement.plans import Plan
 from settlement.policy import Policy
 
@@ -126,6 +127,11 @@ def guarded(source: Source[Any], handler: F) -> F:
 def unpublished(source: Source[Any], plan: Plan[Any], delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
     """See `Source._unpublished`."""
     return source._unpublished(plan, delivery, policy)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def with_retry_cause(source: Source[Any], plan: Plan[Any], failure: FailureRecord) -> Plan[Any]:
+    """See `Source._with_retry_cause`."""
+    return source._with_retry_cause(plan, failure)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 def check_within(source: Source[Any], within: float) -> None:

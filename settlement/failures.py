@@ -1,4 +1,4 @@
-"""The record of why a message was dead-lettered, and the headers that store it."""
+"""The record of why a message was dead-lettered or is retrying, and the headers that store it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import attrs
 
 from settlement.delivery import Delivery
 from settlement.groups import leaves
-from settlement.outcomes import DeadLetter, Outcome
+from settlement.outcomes import DeadLetter, Outcome, Retry
 
 __all__ = ["FAILURE_HEADERS", "PLACE_HEADER", "FailureRecord"]
 
@@ -37,6 +37,8 @@ class FailureRecord:
     The headers are `x-failure-error-type`, `x-failure-reason`, `x-failure-attempts`, `x-failure-source`,
     `x-failure-time` (ISO 8601, in UTC) and, if there is a place, `x-failure-place`. If they do not fit, or the message
     is too malformed to take them, it is dead-lettered without them and a warning is logged.
+
+    A job of an `App` that is waiting for a retry has such a record too, in a queue table or in memory.
 
     Attributes:
         error_type: The name of the exception's class, or an empty string if nothing was raised. For an exception
@@ -89,6 +91,16 @@ def failure_of(delivery: Delivery[Any], outcome: Outcome, error: Exception | Non
         reason = ": ".join(filter(None, (reason, describe_error(error) if others else _text(first))))
     elif not isinstance(outcome, DeadLetter):
         reason = "the handler requested a retry, but no attempts were left"
+    return FailureRecord(error_type, reason, delivery.attempt, delivery.source, now)
+
+
+def retry_cause(delivery: Delivery[Any], error: Exception | None, now: datetime) -> FailureRecord:
+    """Build the record for a delivery that is retried. Its texts are limited in the same way as a dead letter's."""
+    if error is None:
+        return FailureRecord("", "the handler requested a retry", delivery.attempt, delivery.source, now)
+    failure = failure_of(delivery, Retry(), error, now)
+    error_type = _encode(failure.error_type).decode()
+    reason = _encode(failure.reason).decode()
     return FailureRecord(error_type, reason, delivery.attempt, delivery.source, now)
 
 

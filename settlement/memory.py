@@ -23,6 +23,7 @@ import attrs
 from settlement.attempts import RETRY_HEADER, copied_headers
 from settlement.delays import Copies, Native
 from settlement.delivery import Delivery, OutgoingMessage
+from settlement.failures import FailureRecord
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Ack, Drop, Retry, RetryAfter, as_seconds
 from settlement.plans import CapReached, Plan, Publish, Wait, dead_letter_notice
@@ -46,10 +47,12 @@ class PutBack:
     Attributes:
         delay: Seconds until the message is ready again. Defaults to 0.
         counted: Whether its delivery count is incremented. Defaults to True.
+        failure: Why the message is retried, if the queue is to keep that. Comparisons ignore it.
     """
 
     delay: float = attrs.field(default=0.0, converter=as_seconds)
     counted: bool = attrs.field(default=True, kw_only=True)
+    failure: FailureRecord | None = attrs.field(default=None, kw_only=True, eq=False, repr=False)
 
     def __str__(self) -> str:
         return (f"put back in {self.delay:g} s" if self.delay else "put back") + ("" if self.counted else ", uncounted")
@@ -124,6 +127,14 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
 def postpone(delay: float) -> Plan[SettlementAction]:
     """Return the plan that puts a message back without using an attempt; see `links.abc.Source.postpone`."""
     return Plan(FinalStatus.DELAYED, PutBack(delay, counted=False))
+
+
+def with_retry_cause(plan: Plan[SettlementAction], failure: FailureRecord) -> Plan[SettlementAction]:
+    """Make the plan of a retry keep its cause. A handler that only postpones its message has not failed."""
+    action = plan.verb
+    if isinstance(action, PutBack) and (action.counted or failure.error_type):
+        return attrs.evolve(plan, verb=attrs.evolve(action, failure=failure))
+    return plan
 
 
 def _delayed_retry(

@@ -61,6 +61,8 @@ __all__ = [
 
 ID_HEADER = "x-id-change"
 """Holds both ids of a row that was given a new one in a dead-letter table, as `old -> new`."""
+CAUSE_HEADER = "x-retry-cause"
+"""Holds the latest failure of a row that is retrying. It is not one of the message's own headers."""
 ISOLATIONS = ("read uncommitted", "read committed", "repeatable read", "serializable")
 
 
@@ -198,9 +200,11 @@ class PutBack:
 
     Attributes:
         count: Whether the statement increments the attempt column.
+        failure: Why the row is retried, if the statement is to store that in its headers.
     """
 
     count: bool
+    failure: FailureRecord | None = attrs.field(default=None, kw_only=True, repr=False)
 
     def __str__(self) -> str:
         return "put back, attempt + 1" if self.count else "put back"
@@ -215,11 +219,13 @@ class Delay:
         count: Whether the statement increments the attempt column.
         refund: Whether the row is left with the attempt that it had before the claim. With 0 seconds, such an
             action leaves the due time unchanged, and so needs no `retry_after` column.
+        failure: Why the row is retried, if the statement is to store that in its headers.
     """
 
     seconds: float = attrs.field(converter=as_seconds)
     count: bool
     refund: bool = attrs.field(default=False, kw_only=True)
+    failure: FailureRecord | None = attrs.field(default=None, kw_only=True, repr=False)
 
     def __str__(self) -> str:
         return f"due in {self.seconds:g} s" + (", attempt + 1" if self.count else ", uncounted" if self.refund else "")
@@ -436,6 +442,29 @@ def _default_plan(
 def postpone(delay: float) -> Plan[SettlementAction]:
     """Return the plan that releases a row without using an attempt. Without a delay, the row keeps its place."""
     return Plan(FinalStatus.DELAYED if delay else FinalStatus.RETRIED, Delay(delay, count=False, refund=True))
+
+
+def with_retry_cause(plan: Plan[SettlementAction], failure: FailureRecord, facts: Facts) -> Plan[SettlementAction]:
+    """Make the plan of a retry store its cause. A handler that only postpones its message has not failed.
+
+    That needs a lease, which outlasts a statement that the table refuses, so that the retry can do without its cause.
+    """
+    action = plan.verb
+    if not isinstance(facts.claim, Lease) or not isinstance(action, PutBack | Delay):
+        return plan
+    if isinstance(action, Delay) and action.refund and not (action.seconds and failure.error_type):
+        return plan
+    return attrs.evolve(plan, verb=attrs.evolve(action, failure=failure))
+
+
+def cause_of(action: SettlementAction) -> FailureRecord | None:
+    """Return the cause that an action stores with a retry, if any."""
+    return action.failure if isinstance(action, (PutBack, Delay)) else None
+
+
+def without_cause(action: SettlementAction) -> SettlementAction:
+    """Return the same retry, but leaving the row's headers alone."""
+    return attrs.evolve(action, failure=None) if isinstance(action, PutBack | Delay) else action
 
 
 def _delayed_retry(outcome: RetryAfter, facts: Facts) -> Plan[SettlementAction]:

@@ -267,6 +267,8 @@ class MemoryLink(Link[bytes]):
         """Apply a settlement action to a released message, and return whether it was requeued."""
         match action:
             case PutBack(delay):
+                if action.failure is not None:
+                    message.failure = action.failure
                 self.store.requeue(message, delay=delay, counted=action.counted)
             case Accept() | Reject():
                 self.store.free_key(message)

@@ -15,7 +15,8 @@ from links.memory.publisher import MemoryPublisher
 from links.memory.store import StoringBroker
 from settlement.delays import Copies, Native
 from settlement.delivery import Delivery
-from settlement.memory import Delays, Facts, SettlementAction, decide, postpone
+from settlement.failures import FailureRecord
+from settlement.memory import Delays, Facts, SettlementAction, decide, postpone, with_retry_cause
 from settlement.outcomes import Duration, seconds
 from settlement.plans import Plan
 from settlement.policy import Ending, Policy, positive
@@ -80,6 +81,9 @@ class MemoryQueue(Source[bytes]):
     def postpone(self, delivery: Delivery[Any], delay: float) -> Plan[SettlementAction]:  # noqa: ARG002
         """Return the plan that puts the message back for `delay` seconds; see `links.abc.Source.postpone`."""
         return postpone(delay)
+
+    def _with_retry_cause(self, plan: Plan[Any], failure: FailureRecord) -> Plan[SettlementAction]:
+        return with_retry_cause(plan, failure)
 
     @asynccontextmanager
     async def attach(

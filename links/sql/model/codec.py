@@ -1,6 +1,7 @@
 """Convert between the values in a row and a message. No I/O.
 
 Headers are stored as one JSON object. A value is a string if it is UTF-8 without NUL, and `{"base64": …}` otherwise.
+The cause of a retry is one more member of that object, which deliveries do not show.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ from links.abc import Received
 from links.sql.table import Table, fields_of
 from settlement.attempts import attempt, header_count
 from settlement.delivery import NO_HEADERS, Delivery, new_delivery
-from settlement.failures import FAILURE_HEADERS, PLACE_HEADER
+from settlement.failures import FAILURE_HEADERS, PLACE_HEADER, FailureRecord
 from settlement.policy import Policy
-from settlement.sql import former_id
+from settlement.sql import CAUSE_HEADER, former_id
 
 R = TypeVar("R")
 _BODY: Final = attrgetter("delivery.body")
@@ -169,6 +170,60 @@ def with_headers(column: Any, added: Mapping[str, bytes]) -> str:
     return f"{text.rstrip()[:-1]}, {dump_headers(added)[1:]}"  # parsing would round long decimals
 
 
+def cause_member(failure: FailureRecord) -> str:
+    """Encode the cause of a retry as a member of the headers' JSON object, in ASCII.
+
+    Its value is an object. A publisher that copies it to another message stores a string, so copies can be told apart.
+    """
+    fields = {
+        "error_type": failure.error_type,
+        "reason": failure.reason,
+        "attempts": failure.attempts,
+        "source": failure.source,
+        "time": failure.time.isoformat(),
+    }
+    # Without braces inside it, a regular expression can find the end of the record.
+    inside = json.dumps(fields)[1:-1].replace("{", r"\u007b").replace("}", r"\u007d")
+    return f'"{CAUSE_HEADER}": {{{inside}}}'
+
+
+def retry_failure(headers_column: Any) -> FailureRecord | None:
+    """Return the cause of a retry from `ClaimedRow.headers`, or None if it is missing, malformed or a copy.
+
+    Not every attempt leaves a record: one may crash, or run on an older worker. Compare `attempts` with the row's.
+    """
+    with contextlib.suppress(ValueError, TypeError, KeyError, RecursionError):
+        match json.loads(headers_column)[CAUSE_HEADER]:
+            case {
+                "error_type": str(error_type),
+                "reason": str(reason),
+                "attempts": int(attempts),
+                "source": str(source),
+                "time": str(time),
+            }:
+                return FailureRecord(error_type, reason, attempts, source, dt.datetime.fromisoformat(time))
+            case _:
+                pass
+    return None
+
+
+def has_cause(column: object) -> bool:
+    """Return whether a column has readable headers with the cause of a retry, or with a copy of one."""
+    try:
+        return CAUSE_HEADER in load_headers(column)
+    except (ValueError, RecursionError):
+        return False
+
+
+def own_headers(headers: Any) -> Any:
+    """Remove the cause of a retry from a JSON object, keeping its type: text, bytes or a mapping."""
+    if isinstance(headers, bytes):
+        return own_headers(headers.decode()).encode()
+    if isinstance(headers, str):
+        return without_members(headers, lambda name: name == CAUSE_HEADER)
+    return {name: value for name, value in headers.items() if name != CAUSE_HEADER}
+
+
 def original_id(headers: Mapping[str, bytes], current: Any) -> Any:
     """Return the id that a dead letter had in its queue, with the type of `current` if that does not change it."""
     if (text := former_id(headers, name_of(current))) is None:
@@ -270,6 +325,15 @@ class RowReader(Generic[R]):
         self._table, self._source = table, source
         self._factory = None if table.row is None else _row_factory(table.row)
 
+    def _without_cause(self, payload: Any) -> Any:
+        """Hide the cause of a retry in row mode too, where the headers column is a part of the message."""
+        name = self._table.headers
+        if name is None or self._table.payload is not None or isinstance(payload, Exception):
+            return payload
+        if name not in payload:  # MySQL and SQLite ignore the case of a column's name
+            name = next(each for each in payload if each.lower() == name.lower())
+        return {**payload, name: own_headers(payload[name])}
+
     def read(self, row: ClaimedRow, expires: float | None, handle: object = None) -> Received[R]:
         """Build a delivery. Never raises: a malformed row sets `unreadable`, and does not affect other rows."""
         unreadable: Exception | None = None
@@ -280,6 +344,9 @@ class RowReader(Generic[R]):
         if row.headers is not None:
             try:
                 headers = load_headers(row.headers)
+                if CAUSE_HEADER in headers:
+                    headers = own_headers(headers)
+                    payload = self._without_cause(payload)
             except Exception as error:  # noqa: BLE001 -- reported with the delivery
                 unreadable = error
                 if self._keeps_unreadable:
