@@ -24,6 +24,7 @@ from actors._app.building import (
 from actors._app.calling import Loop
 from actors._app.handlers import check_annotation
 from actors._app.in_memory import AppTest
+from actors._app.inventory import Inventory, unhandled_jobs
 from actors._app.placement import Placement, PlacementForTest
 from actors._app.service import Service
 from actors._app.signatures import BatchDecorator, Decorator, HandlerOptions, RuntimeOptions
@@ -585,10 +586,8 @@ class App(Generic[S]):
         ]
         return subscriptions, schedules
 
-    def _without_handlers(self, placement: Placement) -> list[AnySubscription]:
-        """Describe the jobs that this app only publishes or schedules."""
-        jobs = [job for name, job in self._jobs.items() if name not in self._handlers]
-        return [subscription_without_handler(job, placement) for job in jobs]
+    def _without_handlers(self) -> list[Job[Any]]:
+        return [job for name, job in self._jobs.items() if name not in self._handlers]
 
     def _service(
         self, placement: Placement, lifespan: Lifespan[S] | None = None, *, consume: bool = True, **overrides: Any
@@ -607,7 +606,8 @@ class App(Generic[S]):
                     "or open it with consume=False"
                 )
             service.runtime = Runtime(*subscriptions, schedules=schedules, **options)
-            unconsumed(service.runtime).extend(self._without_handlers(placement))
+            unhandled = unhandled_jobs(self._without_handlers(), placement, subscriptions)
+            unconsumed(service.runtime).extend(job.subscription for job in unhandled.values())
         service.brokers = [*dict.fromkeys(brokers)]
         return service
 
@@ -621,11 +621,19 @@ def service_of(app: App[Any], **overrides: Any) -> Service:
     return app._service(Placement(app.broker), **overrides)
 
 
+def inventory_of_app(app: App[Any]) -> Inventory:
+    """Internal. List what the app knows, even if it has nothing to run. Raises `ValueError` for duplicate names."""
+    placement = Placement(app.broker)
+    subscriptions, schedules = app._parts(placement, None)
+    consumed = Runtime(*subscriptions).subscriptions if subscriptions else ()
+    return Inventory(consumed, schedules, unhandled_jobs(app._without_handlers(), placement, consumed))
+
+
 def everything_of(app: App[Any], placement: Placement | None = None) -> tuple[list[AnySubscription], list[Schedule]]:
     """Internal. Build what `create` covers: what the app runs, and a subscription for each job that has no handler."""
     placement = placement or Placement(app.broker)
     subscriptions, schedules = app._parts(placement, None)
-    subscriptions += app._without_handlers(placement)
+    subscriptions += [subscription_without_handler(job, placement) for job in app._without_handlers()]
     return [*subscriptions, *relay_subscriptions(subscriptions)], schedules
 
 

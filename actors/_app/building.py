@@ -93,7 +93,16 @@ class DeclaredHandler:
 
 def subscription_without_handler(job: Job[Any], placement: Placement) -> AnySubscription:
     """Describe the queue and the dead letters of a job that another app handles. This is for tools, and never runs."""
-    return DeclaredHandler(job, id, None, {}).build(placement, "trio", None)
+    try:
+        return DeclaredHandler(job, id, None, {}).build(placement, "trio", None)
+    except ValueError:
+        # The default policy does not suit this queue, which may count no attempts. Its consumer must have another
+        # policy, so the place of the dead letters is unknown.
+        return Subscription(placement.queue(job).source, _never_called, name=job.name)
+
+
+async def _never_called(_delivery: object) -> None:
+    raise NotImplementedError("this subscription only describes a queue")
 
 
 def placed_subscription(subscription: AnySubscription, placement: Placement) -> AnySubscription:

@@ -14,7 +14,8 @@ from typing import Any, Final, TypeAlias, cast
 
 import click
 
-from actors._app.app import App, service_of
+from actors._app.app import App, inventory_of_app, service_of
+from actors._app.inventory import Inventory
 from actors.cli.terminal import Terminal
 from actors.runtime import Runtime
 from actors.schedule import Schedule
@@ -83,9 +84,28 @@ def runtime_of(application: Application, **options: Any) -> Runtime:
     return Runtime(*(each for each in application if not isinstance(each, Schedule)), schedules=schedules, **options)
 
 
+def inventory_of(application: Application) -> Inventory:
+    """List what the application knows. Raises `ValueError` if that is nothing, and for duplicate names."""
+    if not isinstance(application, App):
+        runtime = runtime_of(application)
+        return Inventory(runtime.subscriptions, runtime.schedules)
+    inventory = inventory_of_app(application)
+    if not inventory.subscriptions and not inventory.schedules:
+        raise ValueError(
+            "the app has no handler and knows no job; import the modules that declare its handlers, or call "
+            "app.add(job) for the jobs that it publishes"
+        )
+    return inventory
+
+
 def subscriptions_of(application: Application) -> Sequence[AnySubscription]:
-    """Return the subscriptions, including those for `Stored` delays. Raises `ValueError` for duplicate names."""
-    return runtime_of(application).subscriptions
+    """Return the subscriptions, including those for `Stored` delays, and then one for each job without a handler."""
+    return inventory_of(application).subscriptions
+
+
+def consumed_names(application: Application) -> set[str]:
+    """Return the names of those subscriptions that the application itself consumes."""
+    return {each.name for each in inventory_of(application).consumed}
 
 
 def with_application(function: Callable[..., int]) -> Callable[..., None]:
