@@ -78,6 +78,8 @@ MODULES = {
     "app-huey": "app.sqlite",
     "app-start": "app.start",
     "app-idle": "app.idle",
+    "jobs-delete": "app.waiting_jobs",
+    "jobs-lookup": "app.waiting_jobs",
     "amqp-consume": "amqp.consume",
     "amqp-read": "amqp.read",
     "amqp-defaults": "amqp.defaults",

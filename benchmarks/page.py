@@ -44,6 +44,7 @@ SECTIONS: Final = {
     "ordered": r"\w+-ordered",
     "options": r"\w+-dead-letters|postgres-publish-notify|app-insert-commits|.*-async-commit|memory-(serial|app)",
     "apps": "app-",
+    "waiting-jobs": "jobs-",
     "memory": "memory",
     "engine": "amqp-.*-bare|amqp-publish-1000",
     "loops": r"\w+-(lease|row-lock|advisory|batch)-\d+(-chained|-sync|-mariadb|-mysql)?$|postgres-inbox",

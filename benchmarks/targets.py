@@ -45,6 +45,9 @@ RATIOS: Final = {
     "app-defaults": 2,
     "app-start(-create)?": 1 / 3,  # at most 3 times as long
     "app-idle": 1 / 1.5,  # at most 1.5 times the CPU time
+    "jobs-delete": 0.1,
+    "jobs-delete-memory": 0.95,  # the same memory, within 5%
+    "jobs-lookup": 0.5,
     "app-insert-commits(-jobs)?": 0.7,
     r"postgres-lease-\d+": 0.6,
     "postgres-lease-8-faststream-outbox": 3,

@@ -12,7 +12,7 @@ from tests.support.source_code import PATHS, for_each, imports_and_docstrings, n
 
 pytestmark = pytest.mark.slow
 
-SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors", "links._job", "links._runtime"}
+SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors", "links._job", "links._runtime", "links._waiting"}
 ALLOWED_IMPORTS: dict[str, set[str]] = {
     "actors.portal.asyncio_portal": SHARED | {"actors", "asyncio"},
     "actors.portal.handler_tasks": SHARED | {"actors", "asyncio"},
@@ -29,6 +29,7 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     },
     "links._either_loop": {"trio", "links.abc", "links.errors"},
     "links._replacing": {"attrs"},
+    "links._waiting": {"attrs", "settlement"},
     "links._job": {"links._typed_json", "links.abc"},
     "links.testing.pytest_plugin": {
         "pytest",

@@ -43,7 +43,7 @@ from settlement.failures import FailureRecord
 from settlement.outcomes import Duration
 
 if TYPE_CHECKING:
-    from actors.admin import DeadLetters
+    from actors.admin import DeadLetters, Jobs
 
 S = TypeVar("S")
 T = TypeVar("T")
@@ -295,10 +295,32 @@ class App(Generic[S]):
         """
         from actors.admin import DeadLetters  # noqa: PLC0415 -- importing the tools takes time
 
+        return DeadLetters(self._for_tools(job))
+
+    def jobs(self, job: Job[Any]) -> Jobs:
+        """Return an object that lists, hastens and deletes a job's unfinished messages. This does no I/O.
+
+        Its methods work wherever those of `dead_letters` do, but only for a queue table or an in-memory queue.
+
+        Args:
+            job: The job, which needs no handler in this app.
+
+        Returns:
+            The job's waiting and running messages.
+
+        Raises:
+            ValueError: The transport lacks an option of the job.
+        """
+        from actors.admin import Jobs  # noqa: PLC0415 -- importing the tools takes time
+
+        return Jobs(self._for_tools(job))
+
+    def _for_tools(self, job: Job[Any]) -> AnySubscription:
+        """Describe a job's queue and dead letters, whether or not it has a handler in this app."""
         _check_is_job(job)
         if job.name in self._handlers:
-            return DeadLetters(self.subscription(job))
-        return DeadLetters(subscription_without_handler(job, self._placement()))
+            return self.subscription(job)
+        return subscription_without_handler(job, self._placement())
 
     def _placement(self) -> Placement:
         """Return where the jobs are now, which differs from the app's own brokers during a test."""

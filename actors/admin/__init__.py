@@ -1,9 +1,11 @@
-"""Operator tools: dead letters, queue depth and start-up checks. Each connects the brokers that are not open yet."""
+"""Operator tools: waiting jobs, dead letters, queue depth and start-up checks. Each connects the brokers it needs."""
 
 from actors.admin.checks import Finding, check
 from actors.admin.dead_letters import DeadLetters
+from actors.admin.jobs import Jobs
 from actors.admin.passes import Report
 from actors.admin.queues import depth
 from actors.admin.selection import DeadMessage, Filter
+from links._waiting import WaitingJob
 
-__all__ = ["DeadLetters", "DeadMessage", "Filter", "Finding", "Report", "check", "depth"]
+__all__ = ["DeadLetters", "DeadMessage", "Filter", "Finding", "Jobs", "Report", "WaitingJob", "check", "depth"]

@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Literal
 
-from actors.admin.link_browser import browsing
-from actors.admin.passes import Pass, Report
+from actors.admin.dead_letter_pass import DeadLetterPass
+from actors.admin.link_browser import BATCH, browsing
+from actors.admin.passes import Report, check_limits, ignore
 from actors.admin.queues import reaching, responding
-from actors.admin.selection import DeadMessage, Filter
+from actors.admin.selection import DeadMessage, Filter, checked_filter
 from actors.subscription import AnySubscription, in_flight_limit
 from links._runtime import on_either_loop
 from links.abc import Broker, QueueAdmin, Source, log, log_fields
 from settlement.outcomes import Duration, seconds
 from settlement.policy import positive
-
-
-def _ignore(_value: object) -> None: ...
 
 
 async def _warnings(dead: QueueAdmin, target: QueueAdmin, *, replay: bool, origins: bool = True) -> Sequence[str]:
@@ -115,7 +112,7 @@ class DeadLetters:
         select: Filter = Filter(),
         *,
         limit: int | None = None,
-        progress: Callable[[Report], object] = _ignore,
+        progress: Callable[[Report], object] = ignore,
     ) -> Report:
         """Call `visit` with each selected dead letter, and leave them all in place. See `replay` for the arguments."""
         return await self._run("read", select, limit, None, progress, visit=visit)
@@ -139,7 +136,7 @@ class DeadLetters:
         limit: int | None = None,
         rate: float | None = None,
         dry_run: bool = False,
-        progress: Callable[[Report], object] = _ignore,
+        progress: Callable[[Report], object] = ignore,
     ) -> Report:
         """Return dead letters to the subscription's source, at attempt 1 and without their failure records.
 
@@ -180,12 +177,12 @@ class DeadLetters:
         limit: int | None = None,
         rate: float | None = None,
         dry_run: bool = False,
-        progress: Callable[[Report], object] = _ignore,
+        progress: Callable[[Report], object] = ignore,
     ) -> Report:
         """Permanently delete the selected dead letters. `Filter()` selects all. See `replay` for the arguments.
 
         Cancellation:
-            Some of them may have been deleted.
+            The batch that is being deleted gets up to five seconds to finish. `progress` then gets the final counts.
         """
         return await self._run("read" if dry_run else "delete", select, limit, rate, progress)
 
@@ -201,20 +198,35 @@ class DeadLetters:
         rate: float | None,
         progress: Callable[[Report], object],
         *,
-        visit: Callable[[DeadMessage], object] = _ignore,
+        visit: Callable[[DeadMessage], object] = ignore,
     ) -> Report:
-        if not isinstance(select, Filter):
-            raise TypeError(f"select must be a Filter, such as Filter(ids=['12']), not {select!r}")
-        if rate is not None and not 0 < rate < math.inf:
-            raise ValueError(f"rate must be a positive number of messages per second, not {rate!r}")
-        most = math.inf if limit is None else positive("limit", limit)
+        select = checked_filter(select)
+        if select.state is not None or select.unique_key is not None:
+            raise ValueError(
+                "state and unique_key select only waiting jobs; nothing was changed. Select dead letters by id, cause "
+                "or content"
+            )
+        most = check_limits(limit, rate)
         async with self._located() as (dead, target):
             for warning in await _warnings(dead, target, replay=action == "replay"):
                 if warning not in self._warned:
                     self._warn(warning)
             idle = self._idle or dead.idle
             async with browsing(dead, self._max_held, idle) as browser:
-                current = Pass(browser, dead, target, select, most, visit, progress, self._warn)
+                current = DeadLetterPass(
+                    broker=dead.queue.broker,
+                    batch_size=BATCH,
+                    limit=most,
+                    progress=progress,
+                    report=Report(total=browser.total),
+                    browser=browser,
+                    dead=dead,
+                    target=target,
+                    select=select,
+                    visit=visit,
+                    warn=self._warn,
+                    keeps_order=action != "delete",
+                )
                 if action == "rehearse" and browser.moves_to(target):
                     current.dry_run = True
                     await current.run(current.move, None)
@@ -228,4 +240,6 @@ class DeadLetters:
                     with responding(target.queue.broker):
                         current.stopped = await target.begin_replay(dead, in_flight_limit(self._subscription))
                     await current.run(partial(current.republish, await target.publisher(), idle), rate)
+        if current.report.undecided:
+            self._warn(f"the result is incomplete: {current.report.incomplete}")
         return current.report

@@ -1,45 +1,46 @@
-"""One pass over the dead letters: which are selected, and how they are replayed or deleted."""
+"""One pass over dead letters or waiting jobs: reading to a limit, changing them in batches, and counting the result."""
 
 from __future__ import annotations
 
-import uuid
-from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import suppress
-from functools import partial
+import math
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager
 from itertools import islice
-from typing import Any, Final, TypeAlias
+from typing import Final, Generic, TypeAlias, TypeVar
 
 import attrs
 import trio
 
-from actors.admin.link_browser import BATCH
 from actors.admin.queues import responding
-from actors.admin.selection import DeadMessage, Filter
 from actors.supervision.throttle import Throttle
-from links.abc import Browser, Publisher, QueueAdmin, Received
-from links.errors import LinkError, NotApplied, OperationFailed, PublishNotAccepted
-from settlement.attempts import REPLAY_HEADER
-from settlement.failures import FailureRecord
+from links.abc import Broker, in_background
+from links.errors import LinkBroken, LinkError, NotApplied
+from settlement.policy import positive
+
+T = TypeVar("T")
+Change: TypeAlias = Callable[[Sequence[T]], Awaitable[Mapping[T, str] | None]]
+"""Changes a batch, or raises `NotApplied` and changes nothing. It may return why it has left out some of the batch."""
 
 _MAX_ERRORS: Final = 100
-_ROOM_INTERVAL: Final = 0.05
-"""Seconds between two looks at a full queue."""
-_Batch: TypeAlias = Sequence[Received[Any]]
+_BATCHES_PER_SECOND: Final = 10
+"""Under a rate limit, batches are made small enough for this, so that the changes are spread evenly."""
+_TIME_TO_FINISH: Final = 5.0
+"""The seconds for which a cancelled pass waits to learn the result of its last batch."""
 
 
 @attrs.define
 class Report:
-    """The progress or result of one pass over the dead letters.
+    """The progress or result of one pass over dead letters or waiting jobs.
 
     Attributes:
-        total: How many there were at the start, if the broker tells.
+        total: How many there were to examine at the start, if the broker tells.
         scanned: How many were examined.
-        matched: How many were selected, without those that someone else removed first.
-        done: How many were replayed or deleted; 0 in a dry run.
-        failed: How many were selected, but were left as they were: refused, or behind such a message with their key.
-            In a dry run, how many are already known to fail.
-        foreign: How many were skipped only because they came from another source.
+        matched: How many were selected, without the dead letters that someone else removed first.
+        done: How many were replayed, deleted or made due; 0 in a dry run.
+        failed: How many were selected, but were left as they were. They were refused, are dead letters behind a refused
+            one with their key, or are jobs that have started. In a dry run, how many are already known to fail.
+        foreign: How many dead letters were skipped only because they came from another source.
         errors: The causes of the first 100 failures.
         incomplete: Why some may have been missed, or None. Reaching `limit` does not set this.
         undecided: How many were left out only because they lack the failure record or time that the filter needs.
@@ -56,251 +57,168 @@ class Report:
     undecided: int = 0
 
 
-@attrs.define
-class Pass:
-    """Reads through `browser` once, and applies a change to what is selected. See `DeadLetters` for cancellation.
+def ignore(_value: object) -> None:
+    """Do nothing. This is the default for a pass's callbacks."""
+
+
+def check_limits(limit: int | None, rate: float | None) -> float:
+    """Return `limit`, with infinity for None. Raises `ValueError` if it or `rate` is invalid."""
+    if rate is not None and not 0 < rate < math.inf:
+        raise ValueError(f"rate must be a positive number of messages per second, not {rate!r}")
+    return math.inf if limit is None else positive("limit", limit)
+
+
+@attrs.define(kw_only=True)
+class Pass(ABC, Generic[T]):
+    """Reads through a queue once, and applies a change to the messages that a subclass selects.
 
     Attributes:
-        browser: Reads and removes the dead letters.
-        dead: The admin of their queue.
-        target: The admin of the subscription's own queue.
-        select: Which to select.
+        broker: The queue's broker.
+        batch_size: The most messages to read or change at once.
         limit: The most to select.
-        visit: Called with each that is selected.
-        progress: Called with a snapshot of the report.
-        warn: Logs a warning.
+        progress: Called with a snapshot of the report after each batch, and if the pass fails or is cancelled.
         report: The counts so far.
-        mark: A header value for the copies. If the total is unknown, it identifies those that fail again during the
-            pass, which would otherwise be replayed forever.
-        unmarked: The hashes of replayed bodies that had no room for the mark.
-        met: Which of "foreign" and "unknown" origins the pass has met.
-        blocked: For each key, the id of the first message that was not replayed.
-        refusals: How many messages were refused.
-        stopped: Why the pass ends early.
         dry_run: Whether changes are only rehearsed.
+        refusals: How many messages the broker has refused to change.
+        stopped: Why the pass ends early.
     """
 
-    browser: Browser
-    dead: QueueAdmin
-    target: QueueAdmin
-    select: Filter
+    broker: Broker
+    batch_size: int
     limit: float
-    visit: Callable[[DeadMessage], object]
     progress: Callable[[Report], object]
-    warn: Callable[[str], None]
-    report: Report = attrs.Factory(Report)
-    mark: bytes = attrs.Factory(lambda: b"%x" % uuid.uuid4().int)
-    unmarked: set[int] = attrs.Factory(set[int])
-    met: set[str] = attrs.Factory(set[str])
-    blocked: dict[str, str] = attrs.Factory(dict[str, str])
+    report: Report
+    dry_run: bool = False
     refusals: int = 0
     stopped: str | None = None
-    dry_run: bool = False
 
-    async def run(self, apply: Callable[[_Batch], Awaitable[None]] | None, rate: float | None) -> None:
+    @abstractmethod
+    async def _read(self, wanted: int) -> Sequence[T] | None:
+        """Return the next messages, or None at the end. `wanted` is a hint."""
+
+    @abstractmethod
+    def _selects(self, message: T, /) -> bool:
+        """Count a message in the report, and return whether the pass is to change it."""
+
+    @abstractmethod
+    def _name(self, message: T, /) -> str:
+        """Return the id by which an operator knows a message."""
+
+    @abstractmethod
+    def _gaps(self) -> list[str | None]:
+        """Say why reading or selecting may have missed messages."""
+
+    def _may_change(self, batch: Sequence[T]) -> Sequence[T]:
+        """Return the messages of a batch that earlier refusals do not hold back, and fail the others."""
+        return batch
+
+    async def run(self, apply: Callable[[Sequence[T]], Awaitable[None]] | None, rate: float | None) -> None:
         """Read to the end or the limit, and pass each batch of selected messages to `apply`."""
-        report, throttle = self.report, Throttle(rate)
-        size = BATCH if rate is None else max(1, min(BATCH, int(rate / 10)))
-        report.total = self.browser.total
         self._notify()
+        try:
+            await self._read_and_apply(apply, rate)
+        except (trio.Cancelled, LinkError):
+            self._notify()
+            raise
+        reasons = [self.stopped, self.report.incomplete, *self._gaps()]
+        self.report.incomplete = "; ".join(filter(None, reasons)) or None
+
+    async def _read_and_apply(self, apply: Callable[[Sequence[T]], Awaitable[None]] | None, rate: float | None) -> None:
+        report = self.report
+        throttle = Throttle(rate)
+        size = self.batch_size
+        if rate is not None:
+            size = max(1, min(size, int(rate / _BATCHES_PER_SECOND)))
         while report.matched < self.limit and not self.stopped:
-            skipped = report.scanned - report.matched  # the more the filter skips, the further to read ahead
-            page = await self.browser.read(int(min(size, self.limit - report.matched + skipped)))
-            if not page:
+            skipped = report.scanned - report.matched  # The more the filter skips, the further to read ahead.
+            page = await self._read(int(min(size, self.limit - report.matched + skipped)))
+            if page is None:
                 break
             selected = self._selected(page)
             while batch := list(islice(selected, size)):
-                if apply is not None:
-                    await trio.sleep_until(throttle.next_start)
+                if apply is None:
+                    continue
+                await trio.sleep_until(throttle.next_start)
+                if rate is not None:
                     for _ in batch:
                         throttle.count_delivery()
-                    await apply(batch)
-                    self._notify()
+                await apply(batch)
+                self._notify()
             self._notify()
             if self.refusals >= _MAX_ERRORS and not report.done and not self.dry_run:
                 self.stopped = f"stopped because the first {report.failed} all failed"
-        reasons = [self.stopped, report.incomplete, self.browser.incomplete]
-        if report.undecided:
-            reasons.append(
-                f"left out {report.undecided} dead letters that lack the failure record or time that the filter needs; "
-                "select them by id or content, and set record_failure=True"
-            )
-        report.incomplete = "; ".join(filter(None, reasons)) or None
-        if report.undecided:
-            self.warn(f"the result is incomplete: {report.incomplete}")
 
     def _notify(self) -> None:
         self.progress(attrs.evolve(self.report, errors=[*self.report.errors]))
 
-    def _selected(self, page: _Batch) -> Iterator[Received[Any]]:
+    def _selected(self, page: Sequence[T]) -> Iterator[T]:
         """Examine the messages one by one, until the limit is reached or the pass is stopped."""
-        for received in page:
+        for message in page:
             if self.report.matched >= self.limit or self.stopped:
                 return
-            if self._selects(received):
-                yield received
+            if self._selects(message):
+                yield message
 
-    def _selects(self, received: Received[Any]) -> bool:
-        """Count a message in the report, and return whether the pass is to change it."""
-        delivery, headers = received.delivery, dict(received.delivery.headers)
-        if headers.get(REPLAY_HEADER) == self.mark:
-            return False
-        if self.unmarked and hash(delivery.body) in self.unmarked:
-            self.report.incomplete = "skipped messages with the same body as one that was replayed; run it again"
-            return False
-        self.report.scanned += 1
-        origin, failure = self.dead.origin(delivery), FailureRecord.from_headers(headers)
-        problem = None if received.unreadable is None else str(received.unreadable)
-        identity, time = self.dead.identify(delivery), self.dead.failed_at(received)
-        message = DeadMessage(identity, delivery.body, headers, delivery.key, failure, origin, problem, time)
-        foreign = not self.select.any_origin and self._is_foreign(message)
-        if not self.select.matches(message):
-            if not foreign and self.select.undecided(message):
-                self.report.undecided += 1
-            return False
-        if foreign:
-            self.report.foreign += 1
-            return False
-        self.report.matched += 1
-        self.visit(message)
-        return True
-
-    def _is_foreign(self, message: DeadMessage) -> bool:
-        """Return whether a message is recorded as another queue's. Warn once if others have no record."""
-        origin, failure = message.origin, message.failure
-        place = failure.place if failure and failure.source == origin else ""
-        if origin is not None and self.target.is_named(origin) and (not place or self.target.is_named(place)):
-            return False
-        kind = "unknown" if origin is None else "foreign"
-        if self.met and kind not in self.met:
-            self.warn(
-                f"{self.dead.name!r} holds dead letters of other queues, and some of unknown origin, which count as "
-                f"those of {self.target.name!r}; use a filter, and set record_failure=True for every queue"
-            )
-        self.met.add(kind)
-        return kind == "foreign"
-
-    def _fail(self, received: Received[Any], cause: object) -> None:
+    def _fail(self, message: T, cause: object) -> None:
         self.report.failed += 1
         if len(self.report.errors) < _MAX_ERRORS:
-            self.report.errors.append(f"{self.dead.identify(received.delivery)}: {cause}")
+            self.report.errors.append(f"{self._name(message)}: {cause}")
 
-    def _refused(self, received: Received[Any], error: Exception, *, ordered: bool) -> None:
+    def _refused(self, message: T, error: Exception, /) -> None:
         self.refusals += 1
-        self._fail(received, error)
-        if ordered and (key := received.delivery.key):
-            self.blocked[key] = self.dead.identify(received.delivery)
+        self._fail(message, error)
 
-    def _fails_in_turn(self, received: Received[Any]) -> bool:
-        """Fail a message if replaying it would overtake an earlier one with its key."""
-        if (first := self.blocked.get(received.delivery.key or "")) is not None:
-            self._fail(received, f"it stays behind {first}, which has the same key and was not replayed")
-        return first is not None
+    async def atomically(self, change: Change[T], batch: Sequence[T]) -> None:
+        """Apply an all-or-nothing change. If it is refused, try each message alone.
 
-    async def move(self, batch: _Batch) -> None:
-        """Replay within the transport's own transactions."""
-        move = self.browser.rehearse if self.dry_run else self.browser.move
-        await self.atomically(partial(move, target=self.target), batch, ordered=True)
-
-    async def atomically(
-        self, change: Callable[[_Batch], Awaitable[None]], batch: _Batch, *, ordered: bool = False
-    ) -> None:
-        """Apply an all-or-nothing change. If it is refused, try each message alone."""
-        if not (batch := [each for each in batch if not self._fails_in_turn(each)]):
+        Cancellation: a change that has begun gets a few seconds to finish. If it does not, the report says so.
+        """
+        if not (batch := self._may_change(batch)):
             return
+        async with _time_to_finish():
+            is_settled = await self._try_change(change, batch)
+        if not is_settled:
+            for message in batch:
+                await self.atomically(change, [message])
+
+    async def _try_change(self, change: Change[T], batch: Sequence[T]) -> bool:
+        """Apply a change and count its result. Return False if any one of several messages may have been refused."""
         try:
-            with responding(self.dead.queue.broker):
-                await change(batch)
+            with responding(self.broker):
+                left_out = await change(batch) or {}
         except NotApplied as error:
             if error.gone:
                 self.report.matched -= len(batch)
-                return
-            if len(batch) == 1:
-                self._refused(batch[0], error, ordered=ordered)
-                return
-        else:
-            self.report.done += 0 if self.dry_run else len(batch)
-            return
-        for received in batch:
-            await self.atomically(change, [received], ordered=ordered)
-
-    async def republish(self, publisher: Publisher, patience: float, batch: _Batch) -> None:
-        """Replay in parts for which the queue has room. Stop the pass if it has none for `patience` seconds."""
-        deadline = trio.current_time() + patience
-        while batch and not self.stopped:
-            with responding(publisher.broker):
-                room = await self.target.room(batch)
-            if room:
-                await self._republish(publisher, batch[:room])
-                batch, deadline = batch[room:], trio.current_time() + patience
-            elif trio.current_time() < deadline:
-                await trio.sleep(_ROOM_INTERVAL)
+            elif len(batch) == 1:
+                self._refused(batch[0], error)
             else:
-                self.stopped = (
-                    f"stopped because {self.target.name!r} is bounded and may have no room, so the broker could "
-                    "discard messages; the rest are still dead letters, so run it again when the queue is empty"
-                )
+                return False
+            return True
+        except (trio.Cancelled, LinkBroken):
+            if not self.dry_run:
+                self.report.incomplete = f"the broker did not say whether it changed a further {len(batch)}"
+            raise
+        for message, cause in left_out.items():
+            self._fail(message, cause)
+        if not self.dry_run:
+            self.report.done += len(batch) - len(left_out)
+        return True
 
-    async def _republish(self, publisher: Publisher, batch: _Batch) -> None:
-        """Publish concurrently, but in order for each key. Then remove the originals whose copies were confirmed."""
-        by_key = defaultdict[object, list[Received[Any]]](list)
-        confirmed: list[Received[Any]] = []
-        broken: list[LinkError] = []
 
-        async def send_in_order(run: _Batch, *, task_status: trio.TaskStatus[None]) -> None:
-            task_status.started()
-            for received in run:
-                if self._fails_in_turn(received):
-                    continue
-                try:
-                    await self._send(publisher, received)
-                    confirmed.append(received)
-                except (PublishNotAccepted, ValueError) as error:
-                    self._refused(received, error, ordered=True)
-                except LinkError as error:
-                    broken.append(error)
-                    return
+@asynccontextmanager
+async def _time_to_finish() -> AsyncGenerator[None, None]:
+    """Let a block that has begun go on for `_TIME_TO_FINISH` after a cancellation, which is then raised."""
+    scope = trio.CancelScope(shield=True)
 
-        for received in batch:
-            by_key[received.delivery.key or received].append(received)
-        async with trio.open_nursery() as nursery:
-            for run in by_key.values():
-                await nursery.start(send_in_order, run)
-        # After a failure, the queue cannot be asked what it kept, so its confirmations decide.
-        if confirmed and (broken or await self._kept(confirmed)):
-            try:
-                with responding(self.dead.queue.broker):
-                    await self.browser.remove(confirmed)
-            except NotApplied as error:
-                raise OperationFailed(
-                    f"{len(confirmed)} dead letters were replayed, but not removed: {error}"
-                ) from error
-            self.report.done += len(confirmed)
-        if broken:
-            self._notify()
-            raise broken[0]
+    async def limit_when_cancelled(task_status: trio.TaskStatus[None]) -> None:
+        task_status.started()
+        try:
+            await trio.sleep_forever()
+        finally:
+            scope.deadline = trio.current_time() + _TIME_TO_FINISH
 
-    async def _kept(self, confirmed: _Batch) -> bool:
-        """Return whether the queue kept all its messages. If not, stop the pass and fail those that were just sent."""
-        with responding(self.target.queue.broker):
-            if not (discarded := await self.target.discarded(len(confirmed))):
-                return True
-        self.stopped = (
-            f"stopped because {self.target.name!r} lost {discarded} messages during the replay, probably to a filter "
-            f"or a limit that cannot be read, such as a policy's; the last {len(confirmed)} that were sent are still "
-            "dead letters and may also be in the queue; check that the queue is enabled and keeps such messages, or "
-            "replay only as many as fit"
-        )
-        for received in confirmed:
-            self._fail(received, "the broker may have discarded its copy")
-        return False
-
-    async def _send(self, publisher: Publisher, received: Received[Any]) -> None:
-        """Publish a copy. If it needs the mark but is refused with it, send it without, and remember its body."""
-        with responding(publisher.broker):
-            if self.report.total is None:
-                with suppress(PublishNotAccepted):
-                    await publisher.send(self.target.replayed(received, {REPLAY_HEADER: self.mark}))
-                    return
-                self.unmarked.add(hash(received.delivery.body))
-            await publisher.send(self.target.replayed(received, {}))
+    async with in_background(limit_when_cancelled):
+        await trio.lowlevel.checkpoint_if_cancelled()
+        with scope:
+            yield
+    await trio.lowlevel.checkpoint_if_cancelled()

@@ -1,14 +1,15 @@
-"""A dead letter as an operator sees it, and the conditions that select it."""
+"""A dead letter as an operator sees it, and the conditions that select dead letters and waiting jobs."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Mapping
 from datetime import datetime
-from typing import Final
+from typing import Any, Final
 
 import attrs
 
+from links._waiting import JOB_STATES, JobQuery, JobState, WaitingJob
 from settlement.delivery import NO_HEADERS
 from settlement.failures import FailureRecord
 
@@ -45,19 +46,21 @@ class Filter:
     """Conditions that must all hold. A message without a failure record or time fails those that need one.
 
     Raises:
-        ValueError: `ids` is not a collection of strings, or a time has no zone.
+        ValueError: `ids` is not a collection of strings, a time has no zone, or `state` is unknown.
 
     Attributes:
         ids: The id is one of these. A UUID may be in upper or lower case. An empty collection selects nothing.
         error_type: The recorded exception class has this name.
         reason: The recorded reason contains this text.
-        since: `DeadMessage.failed_at` is not before this.
-        before: `DeadMessage.failed_at` is before this.
+        since: `DeadMessage.failed_at`, or the time of a waiting job's latest failure, is not before this.
+        before: That time is before this.
         contains: The body contains these bytes.
         headers: These headers have these values.
         key: The message has this key.
-        where: This function returns True.
+        where: This function returns True for the `DeadMessage` or `WaitingJob`.
         any_origin: Also select dead letters that are recorded as coming from another source.
+        unique_key: The job has this unique key. Only for waiting jobs.
+        state: The job is `"ready"`, `"scheduled"`, `"retrying"` or `"running"`. Only for waiting jobs.
     """
 
     ids: Collection[str] | None = None
@@ -68,8 +71,10 @@ class Filter:
     contains: bytes = b""
     headers: Mapping[str, bytes] = NO_HEADERS
     key: str | None = None
-    where: Callable[[DeadMessage], bool] | None = None
+    where: Callable[[Any], bool] | None = None
     any_origin: bool = False
+    unique_key: str | None = None
+    state: JobState | None = None
 
     def __attrs_post_init__(self) -> None:
         if isinstance(self.ids, str) or not all(isinstance(each, str) for each in self.ids or ()):
@@ -77,24 +82,27 @@ class Filter:
         for time in (self.since, self.before):
             if time is not None and (not isinstance(time, datetime) or time.utcoffset() is None):
                 raise ValueError(f"since and before must be datetimes with a time zone, not {time!r}")
+        if self.state is not None and self.state not in JOB_STATES:
+            raise ValueError(f"state must be one of {', '.join(JOB_STATES)}, not {self.state!r}")
 
-    def matches(self, message: DeadMessage) -> bool:
+    def matches(self, message: DeadMessage | WaitingJob) -> bool:
         """Return whether a message meets the conditions, whatever its origin."""
         return self._may_match(message) and not self._lacks(message) and (self.where is None or self.where(message))
 
-    def undecided(self, message: DeadMessage) -> bool:
+    def undecided(self, message: DeadMessage | WaitingJob) -> bool:
         """Return whether a message fails only for lack of a failure record or time. `where` is not called."""
         return self._lacks(message) and self._may_match(message)
 
-    def _lacks(self, message: DeadMessage) -> bool:
+    def _lacks(self, message: DeadMessage | WaitingJob) -> bool:
         return (message.failure is None and (self.error_type, self.reason) != (None, None)) or (
             _time(message) is None and (self.since, self.before) != (None, None)
         )
 
-    def _may_match(self, message: DeadMessage) -> bool:
-        failure, time = message.failure, _time(message)
+    def _may_match(self, message: DeadMessage | WaitingJob) -> bool:
+        failure = message.failure
+        time = _time(message)
         return (
-            (self.ids is None or any(each in self.ids for each in _ids(message)))
+            (self.ids is None or any(each in self.ids for each in _spellings(message.id)))
             and (failure is None or self.error_type in (None, failure.error_type))
             and (failure is None or self.reason is None or self.reason in failure.reason)
             and (time is None or self.since is None or time >= self.since)
@@ -102,15 +110,53 @@ class Filter:
             and self.contains in message.body
             and all(message.headers.get(name) == value for name, value in self.headers.items())
             and self.key in (None, message.key)
+            and self.unique_key in (None, getattr(message, "unique_key", None))
+            and self.state in (None, getattr(message, "state", None))
         )
 
 
-def _time(message: DeadMessage) -> datetime | None:
+def checked_filter(select: Filter) -> Filter:
+    """Return a filter with its ids as a set. Raises `TypeError` if it or its `contains` has the wrong type."""
+    if not isinstance(select, Filter):
+        raise TypeError(f"select must be a Filter, such as Filter(ids=['12']), not {select!r}")
+    if not isinstance(select.contains, bytes | bytearray | memoryview):
+        raise TypeError(f"contains must be bytes, such as b'lamp', not {select.contains!r}; nothing was changed")
+    if select.ids is None:
+        return select
+    return attrs.evolve(select, ids=frozenset(select.ids))
+
+
+def query_of(select: Filter) -> JobQuery:
+    """Return the conditions that a server can apply to waiting jobs. Raises `TypeError` for a value's wrong type."""
+    for name in ("key", "unique_key", "error_type", "reason"):
+        if not isinstance(value := getattr(select, name), str | None):
+            raise TypeError(f"{name} must be a string, not {value!r}; nothing was changed")
+    if not all(isinstance(value, bytes) for value in select.headers.values()):
+        raise TypeError("the values of headers must be bytes, such as {'tenant': b'acme'}; nothing was changed")
+    ids = None
+    if select.ids is not None:
+        ids = {spelling for each in select.ids for spelling in _spellings(each)}
+    return JobQuery(
+        ids=ids, key=select.key, unique_key=select.unique_key, state=select.state, contains=bytes(select.contains)
+    )
+
+
+def needs_whole_job(select: Filter) -> bool:
+    """Return whether a filter has conditions that `query_of` leaves out, so that each job must be read."""
+    rest = attrs.evolve(select, ids=None, key=None, unique_key=None, state=None, contains=b"")
+    return rest != Filter()
+
+
+def _time(message: DeadMessage | WaitingJob) -> datetime | None:
     """Return the time of the failure, unless it has no zone and so cannot be compared."""
-    time = message.failed_at or (message.failure.time if message.failure else None)
+    time = message.failed_at if isinstance(message, DeadMessage) else None
+    if time is None and message.failure is not None:
+        time = message.failure.time
     return time if time and time.tzinfo else None
 
 
-def _ids(message: DeadMessage) -> list[str]:
-    """Return every spelling of an id that selects a message."""
-    return [message.id, message.id.lower(), message.id.upper()] if _UUID.fullmatch(message.id) else [message.id]
+def _spellings(message_id: str) -> list[str]:
+    """Return every spelling of an id that selects the same message."""
+    if _UUID.fullmatch(message_id):
+        return [message_id, message_id.lower(), message_id.upper()]
+    return [message_id]

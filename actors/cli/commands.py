@@ -17,6 +17,7 @@ from actors.admin.queues import reaching, responding
 from actors.cli.application import Application, runtime_of, subscriptions_of, with_application
 from actors.cli.creating import create
 from actors.cli.dead import dead
+from actors.cli.jobs import jobs
 from actors.cli.serving import run
 from actors.cli.terminal import BROKER, FAILED, Terminal
 from actors.schedule import tick_key
@@ -32,7 +33,7 @@ def _version() -> str:
         return "unknown, because it runs from a checkout that is not installed"
 
 
-@click.group(commands=[run, create, dead], context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(commands=[run, create, jobs, dead], context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(_version(), message="%(prog)s %(version)s")
 def command() -> None:
     """Run and operate message consumers.

@@ -42,7 +42,7 @@ VARIANTS: Final = {
 }
 
 
-def _megabytes(field: str) -> float:
+def megabytes(field: str) -> float:
     (kibibytes,) = re.findall(rf"{field}:\s+(\d+)", Path("/proc/self/status").read_text())
     return int(kibibytes) * 1024 / 1e6
 
@@ -61,9 +61,9 @@ def consume(url: str, variant: str) -> float:
 
     table, claim = VARIANTS[variant]
     queue: SqlQueue[Any] = SqlBroker(url).queue(table, claim=claim)
-    before = _megabytes("VmRSS")
+    before = megabytes("VmRSS")
     trio.run(drive, queue, COUNT, CONCURRENCY, time.monotonic, handle)
-    return _megabytes("VmHWM") - before
+    return megabytes("VmHWM") - before
 
 
 def _comparisons(

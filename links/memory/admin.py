@@ -1,12 +1,14 @@
-"""Depth and dead-letter hooks for an in-memory queue."""
+"""The operator's view of an in-memory queue."""
 
 from __future__ import annotations
 
+from links._waiting import HasWaitingJobs, JobBrowser, JobChange, JobQuery
 from links.abc import Depth, QueueAdmin, Source
+from links.memory.jobs import MemoryJobs
 from links.memory.store import MemoryStore
 
 
-class MemoryAdmin(QueueAdmin):
+class MemoryAdmin(QueueAdmin, HasWaitingJobs):
     """The `QueueAdmin` of an in-memory queue."""
 
     def __init__(self, queue: Source[bytes], store: MemoryStore) -> None:
@@ -18,6 +20,10 @@ class MemoryAdmin(QueueAdmin):
         store = self._store
         store.tick()
         return Depth(len(store.fresh) + len(store.returned), len(store.delayed), store.unsettled)
+
+    async def browse_jobs(self, query: JobQuery, change: JobChange | None) -> JobBrowser:  # noqa: ARG002 -- any works
+        """Start a pass over the unfinished messages."""
+        return MemoryJobs(self._store, query)
 
     async def read_warning(self) -> None:
         """Return None, because a release is not counted."""

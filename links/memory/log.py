@@ -102,7 +102,7 @@ class Returned:
 
 @attrs.frozen
 class Withdrawn:
-    """A log entry for a waiting message that was cancelled or replaced.
+    """A log entry for a message that was cancelled, replaced, or deleted by an operator.
 
     Attributes:
         queue: The queue name.

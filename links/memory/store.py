@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from heapq import heapify, heappop, heappush
+from itertools import filterfalse
 from random import Random
 from types import MappingProxyType
 from typing import Protocol
@@ -19,12 +20,14 @@ from typing import Protocol
 import attrs
 import trio
 
-from links.abc import Broker, Received, SettlementMode
+from links.abc import Broker, Lost, Received, SettlementMode
 from links.errors import LinkError, PublishNotAccepted
 from links.memory.log import Entry, Published, Returned, Withdrawn
 from settlement.aliases import AttributeAlias
 from settlement.attempts import attempt, header_count
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
+from settlement.failures import FailureRecord
+from settlement.ledger import FinalStatus
 from settlement.outcomes import aware
 
 __all__ = ["HoldingLink", "MemoryMessage", "MemoryStore", "QueueFaults", "StoringBroker"]
@@ -48,6 +51,7 @@ class MemoryMessage:
         count: The number of earlier deliveries.
         priority: Lower values are delivered first.
         unique_key: The unique key, while the message has one.
+        failure: Why a job of an app was last retried.
     """
 
     number: int
@@ -60,6 +64,7 @@ class MemoryMessage:
     count: int = 0
     priority: int | None = None
     unique_key: str | None = None
+    failure: FailureRecord | None = None
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -106,6 +111,7 @@ class HoldingLink(Protocol):
     """Unsettled deliveries that the caller has abandoned."""
     lease: float | None
     settles: SettlementMode
+    lost: Lost
 
     def is_lapsed(self, received: Received[bytes]) -> bool:
         """Return whether this link still holds the delivery although its lease has expired."""
@@ -253,14 +259,33 @@ class MemoryStore:
         if message is None or any(message in link.unsettled.values() for link in self.links):
             return None
         due = next((due for due, _, each in self.delayed if each is message), -math.inf)
-        if message in self.fresh:
-            self.fresh.remove(message)
-        self.returned = sorted(entry for entry in self.returned if entry[-1] is not message)  # a sorted list is a heap
-        self.delayed = sorted(entry for entry in self.delayed if entry[-1] is not message)
-        self.free_key(message)
-        if self.log is not None:
-            self.log.append(Withdrawn(self.name, message.id))
+        self.remove([message])
         return max(due - trio.current_time(), 0.0)
+
+    def remove(self, messages: Sequence[MemoryMessage]) -> None:
+        """Remove stored messages in any state. A link that holds one is told that it has lost the delivery."""
+        removed = set(messages)
+        for link in self.links:
+            for received, message in [*link.unsettled.items()]:
+                if message in removed:
+                    self.return_unsettled(link.release(received), "deleted")
+                    link.lost(received, FinalStatus.SUPERSEDED)
+        self.fresh = deque(filterfalse(removed.__contains__, self.fresh))
+        # A sorted list is a heap.
+        self.returned = sorted(entry for entry in self.returned if entry[-1] not in removed)
+        self.delayed = sorted(entry for entry in self.delayed if entry[-1] not in removed)
+        for message in messages:
+            self.free_key(message)
+            if self.log is not None:
+                self.log.append(Withdrawn(self.name, message.id))
+
+    def end_delays(self, messages: Sequence[MemoryMessage]) -> None:
+        """Make those of these messages ready that are delayed. The caller must then call `wake`."""
+        chosen = set(messages)
+        for *_, message in self.delayed:
+            if message in chosen:
+                self.requeue(message, counted=False)
+        self.delayed = sorted(entry for entry in self.delayed if entry[-1] not in chosen)
 
     def free_key(self, message: MemoryMessage) -> None:
         """Let another message have this one's unique key, if it has one."""

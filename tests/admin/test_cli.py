@@ -5,24 +5,21 @@ import json
 import os
 import pty
 import re
-import shlex
 import signal
 import sqlite3
 import subprocess
-import sys
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from http.client import HTTPConnection
 
 import attrs
 import pytest
 import trio
-from click.testing import CliRunner
 
-from actors.cli.commands import command
 from links.abc import Depth
 from links.sql import Table
 from links.sql.admin.queue_admin import TableAdmin
 from settlement import Ledger
+from tests.support.command import call, objects, sql, started
 from tests.support.manual_pages import Page
 from tests.support.programs import ROOT, python
 from tests.support.sqlite_fixtures import until
@@ -42,11 +39,6 @@ app = Subscription(SqlBroker("sqlite:///shop.db").queue(Table.standard("orders")
 HOSTILE = b"\x1b[2J[bold]x[/nope]\r\xc2\x9b\xe2\x80\xae\xff"
 
 
-def sql(statement, *values):
-    with closing(sqlite3.connect("shop.db", isolation_level=None)) as connection:
-        return connection.execute(statement, values).fetchall()
-
-
 @pytest.fixture(autouse=True)
 def shop(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -56,20 +48,6 @@ def shop(tmp_path, monkeypatch):
     with closing(sqlite3.connect("shop.db")) as connection:
         connection.executescript(Table.standard("orders").ddl("sqlite"))
     sql("INSERT INTO dead_orders (body, headers) VALUES (?, NULL), (?, ?)", b"lamp", HOSTILE, '{"\\u001b": "\\u0007"}')
-
-
-def call(line, code=0, stdin=None):
-    try:
-        result = CliRunner().invoke(command, shlex.split(line, comments=True), stdin, catch_exceptions=False)
-    finally:
-        sys.modules.pop("shop", None)
-    assert result.exit_code == code, result.output
-    assert "Traceback" not in result.output
-    return result
-
-
-def objects(line, code=0):
-    return [json.loads(each) for each in call(f"{line} --json", code).stdout.splitlines()]
 
 
 def test_the_commands_in_the_manual(tmp_path):
@@ -144,15 +122,6 @@ def test_a_sign_of_sharing_is_shown_and_only_changes_need_consent(monkeypatch):
         assert len(sql("SELECT 1 FROM dead_orders")) == 2
         assert "orders shares dead_orders" in call(f"dead {action} shop:app", code).stderr
     call("dead list shop:app")
-
-
-@contextmanager
-def started(line, **streams):
-    with subprocess.Popen([sys.executable, "-um", "actors.cli", *line.split()], text=True, **streams) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
 
 
 @pytest.mark.long

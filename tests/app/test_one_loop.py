@@ -41,9 +41,12 @@ def app_with_dead_letters(loop):
 
 
 @pytest.mark.parametrize("caller", ["closed app", "open app", "publishing app", "async handler", "def handler"])
-def test_dead_letters_can_be_replayed_from_anywhere(loop, caller):
+def test_dead_letters_and_waiting_jobs_can_be_managed_from_anywhere(loop, caller):
     app = app_with_dead_letters(loop.name)
-    replay = partial(app.dead_letters(OTHER).replay, Filter(contains=b"2"))
+
+    async def replay():
+        await app.dead_letters(OTHER).replay()
+        await app.jobs(OTHER).delete(Filter(where=lambda job: job.body != b"2"))
 
     async def on_the_loop(_delivery):
         await replay()
@@ -66,7 +69,7 @@ def test_dead_letters_can_be_replayed_from_anywhere(loop, caller):
                 await replay()
 
     assert [each.body for each in app.broker.ready("other")] == [b"2"]
-    assert len(app.broker.ready("other.dead")) == 2
+    assert not app.broker.ready("other.dead")
     assert not app.broker.is_open
 
 

@@ -1,4 +1,4 @@
-"""The operator's view of a queue table: its depth, where its dead letters are, and which of them are its own."""
+"""The operator's view of a queue table: its depth, its jobs, where its dead letters are, and which are its own."""
 
 from __future__ import annotations
 
@@ -6,21 +6,24 @@ import math
 from collections.abc import Collection
 from datetime import datetime
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, cast
 
+from links._waiting import HasWaitingJobs, JobBrowser, JobChange, JobQuery
 from links.abc import Browser, Depth, Publisher, QueueAdmin, Received, Source
 from links.sql.admin.browser import DeadRow, Rows, TableBrowser
+from links.sql.admin.jobs import TableJobs
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Parameters, Session
 from links.sql.model.statements import QueueSpec, Statements, all_of
 from links.sql.publisher import SqlPublisher
+from links.sql.queue import SqlQueue, options_of
 from links.sql.table import split_name
 from links.sql.tables.validate import Validator
 from links.sql.writing.row_replay import restore_row
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.failures import FAILURE_HEADERS
 from settlement.policy import Policy
-from settlement.sql import ID_HEADER, RowLock
+from settlement.sql import ID_HEADER, AdvisoryLock, RowLock
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -33,7 +36,7 @@ class _Reads(Statements[Any]):
         raise NotImplementedError
 
 
-class TableAdmin(Rows):
+class TableAdmin(Rows, HasWaitingJobs):
     """The `QueueAdmin` of a table or group."""
 
     def __init__(self, queue: Source[Any] | Publisher, to: SqlPublisher, custom: Collection[str] = ()) -> None:
@@ -73,6 +76,23 @@ class TableAdmin(Rows):
         ((total, ready, held, *times),) = (await session.execute(query, {"group": self.group})).rows
         age = _age(due, *times) if due else None
         return Depth(ready, max(total - ready - held, 0), held if reads.locked_until else None, age)
+
+    async def browse_jobs(self, query: JobQuery, change: JobChange | None) -> JobBrowser:
+        if self._custom:
+            raise ValueError(
+                f"custom statements decide which rows of {self.name!r} are waiting; nothing was changed. Use SQL"
+            )
+        strategy = options_of(cast("SqlQueue[Any]", self.queue))["claim"]
+        if isinstance(strategy, AdvisoryLock) and change is JobChange.DELETE:
+            raise ValueError(
+                f"{self.name!r} uses advisory locks, so its running jobs look like waiting ones; nothing was deleted. "
+                "Stop or pause its workers, and pass running=True (--running)"
+            )
+        doing = f"cannot read {self.name!r}"
+        reads = await self.call(partial(self.statements, validate=True), doing)
+        browser = TableJobs(self, reads, query)
+        await self.call(partial(browser.start, change), doing)
+        return browser
 
     async def dead_letters(self, policy: Policy) -> QueueAdmin:
         to, table, group = policy.dead_letter, self.table, self.group

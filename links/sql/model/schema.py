@@ -185,6 +185,10 @@ class Column:
         """Return a condition that holds if the column's value is in a list parameter."""
         return f"{self.sql} IN %({name})s"
 
+    def contains(self, name: str) -> str:
+        """Return a condition that holds if a binary column contains the bytes of a parameter."""
+        return f"POSITION(%({name})s IN {self.ref}) > 0"
+
     def unchanged(self, name: str) -> str:
         """Return a condition that holds if the column's text equals a parameter, or both are NULL."""
         raise NotImplementedError
@@ -313,6 +317,10 @@ class TableSchema(Generic[C]):
     def update(self, assignments: str, condition: str) -> str:
         """Return an UPDATE."""
         return f"UPDATE {self.sql} AS j SET {assignments} WHERE {condition}"  # noqa: S608 -- built from quoted names
+
+    def update_by_key(self, assignments: str, key: str) -> str:
+        """Return an UPDATE of the rows whose unique column `key` is in the list `ids`."""
+        return self.update(assignments, self[key].among("ids"))
 
     def delete(self, key: str, *conditions: str) -> str:
         """Return a DELETE of the rows whose unique column `key` is in the list `ids`."""

@@ -307,7 +307,7 @@ class Statements(ABC, Generic[S]):
 
     def update(self, assignments: str, written: Column | None = None) -> str:
         """Return an UPDATE of claimed rows, by default the rows `ids`. It sets `written` to a value other than NULL."""
-        return self.schema.update(assignments, self.by_ids)
+        return self.schema.update_by_key(assignments, self.table.id)
 
     @property
     def delete(self) -> str:

@@ -205,6 +205,9 @@ class MysqlSchema(TableSchema[MysqlColumn]):
         names = [index.name for index in self.indexes if index.unique and index.columns == (key.lower(),)]
         return f"{self.sql} AS j{_forced(names[0] if names else None)}"
 
+    def update_by_key(self, assignments: str, key: str) -> str:
+        return f"UPDATE {self.by_key(key)} SET {assignments} WHERE {self[key].among('ids')}"
+
     def delete_some(self, key: Sequence[str], condition: str, limit: int) -> str:
         names = [self[name].sql for name in key]
         index = next(each.name for each in self.indexes if each.unique and {*each.columns} == {*map(self.fold, key)})
@@ -265,9 +268,6 @@ class MysqlStatements(Statements[MysqlSchema]):
         """Name a lock on a part of the table. The name is shared between versions, and has at most 64 characters."""
         whole = f"CONCAT(CONVERT(DATABASE() USING utf8mb4), '.', {self.literal(self.table.name)}, ':', {parts})"
         return f"CONCAT('trio-settlement.', LEFT(SHA2({whole}, 256), 40))"
-
-    def update(self, assignments: str, written: Column | None = None) -> str:
-        return f"UPDATE {self.schema.by_key(self.table.id)} SET {assignments} WHERE {self.by_ids}"
 
     @cached_property
     def relock(self) -> str:

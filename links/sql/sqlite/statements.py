@@ -177,6 +177,9 @@ class SqliteColumn(Column):
         """The session runs the statement once for each element of a list."""
         return self.equals(name)
 
+    def contains(self, name: str) -> str:
+        return f"instr(CAST({self.ref} AS BLOB), %({name})s) > 0"
+
     def unchanged(self, name: str) -> str:
         return f"{self.sql} IS %({name})s"
 

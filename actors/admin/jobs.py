@@ -1,0 +1,245 @@
+"""Lists, hastens and deletes the waiting jobs of a queue table or an in-memory queue."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+
+import attrs
+import trio
+
+from actors.admin.passes import Pass, Report, check_limits, ignore
+from actors.admin.queues import reaching, responding
+from actors.admin.selection import Filter, checked_filter, needs_whole_job, query_of
+from actors.subscription import AnySubscription
+from links._runtime import on_either_loop
+from links._waiting import HasWaitingJobs, JobBrowser, JobChange, WaitingJob
+from links.abc import Broker, log, log_fields
+
+_JOBS_AT_ONCE: Final = 200
+"""The size of a batch whose bodies are read into memory."""
+_IDS_AT_ONCE: Final = 2000
+"""The size of a batch for which the server applies the whole filter."""
+
+
+def _broker_of(jobs: Jobs) -> Broker:
+    return jobs._subscription.source.broker  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+class Jobs:
+    """The unfinished jobs of a queue table or an in-memory queue. `App.jobs` returns one. Creating it does no I/O.
+
+    Workers may be consuming the queue. Jobs are read in the order of their ids, and those that are published during a
+    call may be left out. A filter with `ids` or `unique_key` is an indexed lookup, and so is one with `key` in an
+    ordered table. Any other reads through the table in short statements.
+
+    Every method raises `ValueError` for a filter that cannot apply to the queue, and for a queue on AMQP or Pub/Sub.
+    Nothing is changed then. It raises `LinkError` if the database fails. The methods work under trio and under asyncio.
+    Under asyncio, `visit` and `progress` are called in another thread.
+
+    Args:
+        subscription: The subscription whose source holds the jobs.
+    """
+
+    def __init__(self, subscription: AnySubscription) -> None:
+        self._subscription = subscription
+
+    async def scan(
+        self,
+        visit: Callable[[WaitingJob], object],
+        select: Filter = Filter(),
+        *,
+        limit: int | None = None,
+        progress: Callable[[Report], object] = ignore,
+    ) -> Report:
+        """Call `visit` with each selected job, without keeping them in memory. See `run_now` for the arguments."""
+        return await self._run(None, select, limit=limit, progress=progress, visit=visit)
+
+    async def list(self, select: Filter = Filter(), *, limit: int | None = 100) -> Sequence[WaitingJob]:
+        """Return up to `limit` selected jobs. Logs a warning if some may have been missed."""
+        found: list[WaitingJob] = []
+        report = await self.scan(found.append, select, limit=limit)
+        if report.incomplete:
+            name = self._subscription.name
+            log.warning("%s: the list of jobs may be incomplete: %s", name, report.incomplete, extra=log_fields(name))
+        return found
+
+    async def show(self, id: str) -> WaitingJob | None:  # noqa: A002 -- the field's name
+        """Return the job with this id, or None if there is none, as after it has finished or become a dead letter."""
+        found = await self.list(Filter(ids=[id]), limit=1)
+        return found[0] if found else None
+
+    async def run_now(
+        self,
+        select: Filter,
+        *,
+        limit: int | None = None,
+        rate: float | None = None,
+        dry_run: bool = False,
+        progress: Callable[[Report], object] = ignore,
+    ) -> Report:
+        """End the delay of the selected jobs, without changing their attempts. Running jobs are left as they are.
+
+        In a table that is consumed in the order of its due times, the jobs also go before the other ready ones of their
+        priority. In an ordered or FIFO table and in memory, they still wait for the jobs before them.
+
+        Args:
+            select: Which jobs. `Filter()` selects all.
+            limit: The most to select.
+            rate: The most to change per second.
+            dry_run: Only count what would be selected, and what would be left as it is.
+            progress: A synchronous function that receives a snapshot of the report after each batch.
+
+        Returns:
+            The counts. A job that was running, or started during the call, counts in `failed`.
+
+        Cancellation:
+            The batch that is being changed gets up to five seconds to finish. `progress` then gets the final counts.
+        """
+        return await self._run(JobChange.RUN_NOW, select, limit=limit, rate=rate, dry_run=dry_run, progress=progress)
+
+    async def delete(
+        self,
+        select: Filter,
+        *,
+        running: bool = False,
+        limit: int | None = None,
+        rate: float | None = None,
+        dry_run: bool = False,
+        progress: Callable[[Report], object] = ignore,
+    ) -> Report:
+        """Permanently remove the selected jobs, and free their unique keys. A waiting job that is removed never starts.
+
+        In a table with a `processed_at` column, the rows are marked as processed instead, as for `Drop`.
+
+        Args:
+            select: Which jobs. `Filter()` selects all.
+            running: Also remove running jobs. Their handlers' transactions then commit nothing. A worker notices when
+                it next renews the lease, and cancels an async handler. Until then the job can go on or even start, and
+                so can the next one of its key. A handler in a thread runs to its end.
+            limit: The most to select.
+            rate: The most to remove per second.
+            dry_run: Only count what would be selected, and what would be left as it is.
+            progress: A synchronous function that receives a snapshot of the report after each batch.
+
+        Returns:
+            The counts. A job that was left because it has started counts in `failed`.
+
+        Cancellation:
+            As for `run_now`.
+        """
+        change = JobChange.DELETE_EVEN_RUNNING if running else JobChange.DELETE
+        return await self._run(change, select, limit=limit, rate=rate, dry_run=dry_run, progress=progress)
+
+    @on_either_loop(_broker_of)
+    async def _run(
+        self,
+        change: JobChange | None,
+        select: Filter,
+        *,
+        limit: int | None,
+        progress: Callable[[Report], object],
+        rate: float | None = None,
+        dry_run: bool = False,
+        visit: Callable[[WaitingJob], object] = ignore,
+    ) -> Report:
+        select = checked_filter(select)
+        most = check_limits(limit, rate)
+        source = self._subscription.source
+        admin = _admin_of(self._subscription)
+        async with reaching(source):
+            with responding(source.broker):
+                browser = await admin.browse_jobs(query_of(select), change)
+            loads = change is None or needs_whole_job(select) or not browser.is_exact
+            current = _JobPass(
+                broker=source.broker,
+                batch_size=_JOBS_AT_ONCE if loads else _IDS_AT_ONCE,
+                limit=most,
+                progress=progress,
+                report=Report(total=browser.total),
+                dry_run=dry_run,
+                browser=browser,
+                select=select,
+                visit=visit,
+                loads=loads,
+            )
+            if change is None:
+                await current.run(None, None)
+            else:
+                await current.run(partial(current.change, change), None if dry_run else rate)
+        return current.report
+
+
+def _admin_of(subscription: AnySubscription) -> HasWaitingJobs:
+    """Return what reads a subscription's waiting jobs, or raise `ValueError` if its broker cannot. This does no I/O."""
+    source = subscription.source
+    admin = source.broker.admin(source)
+    if not isinstance(admin, HasWaitingJobs):
+        raise ValueError(
+            f"{subscription.name!r} is on {source.broker.name}, whose waiting messages cannot be read without "
+            "delivering them; nothing was changed. Use the broker's own tools, such as RabbitMQ's management page, "
+            "Artemis's console or `gcloud pubsub`"
+        )
+    return admin
+
+
+@attrs.define(kw_only=True)
+class _JobPass(Pass[Any]):
+    """A pass over waiting jobs, which it knows by the browser's ids.
+
+    Attributes:
+        browser: Finds, reads and changes the jobs.
+        select: Which to select.
+        visit: Called with each that is selected, if the pass `loads` them.
+        loads: Whether to read the jobs. If not, all that the browser finds are selected.
+        loaded: The jobs of the latest page.
+    """
+
+    browser: JobBrowser
+    select: Filter
+    visit: Callable[[WaitingJob], object]
+    loads: bool
+    loaded: Mapping[Any, WaitingJob] = attrs.Factory(dict[Any, WaitingJob])
+
+    async def _read(self, wanted: int) -> Sequence[Any] | None:
+        passed_over = self.browser.passed_over
+        with responding(self.broker):
+            ids = await self.browser.find(wanted)
+            self.report.scanned += self.browser.passed_over - passed_over
+            if not ids or not self.loads:
+                return ids
+            self.loaded = await self.browser.load(ids)
+        return [each for each in ids if each in self.loaded]
+
+    def _selects(self, job_id: Any) -> bool:
+        self.report.scanned += 1
+        if self.loads:
+            job = self.loaded[job_id]
+            if not self.select.matches(job):
+                has_failed = job.attempt > 1
+                if has_failed and self.select.undecided(job):
+                    self.report.undecided += 1
+                return False
+            self.visit(job)
+        self.report.matched += 1
+        return True
+
+    def _name(self, job_id: Any) -> str:
+        return self.browser.name(job_id)
+
+    def _gaps(self) -> list[str | None]:
+        gaps = [self.browser.incomplete]
+        if self.report.undecided:
+            gaps.append(
+                f"left out {self.report.undecided} jobs that have used an attempt but have no failure record, as after "
+                "a crash; select them by state, id or content"
+            )
+        return gaps
+
+    async def change(self, change: JobChange, batch: Sequence[Any]) -> None:
+        """Change a batch. If that keeps workers from writing, leave them as much time again."""
+        started = trio.current_time()
+        await self.atomically(partial(self.browser.change, change, seen=self.loaded, dry_run=self.dry_run), batch)
+        if self.browser.blocks_writers and not self.dry_run:
+            await trio.sleep(trio.current_time() - started)

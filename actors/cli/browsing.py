@@ -1,0 +1,294 @@
+"""What the `dead` and `jobs` commands share: running a pass, and writing its messages, counts and exit code."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import attrs
+import click
+import trio
+
+from actors.admin import DeadMessage, Filter, Report, WaitingJob
+from actors.admin.passes import ignore
+from actors.cli.filters import filter_of
+from actors.cli.signals import escalating
+from actors.cli.summary import Group, Summary
+from actors.cli.terminal import BROKER, FAILED, INCOMPLETE, Terminal, escape
+from actors.subscription import AnySubscription
+from links.errors import LinkError
+
+Operation: TypeAlias = Callable[..., Awaitable[Report]]
+"""A method of `DeadLetters` or `Jobs` that makes a pass."""
+
+_PREVIEW: Final = 60
+_MAX_BYTES_PER_CHARACTER: Final = 4
+_LISTED: Final = 100
+_SHOWN_ERRORS: Final = 10
+
+
+class View(NamedTuple):
+    """How one kind of message is shown.
+
+    Attributes:
+        noun: What one is called.
+        headings: The headings of a list.
+        row: Returns a message's cells in a list.
+        fields: Returns the labels and values that `show` writes above the headers and the body.
+    """
+
+    noun: str
+    headings: Sequence[str]
+    row: Callable[[Any], Sequence[object]]
+    fields: Callable[[Any], Sequence[tuple[str, object]]]
+
+
+class Action(NamedTuple):
+    """The words for a change.
+
+    Attributes:
+        name: The command's name, which is also its `action` in JSON.
+        verb: As in "Would delete".
+        past: As in "Deleted 3".
+        failed: As in "2 failed".
+        would_fail: The same in a dry run.
+    """
+
+    name: str
+    verb: str
+    past: str
+    failed: str = "failed"
+    would_fail: str = "would fail"
+
+
+@attrs.frozen
+class Browsing:
+    """One command's work on the dead letters or the jobs of one subscription. The methods return the exit code.
+
+    Attributes:
+        terminal: Where to write.
+        subscription: The subscription's name.
+        view: How to show its messages.
+        options: The command's options.
+    """
+
+    terminal: Terminal
+    subscription: str
+    view: View
+    options: Mapping[str, Any]
+
+    def list(self, scan: Operation) -> int:
+        """Write the selected messages, or with `--summary` their groups."""
+        terminal = self.terminal
+        summary = Summary()
+        rows: list[Sequence[object]] = []
+
+        def visit(message: DeadMessage | WaitingJob) -> None:
+            if self.options["summary"]:
+                summary.add(message)
+            elif terminal.as_json:
+                self._json(message)
+            else:
+                rows.append(self.view.row(message))
+
+        limit = self.options["limit"]
+        if limit is None and not self.options["summary"]:
+            limit = _LISTED
+        report = run_pass(terminal, "Reading", partial(scan, visit, filter_of(self.options), limit=limit or None))
+        if terminal.as_json:
+            for group in summary.groups():
+                self._json(group)
+        elif not report.matched:
+            terminal.line(f"No {self.view.noun}s match ({report.scanned} examined).")
+        elif rows:
+            terminal.table(self.view.headings, rows)
+        else:
+            terminal.table(("Count", "State", "Example ID", "Cause"), map(_group_row, summary.groups()))
+        if limit and report.matched == limit and report.scanned != report.total:
+            terminal.note("info", f"listed the first {limit}; --limit 0 lists all")
+        return self._conclude(report)
+
+    def show(self, scan: Operation, message_id: str, advice: str = "") -> int:
+        """Write one message in full. `advice` ends the error if there is none with this id."""
+        terminal = self.terminal
+        found: list[DeadMessage | WaitingJob] = []
+        select = Filter(ids=[message_id], any_origin=True)
+        report = run_pass(terminal, "Searching", partial(scan, found.append, select, limit=1))
+        if not found:
+            terminal.note("error", f"found no {self.view.noun} with the id {message_id!r}{advice}")
+            return self._conclude(report) or FAILED
+        [message] = found
+        if terminal.as_json:
+            self._json(message)
+            return 0
+        fields = [(label, value) for label, value in self.view.fields(message) if value]
+        terminal.table(("", ""), [*fields, *sorted(message.headers.items())])
+        for line in (b"", *message.body.split(b"\n")):
+            terminal.line(line)
+        return 0
+
+    def change(self, method: Operation, action: Action) -> int:
+        """Change the selected messages and write the counts, also if a signal or an error ends the pass."""
+        options = self.options
+        latest: Report | None = None
+
+        def remember(report: Report) -> None:
+            nonlocal latest
+            latest = report
+
+        operation = partial(
+            method, filter_of(options), limit=options["limit"], rate=options["rate"], dry_run=options["dry_run"]
+        )
+        title = "Reading" if options["dry_run"] else action.verb.capitalize()
+        try:
+            report = run_pass(self.terminal, title, operation, remember)
+        except BaseException:
+            if latest is not None:
+                stopped = f"stopped after {latest.done} {self.view.noun}s; run the command again to continue"
+                latest.incomplete = "; ".join(filter(None, (latest.incomplete, stopped)))
+                self._write_counts(latest, action)
+                self._conclude(latest)
+            raise
+        self._write_counts(report, action)
+        code = self._conclude(report)
+        expected = len(set(options["ids"]))
+        if report.matched < min(expected, options["limit"] or expected):
+            self.terminal.note("error", f"not every --id matched a {self.view.noun}")
+            return code or FAILED
+        return code
+
+    def _write_counts(self, report: Report, action: Action) -> None:
+        dry_run = self.options["dry_run"]
+        if self.terminal.as_json:
+            self._json(report, action=action.name, dry_run=dry_run)
+            return
+        if dry_run:
+            text = f"Would {action.verb} {report.matched - report.failed} of {report.scanned} examined"
+        else:
+            text = f"{action.past} {report.done} of {report.scanned} examined"
+        if report.failed:
+            text += f"; {report.failed} {action.would_fail if dry_run else action.failed}"
+        self.terminal.line(f"{text}.")
+
+    def _conclude(self, report: Report) -> int:
+        """Write what a pass has skipped or may have missed."""
+        terminal = self.terminal
+        errors = report.errors if terminal.as_json else report.errors[:_SHOWN_ERRORS]
+        for error in errors:
+            terminal.note("error", f"skipped {error}")
+        if len(errors) < len(report.errors):
+            terminal.note("error", f"skipped {report.failed - len(errors)} more; --json shows the first 100")
+        if report.foreign:
+            terminal.note("info", f"left out {report.foreign} from other queues; --any-origin includes them")
+        if report.total is None and not report.scanned:
+            terminal.note("info", "nothing arrived; messages that a killed process held can take a minute to return")
+        if report.incomplete:
+            terminal.note("warning", f"incomplete: {report.incomplete}")
+        return INCOMPLETE if report.failed or report.incomplete else 0
+
+    def _json(self, value: Any, **first: object) -> None:
+        fields = attrs.asdict(value, value_serializer=_json_value)
+        self.terminal.json({"subscription": self.subscription, **first, **fields})
+
+
+def choose(
+    subscriptions: Sequence[AnySubscription], name: str | None, defaults: Sequence[AnySubscription] = ()
+) -> AnySubscription:
+    """Return the subscription with a name, or without one the only one among `defaults` or all. Raises `UsageError`."""
+    if not subscriptions:
+        raise click.UsageError("the application has no subscription or job; import the modules that declare them")
+    found = defaults or subscriptions
+    if name is not None:
+        found = [each for each in subscriptions if each.name == name]
+    if len(found) != 1:
+        raise click.UsageError(f"--subscription must be one of: {', '.join(each.name for each in subscriptions)}")
+    return found[0]
+
+
+def run_pass(
+    terminal: Terminal, title: str, operation: Operation, watch: Callable[[Report], object] = ignore
+) -> Report:
+    """Run a pass with a progress bar, and give its snapshots to `watch`.
+
+    A signal cancels it, so that held messages are released without counting an attempt, and then raises `SystemExit`.
+    """
+    scope = trio.CancelScope()
+    exit_code = 0
+
+    def cancel(code: int) -> None:
+        nonlocal exit_code
+        exit_code = code
+        scope.cancel()
+
+    def announce_signal(count: int) -> None:
+        if count > 1:
+            terminal.note("warning", "second signal: exiting now; the broker will release any held messages")
+
+    def progress(report: Report) -> None:
+        watch(report)
+        update_bar(report)
+
+    async def interruptible() -> Report:
+        with scope, escalating([cancel], announce_signal):
+            return await operation(progress=progress)
+        raise SystemExit(exit_code)
+
+    with terminal.progress(title) as update_bar:
+        return trio.run(interruptible)
+
+
+def list_each(terminal: Terminal, names: Sequence[str], list_one: Callable[[str], int]) -> int:
+    """List several subscriptions, each under its name, although some may fail. Return the highest exit code."""
+    codes = [0]
+    for name in names:
+        if not terminal.as_json:
+            terminal.line(f"{name}:", "bold")
+        try:
+            codes.append(list_one(name))
+        except LinkError as error:
+            terminal.note("error", f"{name}: {error}")
+            codes.append(BROKER)
+    return max(codes)
+
+
+def _json_value(_owner: object, _field: object, value: object) -> object:
+    if isinstance(value, bytes):
+        try:
+            return value.decode()
+        except UnicodeDecodeError:
+            return {"base64": base64.b64encode(value).decode()}
+    return value.isoformat() if isinstance(value, datetime) else value
+
+
+def _shortened(text: str) -> str:
+    return text if len(text) <= _PREVIEW else f"{text[:_PREVIEW]}..."
+
+
+def _cause(error_type: str | None, reason: str | None) -> str | None:
+    return ": ".join(filter(None, (error_type, reason))) or None
+
+
+def _group_row(group: Group) -> Sequence[object]:
+    return group.count, group.state, group.example, _cause(group.error_type, group.reason)
+
+
+def body_cell(body: bytes) -> str:
+    """Return the beginning of a body, for a list."""
+    return _shortened(escape(body[: _MAX_BYTES_PER_CHARACTER * (_PREVIEW + 1)]))
+
+
+def cause_cell(message: DeadMessage | WaitingJob) -> str | None:
+    """Return the beginning of a message's recorded failure, or else why it is unreadable, for a list."""
+    if message.failure is None:
+        return message.unreadable
+    return _shortened(_cause(message.failure.error_type, message.failure.reason) or "")
+
+
+def time_cell(time: datetime | None) -> str | None:
+    """Return a time in UTC, to the second. One without a zone is shown as it is."""
+    if time is None:
+        return None
+    return f"{time - (time.utcoffset() or timedelta()):%Y-%m-%d %H:%M:%S}"

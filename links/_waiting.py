@@ -1,0 +1,136 @@
+"""What `actors.admin.Jobs` needs from a transport whose waiting messages can be read without receiving them."""
+
+from __future__ import annotations
+
+import enum
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Mapping, Sequence
+from datetime import datetime
+from typing import Any, Final, Literal, TypeAlias, get_args
+
+import attrs
+
+from settlement.failures import FailureRecord
+
+JobState: TypeAlias = Literal["ready", "scheduled", "retrying", "running"]
+JOB_STATES: Final[tuple[JobState, ...]] = get_args(JobState)
+
+
+@attrs.frozen
+class WaitingJob:
+    """A snapshot of a job that has not finished.
+
+    Attributes:
+        id: The row or message id, as in `Delivery.id` and the log.
+        state: `"running"` if a worker has claimed the job, even if it still waits for a free handler. Otherwise,
+            `"ready"` if it is due. A job that is not due is `"retrying"` if it has used an attempt, and `"scheduled"`
+            if it has not. A row under a row lock or an advisory lock is shown as ready.
+        attempt: The number that the handler has, or will get.
+        due: When the job became or will become due, if the queue stores that.
+        key: The ordering or partition key, if any.
+        unique_key: The unique key, if any.
+        body: The message body, which `Job.decode` turns into the message.
+        headers: The headers that the handler gets.
+        failure: The job's latest recorded failure, if any. A crash leaves no record.
+        unreadable: Why the body or headers cannot be parsed, or None.
+    """
+
+    id: str
+    state: JobState
+    attempt: int
+    due: datetime | None
+    key: str | None
+    unique_key: str | None
+    body: bytes
+    headers: Mapping[str, bytes]
+    failure: FailureRecord | None
+    unreadable: str | None = None
+
+
+@attrs.frozen(kw_only=True)
+class JobQuery:
+    """The conditions of a `Filter` that a server can apply. None means any value.
+
+    Attributes:
+        ids: The id is one of these.
+        key: The job has this ordering or partition key.
+        unique_key: The job has this unique key.
+        state: The job is in this state.
+        contains: The body contains these bytes.
+    """
+
+    ids: Collection[str] | None
+    key: str | None
+    unique_key: str | None
+    state: JobState | None
+    contains: bytes
+
+
+class JobChange(enum.Enum):
+    """What an operator does to jobs.
+
+    Attributes:
+        RUN_NOW: Make them due.
+        DELETE: Remove them, unless they are running.
+        DELETE_EVEN_RUNNING: Remove them in any state.
+    """
+
+    RUN_NOW = enum.auto()
+    DELETE = enum.auto()
+    DELETE_EVEN_RUNNING = enum.auto()
+
+
+# Why a selected job was left as it is.
+IS_RUNNING: Final = "it is running"
+IS_GONE: Final = "it has run or was removed meanwhile"
+IS_CONTENDED: Final = "it has changed meanwhile, or a worker or another transaction has locked it; try again"
+
+
+class JobBrowser(ABC):
+    """One pass over the unfinished jobs of a queue, in the order of their ids. It ends even if more keep arriving.
+
+    The methods exchange ids in the transport's own type. Cancelling one that only reads has no effect on the queue.
+
+    Attributes:
+        total: How many jobs the pass had to examine when it began.
+        passed_over: How many of them `find` has left out so far, because they do not meet the query.
+        is_exact: Whether `find` and `change` apply the whole query. If not, the caller must load and check each job.
+        blocks_writers: Whether nobody else can write during `change`, so that the caller should pause between calls.
+        incomplete: Why the pass may miss jobs, or None.
+    """
+
+    total = 0
+    passed_over = 0
+    is_exact = False
+    blocks_writers = False
+    incomplete: str | None = None
+
+    @abstractmethod
+    async def find(self, most: int) -> Sequence[Any] | None:
+        """Return the ids of the next jobs that may meet the query. There may be none before the end, which is None."""
+
+    @abstractmethod
+    async def load(self, ids: Sequence[Any]) -> Mapping[Any, WaitingJob]:
+        """Read those of these jobs that have not finished."""
+
+    @abstractmethod
+    async def change(
+        self, change: JobChange, ids: Sequence[Any], seen: Mapping[Any, WaitingJob], *, dry_run: bool
+    ) -> Mapping[Any, str]:
+        """Change jobs in one transaction, and return the reason for each that was left out.
+
+        `seen` has what `load` returned, if it was called. A job that differs from that by now is left out. `NotApplied`
+        means that none was changed. Cancellation: the transaction may or may not commit.
+        """
+
+    def name(self, job_id: Any) -> str:
+        """Convert one of the transport's ids to a `WaitingJob.id`."""
+        return str(job_id)
+
+
+class HasWaitingJobs(ABC):
+    """A further base class for the `QueueAdmin` of a queue that can be read without side effects."""
+
+    @abstractmethod
+    async def browse_jobs(self, query: JobQuery, change: JobChange | None) -> JobBrowser:
+        """Start a pass. Raises `ValueError` if the query or the change cannot apply to this queue."""

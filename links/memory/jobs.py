@@ -1,0 +1,101 @@
+"""Lists, hastens and deletes the unfinished messages of an in-memory queue."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import timedelta
+from itertools import islice
+from typing import Any
+
+import trio
+
+from links._waiting import IS_CONTENDED, IS_GONE, IS_RUNNING, JobBrowser, JobChange, JobQuery, JobState, WaitingJob
+from links.memory.store import MemoryMessage, MemoryStore
+
+
+class MemoryJobs(JobBrowser):
+    """The `JobBrowser` of an in-memory queue. Its ids are the stored messages themselves."""
+
+    def __init__(self, store: MemoryStore, query: JobQuery) -> None:
+        for text in query.ids or ():
+            if not text.isdecimal():
+                raise ValueError(f"{text!r} cannot be an id in {store.name!r}, which has numbers; nothing was changed")
+        self._store = store
+        messages = [*store.ready(), *self._delays(), *self._running()]
+        self.total = len(messages)
+        self._upcoming = iter(sorted(messages, key=lambda message: message.number))
+
+    def _delays(self) -> dict[MemoryMessage, float]:
+        now = trio.current_time()
+        return {message: due - now for due, _, message in self._store.delayed}
+
+    def _running(self) -> set[MemoryMessage]:
+        return {message for link in self._store.links for message in link.unsettled.values()}
+
+    async def find(self, most: int) -> Sequence[Any] | None:
+        """See `JobBrowser.find`."""
+        await trio.lowlevel.checkpoint()
+        return [*islice(self._upcoming, most)] or None
+
+    async def load(self, ids: Sequence[MemoryMessage]) -> Mapping[Any, WaitingJob]:
+        """See `JobBrowser.load`."""
+        await trio.lowlevel.checkpoint()
+        return self._snapshots(ids)
+
+    def _snapshots(self, messages: Sequence[MemoryMessage]) -> dict[MemoryMessage, WaitingJob]:
+        ready = set(self._store.ready())
+        delays = self._delays()
+        running = self._running()
+        jobs: dict[MemoryMessage, WaitingJob] = {}
+        for message in messages:
+            due = None
+            state: JobState
+            if message in running:
+                state = "running"
+            elif message in ready:
+                state = "ready"
+            elif message in delays:
+                state = "retrying" if message.attempt > 1 else "scheduled"
+                due = self._store.broker.current_time() + timedelta(seconds=delays[message])
+            else:
+                continue
+            jobs[message] = WaitingJob(
+                id=message.id,
+                state=state,
+                attempt=message.attempt,
+                due=due,
+                key=message.key,
+                unique_key=message.unique_key,
+                body=message.body,
+                headers=dict(message.headers),
+                failure=message.failure,
+            )
+        return jobs
+
+    async def change(
+        self, change: JobChange, ids: Sequence[MemoryMessage], seen: Mapping[Any, WaitingJob], *, dry_run: bool
+    ) -> Mapping[Any, str]:
+        """See `JobBrowser.change`."""
+        await trio.lowlevel.checkpoint()
+        current = self._snapshots(ids)
+        left_out: dict[MemoryMessage, str] = {}
+        for message in ids:
+            if message not in current:
+                left_out[message] = IS_GONE
+            elif current[message].state == "running" and change is not JobChange.DELETE_EVEN_RUNNING:
+                left_out[message] = IS_RUNNING
+            elif message.attempt != seen[message].attempt:
+                left_out[message] = IS_CONTENDED
+        if dry_run:
+            return left_out
+        chosen = [message for message in ids if message not in left_out]
+        if change is JobChange.RUN_NOW:
+            self._store.end_delays(chosen)
+        else:
+            self._store.remove(chosen)
+        self._store.wake()
+        return left_out
+
+    def name(self, job_id: MemoryMessage) -> str:
+        """See `JobBrowser.name`."""
+        return job_id.id

@@ -1,0 +1,287 @@
+"""List, hasten and delete the unfinished rows of a queue table, while workers consume it.
+
+A query for ids or for a unique key is a lookup. Any other walks along the ids, a stretch at a time, so that no
+statement takes long. The server returns only the ids that meet the query. Reading takes no locks.
+
+A change locks its rows and checks the query again in the same statement. It skips rows that are locked or leased, as a
+worker's claim does. So a row goes either to a worker or to the operator, and neither waits for the other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Any, Final, cast
+
+import attrs
+
+from links._waiting import IS_CONTENDED, IS_GONE, IS_RUNNING, JOB_STATES, JobBrowser, JobChange, JobQuery, WaitingJob
+from links.errors import NotApplied
+from links.sql.admin.browser import Rows
+from links.sql.admin.job_conditions import JobConditions
+from links.sql.model.codec import RowReader, name_of, retry_failure
+from links.sql.model.schema import Column
+from links.sql.model.session import Failure, NoRowsAffected, Session, StatementFailed
+from links.sql.model.statements import Statements, all_of
+from settlement.policy import Policy
+
+# ruff: noqa: S608 -- identifiers are quoted, values are bound
+
+_STRETCH: Final = 10_000
+"""The most rows that one statement examines."""
+_EARLIEST_REAL_TIME: Final = datetime(2000, 1, 1, tzinfo=UTC)
+"""An earlier due time, such as 0, only means "at once", and its column may be unable to store one before it."""
+_LEAST_HEAD_START: Final = timedelta(milliseconds=1)
+
+
+class TableJobs(JobBrowser):
+    """The `JobBrowser` of a table or group. Raises `ValueError` for a query that does not suit the table.
+
+    The methods that take a session change no attribute that they read, because the executor may repeat them.
+    """
+
+    def __init__(self, queue: Rows, reads: Statements[Any], query: JobQuery) -> None:
+        self._queue = queue
+        self._reads = reads
+        self._conditions = JobConditions(reads, query)
+        self._is_lookup = query.ids is not None or query.unique_key is not None
+        self._reader = RowReader(attrs.evolve(cast("Any", queue.table), row=None), queue.name, Policy())
+        self._unique_key: Column | None = reads.schema.get(queue.table.unique_key)
+        self._from_scope = f"FROM {reads.schema.sql} AS j WHERE {self._conditions.scope}"
+        self._from_ids = f"FROM {reads.schema.by_key(queue.table.id)} WHERE {reads.by_ids} AND {reads.unfinished}"
+        self._found: list[Any] = []
+        """The ids that `find` has yet to return."""
+        self._position: Any = None
+        """The id at which the latest stretch ended, or None before the first."""
+        self._last: Any = None
+        """The highest id at the start of the pass, or None if no stretch remains."""
+        self._front: datetime | None = None
+        """A due time that puts a row before all those that were ready at the start."""
+        self.is_exact = self._conditions.is_exact
+        self.blocks_writers = queue.database.dialect.single_writer
+        if reads.locked_until is None and query.state in ("ready", "running"):
+            self.incomplete = "the table has no leases, so running jobs are shown as ready"
+
+    async def _select(self, session: Session, sql: str, **parameters: Any) -> Sequence[Any]:
+        return (await session.execute(sql, {**self._conditions.parameters, **parameters})).rows
+
+    def name(self, job_id: Any) -> str:
+        return name_of(job_id)
+
+    # --- finding
+
+    async def start(self, change: JobChange | None, session: Session) -> None:
+        """Count the rows to examine, and find where the pass ends."""
+        reads = self._reads
+        if "SELECT" in await self._queue.database.dialect.catalog.hidden_from(session, reads.schema):
+            self.incomplete = "row-level security hides all rows from this user; add a policy for SELECT"
+        if change is JobChange.RUN_NOW:
+            self._front = await self._find_front(session)
+        if self._is_lookup:
+            self._found = await self._look_up(session)
+            self.total = len(self._found)
+            return
+        [(self.total,)] = await self._select(session, f"SELECT COUNT(*) {self._from_scope}")
+        highest = f"SELECT {reads.id.as_id} {self._from_scope} ORDER BY {reads.id.ref} DESC LIMIT 1"
+        if rows := await self._select(session, highest):
+            [(self._last,)] = rows
+
+    async def _look_up(self, session: Session) -> list[Any]:
+        select = f"SELECT {self._reads.id.as_id}"
+        ids = self._conditions.ids
+        rows: list[Any] = []
+        if ids is None:
+            rows += await self._select(session, f"{select} {self._from_scope}")
+        else:
+            for start in range(0, len(ids), _STRETCH):
+                rows += await self._select(session, f"{select} {self._from_ids}", ids=ids[start : start + _STRETCH])
+        return sorted({row_id for (row_id,) in rows})
+
+    async def find(self, most: int) -> Sequence[Any] | None:
+        if not self._found:
+            if self._last is None:
+                return None
+            self._found, examined, end = await self._queue.call(self._next_stretch, f"cannot read {self._queue.name!r}")
+            self.passed_over += max(examined - len(self._found), 0)
+            self._position = end
+            if end == self._last:
+                self._last = None
+        ids = self._found[:most]
+        del self._found[:most]
+        return ids
+
+    async def _next_stretch(self, session: Session) -> tuple[list[Any], int, Any]:
+        """Return the ids in the next stretch that meet the query, the stretch's number of rows, and its last id."""
+        column = self._reads.id
+        rows = f"{self._from_scope} AND {column.ref} <= {column.bound('end')}"
+        if self._position is not None:
+            rows += f" AND {column.ref} > {column.bound('position')}"
+        select = partial(self._select, session, position=self._position)
+
+        boundary = f"SELECT {column.as_id} {rows} ORDER BY {column.ref} LIMIT 1 OFFSET {_STRETCH - 1}"
+        if found := await select(boundary, end=self._last):
+            [(end,)] = found
+            examined = _STRETCH
+        else:
+            end = self._last
+            [(examined,)] = await select(f"SELECT COUNT(*) {rows}", end=end)
+        wanted = f"SELECT {column.as_id} {rows} AND {self._conditions.wanted} ORDER BY {column.ref}"
+        return [row_id for (row_id,) in await select(wanted, end=end)], examined, end
+
+    # --- loading
+
+    async def load(self, ids: Sequence[Any]) -> Mapping[Any, WaitingJob]:
+        return await self._queue.call(partial(self._load, [*ids], ""), f"cannot read {self._queue.name!r}")
+
+    async def _load(self, ids: list[Any], ending: str, session: Session) -> dict[Any, WaitingJob]:
+        """Read rows as jobs. `ending` has further conditions and a lock clause, if any."""
+        reads = self._reads
+        due_column = reads.retry_after
+        columns = [
+            self._conditions.state,
+            due_column.time.exact(due_column.ref) if due_column else "NULL",
+            self._unique_key.as_name if self._unique_key else "NULL",
+            *reads.selected(),
+        ]
+        rows = await self._select(session, f"SELECT {', '.join(columns)} {self._from_ids}{ending}", ids=ids)
+        jobs: dict[Any, WaitingJob] = {}
+        for state_index, due, unique_key, *values in rows:
+            row = reads.row(values)
+            received = self._reader.read(row, None)
+            delivery = received.delivery
+            state = JOB_STATES[state_index]
+            attempt = delivery.attempt
+            if state == "running" and reads.attempt:
+                attempt = max(attempt - 1, 1)  # The claim has already counted this attempt in the row.
+            jobs[row.id] = WaitingJob(
+                id=delivery.id,
+                state=state,
+                attempt=attempt,
+                due=due_column.time.moment(due) if due_column else None,
+                key=delivery.key,
+                unique_key=_key_text(unique_key),
+                body=delivery.body,
+                headers=dict(delivery.headers),
+                # An older release can copy the record to a new message along with the other headers.
+                failure=retry_failure(row.headers) if attempt > 1 else None,
+                unreadable=None if received.unreadable is None else str(received.unreadable),
+            )
+        return jobs
+
+    # --- changing
+
+    async def change(
+        self, change: JobChange, ids: Sequence[Any], seen: Mapping[Any, WaitingJob], *, dry_run: bool
+    ) -> Mapping[Any, str]:
+        queue = self._queue
+
+        async def rehearse(session: Session) -> Mapping[Any, str]:
+            chosen = await self._choose(session, change, [*ids], seen, lock="")
+            return await self._explain(session, change, ids, chosen)
+
+        async def transaction(session: Session) -> Mapping[Any, str]:
+            try:
+                async with session.atomic():
+                    chosen = await self._choose(session, change, [*ids], seen, lock=self._reads.schema.skip_locked)
+                    if chosen and change is JobChange.RUN_NOW:
+                        await self._make_due(session, chosen)
+                    elif chosen:
+                        await self._delete(session, chosen)
+                    return await self._explain(session, change, ids, chosen)
+            except StatementFailed as error:
+                if Failure.BAD_ROW in error.failure:
+                    raise NotApplied(str(error)) from error
+                raise
+
+        if dry_run:
+            return await queue.call(rehearse, f"cannot read {queue.name!r}")
+        left_out = await queue.call(transaction, f"table {queue.table.name!r}", idempotent=False)
+        # In an ordered table, a deletion lets the next row of its key start.
+        queue.database.published(queue.table.name, queue.group)
+        return left_out
+
+    async def _choose(
+        self, session: Session, change: JobChange, ids: list[Any], seen: Mapping[Any, WaitingJob], *, lock: str
+    ) -> list[Any]:
+        """Return the ids of those rows that can still be changed, and lock them with the clause `lock`."""
+        condition = self._conditions.wanted
+        if change is not JobChange.DELETE_EVEN_RUNNING:
+            condition = all_of(condition, self._conditions.is_not_running)
+        ending = f" AND {condition}{lock}"
+        if not seen:
+            rows = await self._select(session, f"SELECT {self._reads.id.as_id} {self._from_ids}{ending}", ids=ids)
+            return [row_id for (row_id,) in rows]
+        # `replace` puts another message into a row, and the filter may not select that one.
+        current = await self._load(ids, ending, session)
+        return [row_id for row_id in ids if row_id in current and _content(current[row_id]) == _content(seen[row_id])]
+
+    async def _explain(
+        self, session: Session, change: JobChange, ids: Sequence[Any], chosen: Sequence[Any]
+    ) -> dict[Any, str]:
+        """Return why each of `ids` that is not among the `chosen` rows was left out."""
+        if len(chosen) == len(ids):
+            return {}
+        changed = set(chosen)
+        reasons = {row_id: IS_GONE for row_id in ids if row_id not in changed}
+        query = f"SELECT {self._reads.id.as_id}, {self._conditions.is_running} {self._from_ids}"
+        for row_id, is_running in await self._select(session, query, ids=[*reasons]):
+            if is_running and change is not JobChange.DELETE_EVEN_RUNNING:
+                reasons[row_id] = IS_RUNNING
+            else:
+                reasons[row_id] = IS_CONTENDED
+        return reasons
+
+    async def _delete(self, session: Session, ids: list[Any]) -> None:
+        """Finish locked rows as `Drop` does, and free their unique keys."""
+        reads = self._reads
+        if reads.processed_at and self._unique_key:
+            await self._update(session, f"{self._unique_key.sql} = NULL", ids)
+        deleted = await session.execute(reads.finish, {"ids": ids})
+        _check_all_written(deleted.rowcount, ids)
+
+    async def _find_front(self, session: Session) -> datetime | None:
+        """Return a due time before that of every ready row, or None if none is ready or rows may not overtake."""
+        reads = self._reads
+        table = reads.table
+        due = reads.retry_after
+        if due is None or table.retry_after not in reads.order or table.ordered or table.fifo:
+            return None
+        query = f"SELECT {due.time.exact(f'MIN({due.ref})')} FROM {reads.schema.sql} AS j WHERE {reads.claimable}"
+        [(stored,)] = await self._select(session, query)
+        oldest = due.time.moment(stored)
+        if oldest is None or oldest < _EARLIEST_REAL_TIME:
+            return None
+        return oldest - max(timedelta(microseconds=due.time.unit), _LEAST_HEAD_START)
+
+    async def _make_due(self, session: Session, ids: list[Any]) -> None:
+        """Move locked rows to the front of the queue or, where there is no such place, only end their delays."""
+        due = self._reads.retry_after
+        if due is None:
+            return
+        if self._front is not None:
+            await self._update(session, f"{due.sql} = {due.bound('due')}", ids, due=due.time.instant(self._front))
+            return
+        earlier = f"CASE WHEN {self._reads.due} THEN {due.ref} ELSE {due.time.from_now('%(due)s')} END"
+        await self._update(session, f"{due.sql} = {earlier}", ids, due=due.time.offset(0.0))
+
+    async def _update(self, session: Session, assignment: str, ids: list[Any], **parameters: Any) -> None:
+        statement = self._reads.update(assignment)
+        updated = await session.execute(statement, {"group": self._queue.group, "ids": ids, **parameters})
+        _check_all_written(updated.rowcount, ids)
+
+
+def _check_all_written(rowcount: int, ids: Sequence[Any]) -> None:
+    if rowcount != len(ids):
+        raise NoRowsAffected("a trigger or a policy suppressed the statement")
+
+
+def _key_text(stored: object) -> str | None:
+    """Convert a unique key to the text that was published, which a binary column returns as bytes."""
+    if isinstance(stored, bytes):
+        return stored.decode(errors="backslashreplace")
+    return None if stored is None else str(stored)
+
+
+def _content(job: WaitingJob) -> object:
+    return job.body, job.headers, job.key, job.unique_key, job.failure

@@ -1,0 +1,313 @@
+"""`app.jobs` on every database and in memory."""
+
+import itertools
+from collections import Counter
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime, timedelta
+from random import Random
+
+import pytest
+import trio
+
+from actors import App, Job
+from actors.admin import Filter
+from links.memory import MemoryBroker
+from links.memory.jobs import MemoryJobs
+from links.memory.log import replay
+from links.sql import SqlBroker
+from settlement import RetryAfter
+from tests.promises.servers import until
+from tests.support.broker_urls import broker_at
+from tests.support.sql_databases import MARKS, url_of
+from tests.support.sql_variants import Backend
+
+pytestmark = pytest.mark.every_case
+
+ORDERS = Job("orders", str, unique_key=True)
+LATER = 3600
+DATABASES = [pytest.param(name, marks=marks) for name, marks in MARKS.items()]
+on_databases = pytest.mark.parametrize("new_broker", DATABASES, indirect=True)
+
+
+@pytest.fixture(params=["memory", *DATABASES])
+def new_broker(request):
+    """A function that returns a broker for the same queues, with connections of its own as in another process."""
+    if request.param == "memory":
+        memory = MemoryBroker(log=True)
+        yield lambda: memory
+        replay(memory.log)  # It raises if the log is inconsistent.
+    else:
+        url = url_of(Backend.of(f"{request.param} lease", 1, request))
+        yield lambda: SqlBroker(url, poll_interval=0.05)
+
+
+@pytest.fixture(autouse=True)
+def small_batches(monkeypatch):
+    monkeypatch.setattr("links.sql.admin.jobs._STRETCH", 7)
+    monkeypatch.setattr("actors.admin.jobs._IDS_AT_ONCE", 4)
+    monkeypatch.setattr("actors.admin.jobs._JOBS_AT_ONCE", 3)
+
+
+@asynccontextmanager
+async def publishing(broker, job=ORDERS):
+    app = App(broker)
+    app.add(job)
+    async with app.open(consume=False, create=True):
+        yield app
+
+
+async def messages(jobs, select=Filter()):
+    return [ORDERS.decode(job.body) for job in await jobs.list(select, limit=None)]
+
+
+async def test_a_job_shows_what_its_handler_has_or_will_get(new_broker):
+    app = App(new_broker())
+    jobs = app.jobs(ORDERS)
+    seen = []
+
+    @app.handle(ORDERS, on_error=RetryAfter(LATER))
+    async def ship(delivery):
+        seen.append((delivery, await jobs.show(delivery.id)))
+        if delivery.attempt < 3:
+            raise OSError(f"failure {delivery.attempt}")
+
+    async with app.open(create=True) as runtime:
+        await app.publish(ORDERS, "lamp", delay=LATER, key="ada", unique_key="order-7", headers={"tenant": b"\xff"})
+        [job] = await jobs.list(Filter(unique_key="order-7"))
+        assert (job.state, job.attempt, job.key, job.unique_key, job.failure) == (
+            "scheduled",
+            1,
+            "ada",
+            "order-7",
+            None,
+        )
+        assert abs(job.due - datetime.now(UTC) - timedelta(seconds=LATER)) < timedelta(minutes=2)
+        for failures in (1, 2):
+            assert (await jobs.run_now(Filter(ids=[job.id]))).done == 1
+            await runtime.wait_for("orders", delayed=failures)
+            [job] = await jobs.list(Filter(state="retrying", error_type="OSError"))
+            assert (job.attempt, job.failure.reason) == (failures + 1, f"failure {failures}")
+        await jobs.run_now(Filter(reason="failure 2"))
+        await runtime.wait_for("orders", acked=1)
+    assert await jobs.show(job.id) is None
+    assert [(job.state, job.attempt) for _, job in seen] == [("running", 1), ("running", 2), ("running", 3)]
+    for delivery, job in seen:
+        assert (job.id, job.attempt, job.body) == (delivery.id, delivery.attempt, delivery.body)
+        assert job.headers == delivery.headers == {"tenant": b"\xff"}
+
+
+async def test_a_list_a_dry_run_and_a_deletion_select_what_the_filter_says(new_broker):
+    random = Random(1)  # noqa: S311 -- seeded
+    words = ["lamp", "Lamp", "l%p", "l_mp", "it's", "ü", "lamp "]
+    numbers = itertools.count()
+    async with publishing(new_broker()) as app:
+        jobs = app.jobs(ORDERS)
+        for _ in range(8):
+            for number in itertools.islice(numbers, 20 - len(await jobs.list())):
+                await app.publish(
+                    ORDERS,
+                    random.choice(words),
+                    key=random.choice(words),
+                    unique_key=f"{random.choice(words)}{number}",
+                    delay=random.choice([None, LATER]),
+                    headers={"odd": b"%d" % (number % 2)},
+                )
+            before = await jobs.list()
+            one = random.choice(before)
+            conditions = {
+                "ids": [one.id, "999999", *(job.id for job in random.sample(before, 9))],
+                "contains": one.body[1:-1],
+                "key": one.key,
+                "unique_key": one.unique_key,
+                "state": one.state,
+                "headers": one.headers,
+            }
+            for name, value in conditions.items():
+                select = Filter(**{name: value})
+                assert (await jobs.delete(select, dry_run=True)).matched == sum(map(select.matches, before))
+            select = Filter(**dict(random.sample([*conditions.items()], random.choice([1, 1, 2]))))
+            limit = random.choice([None, 2, 5])
+            expected = [job.id for job in before if select.matches(job)][:limit]
+            assert [job.id for job in await jobs.list(select, limit=limit)] == expected
+            report = await jobs.delete(select, limit=limit)
+            assert (report.matched, report.done, report.failed, report.incomplete) == (
+                len(expected),
+                len(expected),
+                0,
+                None,
+            )
+            assert limit or report.scanned == report.total
+            assert [job.id for job in await jobs.list()] == [job.id for job in before if job.id not in expected]
+
+
+async def test_an_invalid_or_empty_filter_changes_nothing(new_broker):
+    async with publishing(new_broker()) as app:
+        jobs = app.jobs(ORDERS)
+        await app.publish(ORDERS, "lamp")
+        for bad in ("1x", "1 OR 1=1", "", "1.0", "\0"):
+            with pytest.raises(ValueError, match=r"cannot be an id .* nothing was changed"):
+                await jobs.delete(Filter(ids=["1", bad]))
+        for select in (None, Filter(contains=""), Filter(contains=None), Filter(key=0), Filter(headers={"a": None})):
+            with pytest.raises(TypeError, match="must be"):
+                await jobs.delete(select)
+        with pytest.raises(ValueError, match="one of ready"):
+            Filter(state="waiting")
+        with pytest.raises(ValueError, match="only waiting jobs"):
+            await app.dead_letters(ORDERS).delete(Filter(unique_key="order-7"))
+        for select in (Filter(ids=[]), Filter(key=""), Filter(unique_key=""), Filter(error_type="")):
+            assert (await jobs.delete(select)).matched == 0
+        assert await messages(jobs) == ["lamp"]
+
+
+async def test_a_running_job_is_deleted_only_on_request(new_broker):
+    app = App(new_broker())
+    jobs = app.jobs(ORDERS)
+    started = trio.Event()
+    finish = trio.Event()
+
+    @app.handle(ORDERS)
+    async def ship(_delivery):
+        started.set()
+        await finish.wait()
+
+    async with app.open(create=True) as runtime:
+        await app.publish(ORDERS, "lamp", unique_key="order-7")
+        await started.wait()
+        for method, dry_run in itertools.product((jobs.delete, jobs.run_now), (True, False)):
+            report = await method(Filter(), dry_run=dry_run)
+            assert (report.done, report.failed, report.errors) == (0, 1, ["1: it is running"])
+        assert (await jobs.delete(Filter(state="running"), running=True)).done == 1
+        finish.set()
+        await runtime.wait_for("orders", superseded=1)
+        assert await app.publish(ORDERS, "sofa", unique_key="order-7")
+        await runtime.wait_for("orders", acked=1)
+
+
+@on_databases
+@pytest.mark.parametrize(("ordered", "expected"), [(False, "dbac"), (True, "abcd")])
+async def test_run_now_overtakes_a_backlog_but_not_its_own_key(new_broker, ordered, expected):
+    job = Job("orders", str, ordered=ordered)
+    async with publishing(new_broker(), job) as app:
+        await app.publish_many(job, ["a", "b", "c"], key=lambda _: "ada")
+        await app.publish(job, "d", key="ada", delay=LATER)
+    for letter in (b"b", b"d"):
+        assert (await app.jobs(job).run_now(Filter(contains=letter, key="ada"))).done == 1
+    handled = []
+
+    @app.handle(job)
+    async def ship(delivery):
+        handled.append(delivery.message)
+
+    async with app.open() as runtime:
+        await runtime.wait_for("orders", acked=4)
+    assert "".join(handled) == expected
+
+
+async def test_a_cancelled_deletion_reports_exactly_what_it_did(new_broker):
+    reports = []
+
+    async def cancel_soon(scope, steps):
+        for _ in range(steps):
+            await trio.lowlevel.checkpoint()
+        scope.cancel()
+
+    def progress(report):
+        reports.append(report)
+        if report.done:
+            nursery.start_soon(cancel_soon, nursery.cancel_scope, steps)
+
+    async with publishing(new_broker()) as app:
+        jobs = app.jobs(ORDERS)
+        await app.publish_many(ORDERS, ["junk"] * 200)
+        left = 200
+        for steps in range(0, 16, 2):  # noqa: B007 -- `progress` reads it
+            async with trio.open_nursery() as nursery:
+                await jobs.delete(Filter(), progress=progress)
+            left -= reports[-1].done
+            assert reports[-1].incomplete is None
+        assert 0 < left == len(await messages(jobs))
+
+
+async def test_a_cancelled_deletion_ends_and_says_so_if_the_server_does_not_answer(autojump_clock, monkeypatch):
+    monkeypatch.setattr(MemoryJobs, "change", lambda *_, **__: trio.sleep_forever())
+    reports = []
+    async with publishing(MemoryBroker()) as app:
+        await app.publish_many(ORDERS, ["a", "b"])
+        with trio.move_on_after(1) as scope:
+            await app.jobs(ORDERS).delete(Filter(), progress=reports.append)
+    assert scope.cancelled_caught
+    assert autojump_clock.current_time() == 6
+    assert "whether it changed a further 2" in reports[-1].incomplete
+
+
+@on_databases
+@pytest.mark.slow
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize("count", [120, pytest.param(2000, marks=pytest.mark.long)])
+async def test_in_a_race_each_job_is_either_deleted_or_handled_in_order(new_broker, ordered, count):
+    job = Job("orders", str, ordered=ordered)
+    random = Random(2)  # noqa: S311 -- seeded
+    published = [f"{number:04} {random.choice(['junk', 'good'])} {number % 8}" for number in range(count)]
+    deleted = Counter()
+    deleted_by_id = set()
+    started_although_deleted = []
+    handled = []
+
+    async def ship(delivery):
+        if delivery.id in deleted_by_id:
+            started_although_deleted.append(delivery.id)
+        if delivery.attempt == 1 and delivery.message[3] == "7":
+            raise OSError("only run_now brings this job back")
+        handled.append(delivery.message)
+
+    async def work():
+        app = App(new_broker())
+        app.handle(job, concurrency=3, on_error=RetryAfter(LATER))(ship)
+        async with app.open():
+            await finished.wait()
+
+    async def operate(operation):
+        async with publishing(new_broker(), job) as app:
+            while not finished.is_set():
+                await operation(app.jobs(job))
+                await trio.sleep(0.03)
+
+    async def delete_by_content(jobs):
+        report = await jobs.delete(Filter(contains=b"junk"), limit=5)
+        deleted["by content"] += report.done
+
+    async def delete_by_id(jobs):
+        for each in await jobs.list(Filter(contains=b"junk"), limit=4):
+            if (await jobs.delete(Filter(ids=[each.id]))).done:
+                deleted_by_id.add(each.id)
+                deleted["by id"] += 1
+
+    async def hasten(jobs):
+        await jobs.run_now(Filter(state="retrying"))
+
+    finished = trio.Event()
+    async with publishing(new_broker(), job) as app, trio.open_nursery() as nursery:
+        for operation in (delete_by_content, delete_by_id, hasten):
+            nursery.start_soon(operate, operation)
+        nursery.start_soon(work)
+        nursery.start_soon(work)
+        for start in range(0, count, 20):
+            await app.publish_many(job, published[start : start + 20], key=lambda message: message[-1])
+            assert await until(lambda: len(handled) + deleted.total() >= start - 20)  # noqa: B023 -- called at once
+        assert await until(lambda: len(handled) + deleted.total() >= count)
+        finished.set()
+    assert await app.jobs(job).list() == []
+    assert not started_although_deleted
+    assert len(handled) == len(set(handled)) == count - deleted.total() < count
+    assert {message for message in published if "good" in message} <= set(handled)
+    if ordered:
+        for key in "01234567":
+            of_key = [message for message in handled if message[-1] == key]
+            assert of_key == sorted(of_key)
+
+
+@pytest.mark.amqp
+async def test_a_broker_is_refused_without_connecting(monkeypatch):
+    monkeypatch.delattr("actors.admin.jobs.reaching")
+    with pytest.raises(ValueError, match="the broker's own tools"):
+        await App(broker_at("amqp://127.0.0.1:1")).jobs(Job("orders", str)).list()
