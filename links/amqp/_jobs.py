@@ -13,15 +13,15 @@ import attrs
 from links._publishing import Confirmation
 from links._runtime import READING_POLICY
 from links.abc import Link, Lost
-from links.amqp._holding import MAX_HELD
+from links.amqp._holding import MAX_HELD, HoldLimit, hold_limit
 from links.amqp.addresses import Queue
-from links.amqp.capacity import drops_head, usable_part
 from links.amqp.connection import AmqpConnection
 from links.amqp.link import AmqpLink
 from links.amqp.publisher import AmqpPublisher
 from links.amqp.rabbitmq import QueueInfo, delays_natively
 from links.amqp.source import DEFAULT_DELAYS, AmqpSource
 from links.errors import LinkBroken, LinkRefused
+from settlement._prefetch import MAX_BYTES
 from settlement.amqp import Accepted, Delays, SettlementAction
 from settlement.delays import Hold, Native, Scheduled
 from settlement.delivery import Delivery, OutgoingMessage
@@ -33,18 +33,9 @@ from settlement.policy import Ending, Policy
 __all__ = ["JobPublisher", "JobSource"]
 
 _HOLD: Final = Hold(MAX_HELD)
-_MAX_HELD_IF_BOUNDED: Final = 100
-"""The limit on a queue that discards what exceeds its length, because a shutdown returns all held retries at once."""
 _SCHEDULED: Final = Scheduled("x-opt-delivery-delay")
 _DISCARD: Final[Plan[SettlementAction]] = Plan(FinalStatus.DROPPED, Accepted())
 """A rejected message would reach the dead letters, without a cause, and a replay would run it again."""
-
-
-def _is_short(info: QueueInfo | None) -> bool:
-    """Return whether the return of `MAX_HELD` retries could make a RabbitMQ queue remove its oldest messages."""
-    if info is None or not drops_head(info):
-        return False
-    return usable_part(info.arguments.get("x-max-length"), consumers=1) < MAX_HELD
 
 
 class JobPublisher(AmqpPublisher):
@@ -109,21 +100,24 @@ class JobSource(AmqpSource):
         elif self._chooses and credit > 0:
             link.prefetch = credit
         if link.prefetch is not None:
-            link.replace_held(_MAX_HELD_IF_BOUNDED if self._holds_few else max(self.held or 0, MAX_HELD))
+            link.replace_held(self._hold_limit)
 
-    @property
-    def _holds_few(self) -> bool:
-        """Whether this source has chosen to hold its retries, on a queue that has no room for `MAX_HELD` of them."""
-        return self._delays is _HOLD and _is_short(self._info)
+    def _hold_limit(self) -> HoldLimit:
+        """Return how much the link may hold. The queue decides that only if this source has chosen `Hold` itself."""
+        if self._delays is _HOLD:
+            return self._traits.max_held
+        return HoldLimit(max(self.held or 0, MAX_HELD), MAX_BYTES)
 
     def most_unsettled(self, limit: int, info: QueueInfo | None) -> int:
-        """Return how much of a subscription's `limit` its link uses on this queue."""
-        if self._chooses and _is_short(info):
-            return limit - MAX_HELD + _MAX_HELD_IF_BOUNDED
+        """Return how much of a subscription's `limit` its link uses on this RabbitMQ queue."""
+        if self._chooses and info is not None:
+            return limit - MAX_HELD + hold_limit(info).count
         return limit
 
     def _most_waiting(self) -> int:
-        return _MAX_HELD_IF_BOUNDED if self._holds_few else super()._most_waiting()
+        if self._delays is _HOLD:
+            return self._traits.max_held.count
+        return super()._most_waiting()
 
     @asynccontextmanager
     async def attach(

@@ -8,10 +8,11 @@ from typing import Any, Final
 
 import attrs
 
+from links.amqp._holding import MAX_HELD, HoldLimit, hold_limit
 from links.amqp.artemis import ArtemisQueue
 from links.amqp.capacity import drops_head, drops_when_full, usable_part
 from links.amqp.rabbitmq import Peer, QueueInfo, releases_freely
-from settlement._prefetch import MAX_PREFETCH
+from settlement._prefetch import MAX_BYTES, MAX_PREFETCH
 
 __all__ = ["UNKNOWN_ON_ARTEMIS", "ArtemisLimit", "Traits", "artemis_traits", "rabbitmq_traits"]
 
@@ -60,6 +61,7 @@ class Traits:
             Unsettled messages do not count until they are returned.
         max_bytes: The same limit in bytes.
         max_prefetch: How far the credit of a job may grow. It is 0 if releasing a message could harm it or another.
+        max_held: How much a job may hold, unless its source sets `delays`.
         no_isolation: Why an Artemis queue does not allow a suspect of a crash to be handled alone, if it does not.
         artemis_limit: The delivery limit, if the broker is Artemis.
     """
@@ -71,6 +73,7 @@ class Traits:
     max_length: float = math.inf
     max_bytes: float = math.inf
     max_prefetch: int = 0
+    max_held: HoldLimit = HoldLimit(MAX_HELD, MAX_BYTES)
     no_isolation: str | None = None
     artemis_limit: ArtemisLimit = ArtemisLimit()
 
@@ -97,7 +100,7 @@ def rabbitmq_traits(peer: Peer, info: QueueInfo | None) -> Traits:
     if not peer.is_rabbitmq:
         return Traits()
     if info is None:
-        return Traits(no_native="its settings are not known yet", needs_consumer=True)
+        return Traits(no_native="its settings are not known yet", needs_consumer=True, max_held=hold_limit(None))
     # Delayed messages count towards the limit, but only ready ones can be dropped, and RabbitMQ 4.3 tries for ever.
     freezes = "it has a length limit without x-overflow reject-publish, at which delayed messages can freeze RabbitMQ"
     limits: Mapping[str, object] = info.arguments if drops_head(info) and info.dead_letter is None else {}
@@ -107,6 +110,7 @@ def rabbitmq_traits(peer: Peer, info: QueueInfo | None) -> Traits:
         max_length=usable_part(limits.get("x-max-length"), consumers=0),
         max_bytes=usable_part(limits.get("x-max-length-bytes"), consumers=0),
         max_prefetch=_max_prefetch(peer, info),
+        max_held=hold_limit(info),
     )
 
 

@@ -22,7 +22,7 @@ import trio
 
 from links._runtime import adapt_lost_callback
 from links.abc import Link, Lost, Received, Settlement, Verdict, log, log_fields
-from links.amqp._holding import HeldDeliveries
+from links.amqp._holding import HeldDeliveries, HoldLimit
 from links.amqp._keeping import KeptMessages
 from links.amqp._read_ahead import ReadAhead
 from links.amqp.connection import AmqpConnection
@@ -120,8 +120,8 @@ class AmqpLink(Link[bytes]):
         self._ahead = ReadAhead(self._receiver, slots, limit)
         self.prefetch = self._ahead.least
 
-    def replace_held(self, limit: int) -> None:
-        """Leave held deliveries out of `prefetch`, and report when there are `limit` of them or they are too large."""
+    def replace_held(self, limit: Callable[[], HoldLimit]) -> None:
+        """Leave held deliveries out of `prefetch`, and report when they reach the current `limit`."""
         self._held = HeldDeliveries(limit, self._report)
 
     def _report(self, operation: str, reason: str | None) -> None:

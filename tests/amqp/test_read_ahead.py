@@ -10,7 +10,7 @@ from actors import App, Job, connected, open_runtime
 from actors.admin import depth
 from links.abc import Settlement
 from links.amqp import AmqpBroker
-from links.amqp._holding import HeldDeliveries
+from links.amqp._holding import HeldDeliveries, HoldLimit
 from links.amqp.engine.events import State
 from links.amqp.engine.handles import Arrival
 from settlement import Ack, Breaker, DeadLetter, FinalStatus, Hold, Policy, RetryAfter
@@ -181,8 +181,7 @@ async def test_credit_that_small_messages_have_earned_fetches_few_large_ones(rab
 @pytest.mark.parametrize(("limit", "size"), [(1000, 1), (40, 50_000)], ids=["messages", "bytes"])
 @pytest.mark.every_case
 async def test_held_retries_let_other_jobs_pass_until_health_reports_their_limit(rabbit, limit, size, monkeypatch):
-    for module in ("settlement._prefetch", "links.amqp._holding"):
-        monkeypatch.setattr(f"{module}.MAX_BYTES", 2_000_000)
+    monkeypatch.setattr("links.amqp._holding.MAX_BYTES", 2_000_000)
     broker = AmqpBroker(rabbit.url)
     hooks = Job(f"job-{uuid.uuid4().hex}", str)
     app = App(broker)
@@ -203,32 +202,15 @@ async def test_held_retries_let_other_jobs_pass_until_health_reports_their_limit
 
 
 @shapes("4.3", "classic")
-async def test_a_job_without_a_retry_limit_holds_no_more_than_its_bounded_queue_takes_back(rabbit):
-    broker = AmqpBroker(rabbit.url)
-    hooks = Job(f"job-{uuid.uuid4().hex}", str)
-    app = App(broker)
-    rabbit.deletes(hooks.name)
-    await declare(broker, hooks.name, {"x-queue-type": "classic", "x-max-length": 500})
-
-    @app.handle(hooks, max_attempts=None, dead_letter=None, record_failure=False)
-    async def call(delivery):
-        return RetryAfter(300)
-
-    async with app.open() as runtime:
-        await app.publish_many(hooks, ["x"] * 200)
-        await until(lambda: "limit of 100 messages" in str(runtime.health()))
-        assert (await depth(broker.queue(hooks.name))).ready >= 95
-
-
-@shapes("4.3", "classic")
 @pytest.mark.parametrize("overflow", [{}, {"x-dead-letter-exchange": "amq.direct"}], ids=["discards", "moves"])
+@pytest.mark.parametrize("limit", [{"x-max-length": 220}, {"x-max-length-bytes": 1_100_000}], ids=str)
 @pytest.mark.every_case
-async def test_a_replay_passes_more_through_a_bounded_queue_than_it_holds(rabbit, overflow):
+async def test_a_replay_passes_more_through_a_bounded_queue_than_it_holds(rabbit, limit, overflow):
     broker = AmqpBroker(rabbit.url)
     hooks = Job(f"job-{uuid.uuid4().hex}", str)
     app = App(broker)
     rabbit.deletes(hooks.name, f"{hooks.name}.dead")
-    await declare(broker, hooks.name, {"x-queue-type": "classic", "x-max-length": 220, **overflow})
+    await declare(broker, hooks.name, {"x-queue-type": "classic", **limit, **overflow})
     outcome = DeadLetter()
 
     @app.handle(hooks)
@@ -237,7 +219,7 @@ async def test_a_replay_passes_more_through_a_bounded_queue_than_it_holds(rabbit
 
     async with app.open(create=True) as runtime:
         for total in (125, 250):
-            await app.publish_many(hooks, ["x"] * 125)
+            await app.publish_many(hooks, ["x" * 5000] * 125)
             await runtime.wait_for(hooks.name, dead_lettered=total, within=WAIT_TIMEOUT)
         outcome = Ack()
         report = await app.dead_letters(hooks).replay()
@@ -267,7 +249,7 @@ async def test_a_job_warns_once_that_its_own_hold_is_full(rabbit, caplog):
 
 def test_the_report_of_held_retries_does_not_flap_at_the_limit():
     reasons = []
-    held = HeldDeliveries(20, lambda _operation, reason: reasons.append(reason))
+    held = HeldDeliveries(lambda: HoldLimit(20, MIB), lambda _operation, reason: reasons.append(reason))
     arrivals = [Arrival(None, None, b"x", settled=False) for _ in range(20)]
     for arrival in arrivals * 2:
         held.discard(arrival)
