@@ -23,7 +23,10 @@ __all__ = ["creations"]
 
 _RABBITMQ: Final = Peer("RabbitMQ")
 _REFUSES_WHEN_FULL: Final = {"x-overflow": "reject-publish"}
-"""At-least-once dead-lettering requires this. It also makes a length limit safe that a policy adds later."""
+"""At-least-once dead-lettering requires this. It also makes a policy's length limit safe.
+
+A policy that sets `overflow` itself overrides this argument.
+"""
 _KEEPS_EVERYTHING: Final = {**_REFUSES_WHEN_FULL, "x-delivery-limit": -1}
 
 

@@ -40,9 +40,9 @@ class AmqpBroker(BaseBroker):
             a user, otherwise "anonymous".
         password: Overrides the password in the URL. A sync or async function is called for each connection
             attempt. An `OSError`, a timeout or an async call that takes over 30 seconds is a transient failure. If it
-            returns a JWT for RabbitMQ 4.1 or newer, it is also called to renew that token on the open connection.
-            Its expiry is read by the local clock, and the subscriptions are degraded while a renewal fails. A sync
-            function runs on the event loop. Any other exception stops the runtime.
+            returns a JWT for RabbitMQ 4.1 or newer, it is also called to renew that token on the open connection,
+            when half of its remaining time has passed by the local clock. The subscriptions are degraded while a
+            renewal fails. A sync function runs on the event loop. Any other exception stops the runtime.
         plain_text: Whether a password may be sent to another machine without TLS.
         ssl_context: The TLS settings. The default context verifies the certificate and the host name.
         container_id: The AMQP container id of this client. The default gets a random suffix for each connection.
@@ -77,11 +77,14 @@ class AmqpBroker(BaseBroker):
         Args:
             name: The queue name. The address is `/queues/<name>` on RabbitMQ, and the name itself on other brokers.
             delays: Where a message waits during a `RetryAfter` delay: `Copies`, `Hold`, `Native`, `Scheduled` or
-                `Stored`. With the default, `Copies()`, it waits in memory and is lost if the process crashes.
+                `Stored`. With the default, `Copies()`, it waits in memory and is lost if the process crashes. On a
+                RabbitMQ queue that would discard some of the waiting messages at its `x-max-length`, `Native` and
+                `Hold` are refused unless the policy has `max_attempts` and `dead_letter`.
             settle: `AT_LEAST_ONCE` settles a message after its handler returns. `AT_MOST_ONCE` accepts it on arrival.
             credit: The maximum number of unsettled deliveries, at least 1. The default is twice the subscription's
                 concurrency, multiplied by its batch size. `Hold` adds its `max_held`. For a job on RabbitMQ, the
-                default also grows with the handlers' rate.
+                default also grows with the handlers' rate, and a surplus is returned without using attempts. It
+                requests up to 80 messages per round trip, so a sudden run of messages above 1 MiB can exceed 80 MiB.
             count: How attempts are counted. "broker" uses the broker's delivery count if there is one. Pass "copies" if
                 the broker reports a count but never increments it; under a retry limit, `Retry` then publishes a retry
                 copy.
@@ -163,11 +166,20 @@ class AmqpBroker(BaseBroker):
         return JobQueue(JobSource(source), JobPublisher(self, source.address), f"{name}.dead")
 
     def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:
-        """List a queue, after its dead-letter queue; see `links.abc.Broker.creations`."""
+        """List a queue, after its dead-letter queue; see `links.abc.Broker.creations`.
+
+        On RabbitMQ, a dead-letter queue gets no delivery limit. Neither does the queue of a subscription that has
+        `Copies()` or no dead-letter queue.
+        """
         return creations(self, queue, policy)
 
     def publisher(self, to: str | Address) -> AmqpPublisher:
         """Create a publisher. This does no I/O.
+
+        Its `publish_many` needs a round trip for each further message of a key.
+
+        Each address takes one of a session's links, of which RabbitMQ allows 256 by default. Idle links make room for
+        new ones, and a publish is refused only if 8 sessions are all busy.
 
         Args:
             to: A queue name, or a `Queue`, `Topic` or `Raw` address.
