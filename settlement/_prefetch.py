@@ -46,11 +46,11 @@ def affordable(buffered_bytes: int, largest: int) -> int:
     return (MAX_BYTES - buffered_bytes) // max(largest, _PRESUMED_SIZE)
 
 
-def replaceable(count: int, size: int) -> int:
+def replaceable(count: int, size: int, max_size: int = MAX_BYTES) -> int:
     """Return how many of `count` waiting retries, with `size` bytes in all, leave their places to new messages."""
-    if size <= MAX_BYTES:
+    if size <= max_size:
         return count
-    return count * MAX_BYTES // size
+    return count * max_size // size
 
 
 def is_excessive(allowed: int, needed: int) -> bool:
