@@ -17,6 +17,7 @@ can relay it to another transport) or record it in an `Outbox`.
 """
 
 from links.sql._inbox_table import InboxTable
+from links.sql._pauses import Pauses
 from links.sql.broker import SqlBroker
 from links.sql.inbox import Inbox
 from links.sql.inserting import cancel, insert, insert_many, insert_statement, replace
@@ -38,6 +39,7 @@ __all__ = [
     "Outbox",
     "OutboxPublisher",
     "OutboxTable",
+    "Pauses",
     "RowLock",
     "SqlBroker",
     "SqlConnection",

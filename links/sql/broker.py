@@ -17,8 +17,9 @@ from links.abc import Broker, Creation, JobQueue, Publisher, QueueAdmin, Source,
 from links.errors import LinkRefused
 from links.sql._inbox_table import InboxTable
 from links.sql._jobs import choose_table, dead_letter_group
-from links.sql.admin.create import create_tables
-from links.sql.admin.creations import already_created, creations
+from links.sql._pauses import Pauses
+from links.sql.admin.create import create_pauses, create_tables
+from links.sql.admin.creations import already_created, creations, pauses_creation
 from links.sql.admin.purge import InboxPurge, Purge
 from links.sql.admin.queue_admin import TableAdmin
 from links.sql.connections.credentials import fetch_password
@@ -171,14 +172,14 @@ class SqlBroker(Broker):
         await self._database.run(as_seconds(close_timeout), task_status.started)
 
     @on_either_loop(_reached_by)
-    async def create(self, table: Table[Any] | Job[Any] | OutboxTable | InboxTable) -> None:
+    async def create(self, table: Table[Any] | Job[Any] | OutboxTable | InboxTable | Pauses) -> None:
         """Create the missing tables of `Table.ddl`, `Outbox.ddl` or `InboxTable.ddl`, and a missing SQLite file.
 
         Several processes can call this at once. An existing table is not changed. The call uses a connection of its
         own, so the broker need not be open.
 
         Args:
-            table: A `Job`, or the definition of a queue table, an outbox table or an inbox table.
+            table: A `Job`, the result of `pauses`, or the definition of a queue, outbox or inbox table.
 
         Raises:
             TypeError: `table` is none of these.
@@ -191,11 +192,29 @@ class SqlBroker(Broker):
             Each table is either created with its indexes, or not at all.
         """
         require_trio("broker.create()")
-        if not isinstance(table, OutboxTable | InboxTable):
+        if not isinstance(table, OutboxTable | InboxTable | Pauses):
             table, _ = table_and_group(table)
         broker = _reached_by(self)
         check_not_replaced(broker)
-        await create_tables(broker.database.dialect, table)
+        if isinstance(table, Pauses):
+            await create_pauses(broker.database.dialect, table.name)
+        else:
+            await create_tables(broker.database.dialect, table)
+
+    def pauses(self, name: str = "paused_jobs") -> Pauses:
+        """Return the table through which operators pause jobs in every worker, for `App(…, pauses=…)`. Does no I/O.
+
+        Args:
+            name: The table's name, as `"table"` or `"schema.table"`. Apps that share the table also share the pause of
+                each job name.
+
+        Returns:
+            An object that can also pause, resume and list jobs. They can be on any broker.
+
+        Raises:
+            ValueError: The name is empty or malformed.
+        """
+        return Pauses(self._database, name, lambda: _reached_by(self).database)
 
     def transaction(self, *, isolation: str | None = None) -> AbstractAsyncContextManager[SqlConnection]:
         """Run an `async with` block in a transaction, which commits when the block ends. An exception rolls it back.
@@ -361,7 +380,9 @@ class SqlBroker(Broker):
     def _has_same_queues(self, other: Broker) -> bool:
         return isinstance(other, SqlBroker) and self._database.dialect.names_same_tables(other.database.dialect)
 
-    def _adopt(self, queue: object) -> Source[Any] | Publisher | None:
+    def _adopt(self, queue: object) -> Any:
+        if isinstance(queue, Pauses):
+            return self.pauses(queue.name)
         if isinstance(queue, SqlPublisher):
             return self.publisher(queue.table, group=queue.group)
         if not isinstance(queue, SqlQueue):
@@ -371,7 +392,9 @@ class SqlBroker(Broker):
         return adopted
 
     def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:
-        """List the tables of a queue, publisher or inbox; see `links.abc.Broker.creations`."""
+        """List the tables of a queue, publisher, inbox or `Pauses`; see `links.abc.Broker.creations`."""
+        if isinstance(queue, Pauses):
+            return [pauses_creation(self._database, queue.name)]
         known = [table for routes in self._routes.values() for table, _ in routes]
         return creations(self._database, known, queue, policy)
 

@@ -49,6 +49,12 @@ async def create_tables(
     await _run(dialect, steps)
 
 
+async def create_pauses(dialect: Dialect, name: str) -> None:
+    """Create a table of pauses, and a missing SQLite file. Cancellation: it is created or not."""
+    await trio.to_thread.run_sync(dialect.create_database)
+    await _run(dialect, {name: partial(_create, dialect, name, dialect.catalog.ddl.pauses(name))})
+
+
 async def create_dead_letters(dialect: Dialect, table: Table[Any], name: str) -> None:
     """Create a dead-letter table of any name. Cancellation: it is created or not."""
     await _run(dialect, {name: partial(_create_dead_letters, dialect, name, table)})

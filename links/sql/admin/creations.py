@@ -1,4 +1,4 @@
-"""Lists the tables that `trio-settlement create` makes for a queue, a publisher or an inbox."""
+"""Lists the tables that `trio-settlement create` makes for a queue, a publisher, an inbox or pauses."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, cast
 import attrs
 
 from links.abc import Creation
-from links.sql.admin.create import create_dead_letters, create_tables, existing_columns, require_table
+from links.sql.admin.create import create_dead_letters, create_pauses, create_tables, existing_columns, require_table
 from links.sql.database import Database
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue
@@ -65,6 +65,13 @@ def creations(database: Database, known: Sequence[Table[Any]], queue: Any, polic
     run = partial(create_dead_letters, dialect, table, to)
     sql = script(ddl.dead_letters(table, split_name(to)))
     return [*found, _TableCreation(database.broker, "table", to, run, sql, expected={to: ()})]
+
+
+def pauses_creation(database: Database, name: str) -> Creation:
+    """Describe a table of pauses."""
+    run = partial(create_pauses, database.dialect, name)
+    sql = script(database.dialect.catalog.ddl.pauses(name))
+    return _TableCreation(database.broker, "table", name, run, sql, expected={name: ()})
 
 
 def _queue(database: Database, table: Table[Any], others: Sequence[Table[Any]] = ()) -> Creation:

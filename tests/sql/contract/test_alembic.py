@@ -29,6 +29,7 @@ ROLES = ("payload", "headers", "retry_after", "attempt", "locked_until", "proces
 DEFINITIONS = [
     SEEN,
     RECORDS,
+    SqlBroker("sqlite:///never-opened.db").pauses(),
     OutboxTable("bare_outbox", id="id", name="name", payload="payload", sent_at="sent_at"),
     Table.standard("plain"),
     Table.standard("keyed", unique_key=True, priority=True, id_type="uuid"),
