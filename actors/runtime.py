@@ -25,6 +25,7 @@ from actors.schedule import Schedule
 from actors.subscription import AnyHandler, AnySubscription, BatchSubscription, Subscription
 from actors.supervision.connection import Connection
 from actors.supervision.drain import Drain
+from actors.supervision.pause_follower import PauseFollower, PauseTable
 from actors.supervision.restart_policy import RestartLimits
 from actors.supervision.scheduler import RunningSchedule, Scheduler, schedulers_of
 from actors.supervision.startup import StartUp
@@ -137,6 +138,8 @@ class Runtime:
                 raise TypeError(f"instruments must be Instrument objects, such as Metrics(), not {instrument!r}")
         self._subscriptions: dict[str, RunningSubscription] = {}
         self._unconsumed: list[AnySubscription] = []
+        self._paused_by_program: set[str] = set()
+        self._follower: PauseFollower | None = None
         self._on_asyncio: list[str] = []
         """The subscriptions whose handlers need an asyncio loop."""
         self._from_asyncio: Callable[..., Awaitable[Any]] | None = None
@@ -231,6 +234,8 @@ class Runtime:
     def resume(self, name: str | None = None) -> None:
         """Undo `pause`. Returns at once, and is safe to call repeatedly and from any thread.
 
+        A job that an operator has paused through `App(…, pauses=…)` stays paused.
+
         Args:
             name: The subscription's name, or None for all subscriptions.
 
@@ -240,8 +245,26 @@ class Runtime:
         self._set_paused(name, paused=False)
 
     def _set_paused(self, name: str | None, *, paused: bool) -> None:
+        def request(name: str) -> None:
+            if paused:
+                self._paused_by_program.add(name)
+            else:
+                self._paused_by_program.discard(name)
+            self._update_pause(name)
+
         for each in self._subscriptions if name is None else [name]:
-            self._call_in_trio(partial(self._named(each).set_paused, paused))
+            self._named(each)  # to raise its error in the caller's thread
+            self._call_in_trio(partial(request, each))
+
+    def _update_pause(self, name: str) -> None:
+        """Pause a subscription while the program or an operator wants that, so that neither overrules the other."""
+        by_operator = self._follower is not None and name in self._follower.paused
+        self._subscriptions[name].set_paused(by_operator or name in self._paused_by_program)
+
+    def _follow(self, table: PauseTable) -> None:
+        recorders = {name: running.recorder for name, running in self._subscriptions.items()}
+        if recorders:
+            self._follower = PauseFollower(table, recorders, self._update_pause, self._limits.outage_timeout)
 
     def health(self) -> Health:
         """Take a snapshot of the runtime's health. This does no I/O, and is safe to call from any thread.
@@ -267,10 +290,15 @@ class Runtime:
 
     @property
     def brokers(self) -> tuple[Broker, ...]:
-        """The brokers of the sources, stored delays, inboxes, dead letters and schedules, and any opened since."""
-        declared = [broker for running in self._subscriptions.values() for broker in running.brokers]
-        declared += [each.broker for each in self._schedulers if isinstance(each, Scheduler)]
+        """The brokers of sources, stored delays, inboxes, dead letters, schedules and pauses, and any opened since."""
+        declared = self._brokers_of_messages()
+        if self._follower is not None:
+            declared.append(self._follower.table.broker)
         return tuple(dict.fromkeys([*declared, *self._connections.copy()]))
+
+    def _brokers_of_messages(self) -> list[Broker]:
+        brokers = [broker for running in self._subscriptions.values() for broker in running.brokers]
+        return brokers + [each.broker for each in self._schedulers if isinstance(each, Scheduler)]
 
     @property
     def subscriptions(self) -> tuple[AnySubscription, ...]:
@@ -389,7 +417,8 @@ class Runtime:
             raise RuntimeError("a Runtime can run only once; create a new one")
         self._ran = True
         self._trio_token = trio.lowlevel.current_trio_token()
-        startup = StartUp([*self._subscriptions, *self.brokers])
+        followers = [] if self._follower is None else [self._follower]
+        startup = StartUp([*self._subscriptions, *self.brokers, *followers])
         failed = True
         try:
             if self._on_asyncio and RUN_IN_ASYNCIO.get() is None:
@@ -465,6 +494,8 @@ class Runtime:
                 for scheduler in self._schedulers:
                     if isinstance(scheduler, Scheduler):
                         startup.check(scheduler, watchers)
+                if self._follower is not None:
+                    watchers.start_soon(self._follower.run, startup)
                 with starting:
                     await startup.complete()
                 self._started = True
@@ -518,15 +549,20 @@ class Runtime:
 
     def _new_connection(self, broker: Broker, dependents: list[str] | None) -> Connection:
         """Create the connection for a declared broker or, without `dependents`, for one that a handler asked for."""
+        is_for_pauses = dependents is not None and broker not in self._brokers_of_messages()
 
         def on_failure(error: LinkError) -> None:
             for name in dependents or ():
                 self._subscriptions[name].connection_failed(error)
 
         def needed() -> bool:
-            return dependents is None or any(running.publishing for running in self._subscriptions.values())
+            if dependents is None or is_for_pauses:  # A handler may be waiting for it.
+                return True
+            return any(running.publishing for running in self._subscriptions.values())
 
         def paused() -> bool:
+            if is_for_pauses:  # The jobs can go on without it, so its outage never stops the runtime.
+                return True
             users = [each for each in self._subscriptions.values() if dependents is None or broker in each.brokers]
             return bool(users) and all(each.paused for each in users)
 
@@ -559,6 +595,11 @@ def unconsumed(runtime: Runtime) -> list[AnySubscription]:
     The app fills it before the runtime starts, but after `Instrument.bind`. These subscriptions never run.
     """
     return runtime._unconsumed  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+
+
+def follow_pauses(runtime: Runtime, table: PauseTable) -> None:
+    """Internal. Make a runtime that has not started obey a table of pauses."""
+    runtime._follow(table)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
 
 async def until_cancelled(runtime: Runtime) -> None:

@@ -22,6 +22,7 @@ from actors._app.building import (
     subscription_without_handler,
 )
 from actors._app.calling import Loop
+from actors._app.choice import Choice
 from actors._app.handlers import check_annotation
 from actors._app.in_memory import AppTest
 from actors._app.inventory import Inventory, unhandled_jobs
@@ -29,9 +30,10 @@ from actors._app.placement import Placement, PlacementForTest
 from actors._app.service import Service
 from actors._app.signatures import BatchDecorator, Decorator, HandlerOptions, RuntimeOptions
 from actors._app.unawaited import mark_as_async, must_be_awaited
-from actors.runtime import Instrument, Runtime, unconsumed
+from actors.runtime import Instrument, Runtime, follow_pauses, unconsumed
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription, BatchSubscription, Subscription
+from actors.supervision.pause_follower import PauseTable
 from actors.supervision.stored_delay_relay import relay_subscriptions
 from links._job import Job
 from links._runtime import call_under_trio, current_loop
@@ -70,6 +72,8 @@ class App(Generic[S]):
         loop: The event loop of the lifespan, async handlers, `on_dead_letter` and scheduled functions: `"trio"` or
             `"asyncio"`. Middleware always runs on trio.
         on_dead_letter: The default for this option of `handle`.
+        pauses: The result of `pauses()` of any `SqlBroker`. Workers then obey `trio-settlement pause` and `resume`.
+            They do not start until they have read that table.
         **options: Those of `Runtime`: `grace`, `close_timeout`, `observers`, `instruments`, `max_restarts` and
             `outage_timeout`.
 
@@ -90,6 +94,7 @@ class App(Generic[S]):
         lifespan: None = None,
         loop: Loop = "trio",
         on_dead_letter: Callable[[Delivery[Any], FailureRecord], object] | None = None,
+        pauses: PauseTable | None = None,
         **options: Unpack[RuntimeOptions],
     ) -> None: ...
     @overload
@@ -100,6 +105,7 @@ class App(Generic[S]):
         lifespan: Lifespan[V],
         loop: Loop = "trio",
         on_dead_letter: OnDeadLetter[Any, V] | None = None,
+        pauses: PauseTable | None = None,
         **options: Unpack[RuntimeOptions],
     ) -> None: ...
     def __init__(
@@ -109,17 +115,21 @@ class App(Generic[S]):
         lifespan: Lifespan[Any] | None = None,
         loop: Loop = "trio",
         on_dead_letter: Callable[..., object] | None = None,
+        pauses: PauseTable | None = None,
         **options: Unpack[RuntimeOptions],
     ) -> None:
         _check_broker(broker)
         if loop not in ("trio", "asyncio"):
             raise ValueError(f"loop must be 'trio' or 'asyncio', not {loop!r}")
         _check_lifespan(lifespan)
+        if pauses is not None and not isinstance(pauses, PauseTable):
+            raise TypeError(f"pauses must be the result of a SqlBroker's pauses(), not a {type(pauses).__name__}")
         if unknown := sorted(options.keys() - RuntimeOptions.__annotations__.keys()):
             raise TypeError(f"App() has no option {', '.join(unknown)}; pass those of a job to handle()")
         self.broker = broker
         self._lifespan, self._on_dead_letter = lifespan, on_dead_letter
         self._loop: Loop = loop
+        self._pauses = pauses
         self._options: dict[str, Any] = {**options}
         for name in ("observers", "instruments"):  # every run reads them
             self._options[name] = tuple(self._options.get(name, ()))
@@ -482,7 +492,7 @@ class App(Generic[S]):
             create: Whether to first create the missing tables, queues and topics, as `trio-settlement create` does.
             broker: A broker to use in place of the app's, such as one on a test's database. If both are SQL
                 brokers, sources, dead letters, schedules, inboxes and `SqlBroker.transaction` move to it too. Any other
-                use of the app's broker raises an error.
+                use of the app's broker raises an error. Pauses move in the same way, or else are not followed.
             lifespan: A lifespan to use in place of the app's, such as one that yields a test's client.
 
         Returns:
@@ -499,7 +509,7 @@ class App(Generic[S]):
         placement = Placement(self.broker)
         if broker is not None and broker is not self.broker:
             _check_broker(broker)
-            placement = PlacementForTest(broker, self.broker, self._jobs.values(), in_memory=False)
+            placement = PlacementForTest(broker, [self.broker], self._jobs.values(), in_memory=False)
         return self._opened(placement, lifespan, consume=consume, create=create)
 
     @asynccontextmanager
@@ -507,10 +517,10 @@ class App(Generic[S]):
         """Run the app's lifespan and handlers on a new `MemoryBroker` during an `async with` block, for a test.
 
         `publish` then reaches that broker, but still refuses what the app's own would. Schedules, added subscriptions,
-        `rate` and `breaker` are left out, and the order of a key is not kept across retries. Code that uses the brokers
-        of the app or its jobs, or passes one of its jobs to `links.sql.insert`, gets a `RuntimeError`, and so does the
-        test. For a transaction, pass a SQL broker to `open` instead. `insert` writes through your own connection, so
-        point the whole application at a test database.
+        pauses, `rate` and `breaker` are left out, and the order of a key is not kept across retries. Code that uses the
+        brokers of the app, its jobs or its pauses, or passes one of its jobs to `links.sql.insert`, gets a
+        `RuntimeError`, and so does the test. For a transaction, pass a SQL broker to `open` instead. `insert` writes
+        through your own connection, so point the whole application at a test database.
 
         Args:
             lifespan: A lifespan to use in place of the app's, such as one that yields a test's client.
@@ -522,7 +532,10 @@ class App(Generic[S]):
             As for `open`.
         """
         memory = import_module("links.memory").MemoryBroker()  # only tests need it
-        placement = PlacementForTest(memory, self.broker, self._jobs.values(), in_memory=True)
+        real = [self.broker]
+        if self._pauses is not None:
+            real.append(self._pauses.broker)
+        placement = PlacementForTest(memory, real, self._jobs.values(), in_memory=True)
 
         async def wait(until_finished: Callable[[], Awaitable[None]]) -> None:
             await service.call(until_finished)
@@ -590,7 +603,13 @@ class App(Generic[S]):
         return [job for name, job in self._jobs.items() if name not in self._handlers]
 
     def _service(
-        self, placement: Placement, lifespan: Lifespan[S] | None = None, *, consume: bool = True, **overrides: Any
+        self,
+        placement: Placement,
+        lifespan: Lifespan[S] | None = None,
+        *,
+        consume: bool = True,
+        choice: Choice = Choice(),
+        **overrides: Any,
     ) -> Service:
         options = {**self._options, **overrides}
         _check_lifespan(lifespan)
@@ -605,9 +624,13 @@ class App(Generic[S]):
                     "the app has no handler, so there is nothing to run; import the modules that declare its handlers, "
                     "or open it with consume=False"
                 )
-            service.runtime = Runtime(*subscriptions, schedules=schedules, **options)
             unhandled = unhandled_jobs(self._without_handlers(), placement, subscriptions)
-            unconsumed(service.runtime).extend(job.subscription for job in unhandled.values())
+            chosen, left_out = choice.split(subscriptions, unhandled)
+            service.runtime = Runtime(*chosen, schedules=schedules, **options)
+            unconsumed(service.runtime).extend([*left_out, *(job.subscription for job in unhandled.values())])
+            brokers += [each.source.broker for each in left_out]  # Handlers may publish to them.
+            if (pauses := placement.pauses(self._pauses)) is not None:
+                follow_pauses(service.runtime, pauses)
         service.brokers = [*dict.fromkeys(brokers)]
         return service
 
@@ -616,9 +639,9 @@ _PUBLISHING_METHODS = (App[Any].publish, App[Any].publish_many)
 mark_as_async(*_PUBLISHING_METHODS)
 
 
-def service_of(app: App[Any], **overrides: Any) -> Service:
+def service_of(app: App[Any], choice: Choice = Choice(), **overrides: Any) -> Service:
     """Internal. Build what the app runs, with other options for its runtime. This does no I/O."""
-    return app._service(Placement(app.broker), **overrides)
+    return app._service(Placement(app.broker), choice=choice, **overrides)
 
 
 def inventory_of_app(app: App[Any]) -> Inventory:
@@ -626,15 +649,17 @@ def inventory_of_app(app: App[Any]) -> Inventory:
     placement = Placement(app.broker)
     subscriptions, schedules = app._parts(placement, None)
     consumed = Runtime(*subscriptions).subscriptions if subscriptions else ()
-    return Inventory(consumed, schedules, unhandled_jobs(app._without_handlers(), placement, consumed))
+    return Inventory(consumed, schedules, unhandled_jobs(app._without_handlers(), placement, consumed), app._pauses)
 
 
-def everything_of(app: App[Any], placement: Placement | None = None) -> tuple[list[AnySubscription], list[Schedule]]:
-    """Internal. Build what `create` covers: what the app runs, and a subscription for each job that has no handler."""
+def everything_of(
+    app: App[Any], placement: Placement | None = None
+) -> tuple[list[AnySubscription], list[Schedule], PauseTable | None]:
+    """Internal. Build what `create` covers: a subscription for every job, the schedules, and the pauses."""
     placement = placement or Placement(app.broker)
     subscriptions, schedules = app._parts(placement, None)
     subscriptions += [subscription_without_handler(job, placement) for job in app._without_handlers()]
-    return [*subscriptions, *relay_subscriptions(subscriptions)], schedules
+    return [*subscriptions, *relay_subscriptions(subscriptions)], schedules, placement.pauses(app._pauses)
 
 
 def _publication(method: str, job: Job[Any], send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:

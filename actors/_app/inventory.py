@@ -11,6 +11,7 @@ from actors._app.building import subscription_without_handler
 from actors._app.placement import Placement
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription
+from actors.supervision.pause_follower import PauseTable
 from links._job import Job
 from links.abc import Publisher, Source, log
 
@@ -36,11 +37,13 @@ class Inventory:
         consumed: The subscriptions that it runs, including those for `Stored` delays.
         schedules: Its schedules.
         unhandled: Its other jobs, by the name of their subscription.
+        pauses: Its table of pauses, if it has one.
     """
 
     consumed: Sequence[AnySubscription]
     schedules: Sequence[Schedule]
     unhandled: Mapping[str, UnhandledJob] = attrs.field(factory=dict[str, UnhandledJob])
+    pauses: PauseTable | None = None
 
     @property
     def subscriptions(self) -> list[AnySubscription]:

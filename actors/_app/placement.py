@@ -6,6 +6,7 @@ from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 from typing import Any, TypeVar, cast
 
+from actors.supervision.pause_follower import PauseTable
 from links._job import Job
 from links._runtime import OPEN_BROKER, Replacement, adopt
 from links.abc import Broker, JobQueue
@@ -64,6 +65,10 @@ class Placement:
             )
         return cast("Q", equivalent)
 
+    def pauses(self, table: PauseTable | None) -> PauseTable | None:
+        """Return the table of pauses to create and to follow, given the app's own."""
+        return table
+
     @contextmanager
     def enforced(self) -> Generator[None, None, None]:
         """Keep the application's code from reaching any replaced broker during a block."""
@@ -71,19 +76,27 @@ class Placement:
 
 
 class PlacementForTest(Placement):
-    """The queues of an app whose broker, `real`, a test has replaced. `jobs` are all that the app knows."""
+    """The queues of an app whose `real` brokers a test has replaced. `jobs` are all that the app knows."""
 
-    def __init__(self, broker: Broker, real: Broker, jobs: Iterable[Job[Any]], *, in_memory: bool) -> None:
+    def __init__(self, broker: Broker, real: Iterable[Broker], jobs: Iterable[Job[Any]], *, in_memory: bool) -> None:
         super().__init__(broker)
         self.in_memory = in_memory
         jobs_in_memory = [*jobs] if in_memory else []
-        replaced = [real, *(job.broker for job in jobs_in_memory if job.broker is not None)]
+        replaced = [*real, *(job.broker for job in jobs_in_memory if job.broker is not None)]
         self._replacement = Replacement(replaced, broker, jobs_in_memory, self._note_refusal)
         self._unreported: RuntimeError | None = None
 
     def replaces(self, broker: Broker) -> bool:
         """See `Placement.replaces`."""
         return self._replacement.covers(broker)
+
+    def pauses(self, table: PauseTable | None) -> PauseTable | None:
+        """Return the table on the test's broker, or None if it cannot move there. A test follows no other pauses."""
+        if table is None or table.broker is self.broker:
+            return table
+        if self.replaces(table.broker):
+            return cast("PauseTable | None", adopt(self.broker, table))
+        return None
 
     @contextmanager
     def enforced(self) -> Generator[None, None, None]:

@@ -6,12 +6,15 @@ from collections.abc import Iterable, Sequence
 
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription
+from actors.supervision.pause_follower import PauseTable
 from links._runtime import Resource, check_not_replaced, resources_of
 from links.abc import Creation, Publisher, log
 from links.errors import LinkBroken
 
 
-def creations_of(subscriptions: Iterable[AnySubscription], schedules: Iterable[Schedule]) -> list[tuple[str, Creation]]:
+def creations_of(
+    subscriptions: Iterable[AnySubscription], schedules: Iterable[Schedule], pauses: PauseTable | None = None
+) -> list[tuple[str, Creation]]:
     """List everything once, in the order in which to create it, with the first subscription or schedule that needs it.
 
     Sources come first, because they know more about a queue than a publisher to it does. This does no I/O.
@@ -23,6 +26,8 @@ def creations_of(subscriptions: Iterable[AnySubscription], schedules: Iterable[S
     others += [(each.name, resource) for each in subscriptions for resource in resources_of(each.handler)]
     others += [(each.name, each.target) for each in schedules if isinstance(each.target, Publisher)]
     needed += [(name, queue.broker.creations(queue, None)) for name, queue in others]
+    if pauses is not None:
+        needed.append((pauses.name, pauses.broker.creations(pauses, None)))
     found: dict[tuple[str, str, str], tuple[str, Creation]] = {}
     for name, creations in needed:
         for each in creations:
@@ -30,12 +35,14 @@ def creations_of(subscriptions: Iterable[AnySubscription], schedules: Iterable[S
     return [*found.values()]
 
 
-async def create_all(subscriptions: Iterable[AnySubscription], schedules: Iterable[Schedule]) -> None:
+async def create_all(
+    subscriptions: Iterable[AnySubscription], schedules: Iterable[Schedule], pauses: PauseTable | None
+) -> None:
     """Create what is missing, before a start-up that will refuse what still is. Raises refusals and lost connections.
 
     Cancellation: some things may have been created.
     """
-    wanted = [creation for _, creation in creations_of(subscriptions, schedules)]
+    wanted = [creation for _, creation in creations_of(subscriptions, schedules, pauses)]
     for creation in wanted:
         check_not_replaced(creation.broker)  # A creation can use a connection of its own.
     for creation in await _without_existing(wanted):

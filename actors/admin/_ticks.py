@@ -10,6 +10,11 @@ from actors.subscription import AnySubscription
 from links.abc import SchedulingPublisher
 
 
+def place_of(queue: SchedulingPublisher) -> object:
+    """Return a value that is equal for the publishers to one queue, as far as their transport can tell."""
+    return queue if queue.place is None else queue.place
+
+
 def tick_queues(users: Iterable[AnySubscription | Schedule]) -> list[tuple[str, SchedulingPublisher]]:
     """List each queue that can hold ticks once, with the first subscription or schedule that uses it. Does no I/O."""
     found: dict[object, tuple[str, SchedulingPublisher]] = {}
@@ -20,7 +25,7 @@ def tick_queues(users: Iterable[AnySubscription | Schedule]) -> list[tuple[str, 
         elif "unique_key" in each.source.broker.job_options:
             queue = each.source.broker.job_queue(each.source.name, each.source).publisher
         if isinstance(queue, SchedulingPublisher):
-            found.setdefault(queue if queue.place is None else queue.place, (each.name, queue))
+            found.setdefault(place_of(queue), (each.name, queue))
     return [*found.values()]
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial
 from typing import Final, Literal, Protocol, runtime_checkable
@@ -56,6 +56,21 @@ class Finding:
     text: str
 
 
+@attrs.frozen
+class ExtraCheck:
+    """Internal. A check of something that is not a subscription.
+
+    Attributes:
+        name: The name under which its findings are listed.
+        broker: The broker that must be open.
+        run: Raises `LinkError` for an error, and logs any warnings.
+    """
+
+    name: str
+    broker: Broker
+    run: Callable[[], Awaitable[object]]
+
+
 async def check(*subscriptions: AnySubscription | Schedule) -> list[Finding]:
     """Connect, and validate each subscription without receiving a message or calling a handler.
 
@@ -72,10 +87,13 @@ async def check(*subscriptions: AnySubscription | Schedule) -> list[Finding]:
         Has no effect on any message.
     """
     brokers = (each.source.broker for each in subscriptions if not isinstance(each, Schedule))
-    return await call_under_trio(next(brokers, None), partial(_check_all, *subscriptions))
+    return await call_under_trio(next(brokers, None), partial(check_all, subscriptions))
 
 
-async def _check_all(*subscriptions: AnySubscription | Schedule) -> list[Finding]:
+async def check_all(
+    subscriptions: Sequence[AnySubscription | Schedule], extra: Sequence[ExtraCheck] = ()
+) -> list[Finding]:
+    """Internal. Implement `check` under trio, with further checks on the same connections. Cancellation: no effect."""
     findings: list[Finding] = []
     name = ""
 
@@ -111,11 +129,10 @@ async def _check_all(*subscriptions: AnySubscription | Schedule) -> list[Finding
                     with reporting():
                         await _check_table(resource.broker, resource.check, stack)
             schedules = [each for each in subscriptions if isinstance(each, Schedule)]
-            for scheduler in schedulers_of(map(RunningSchedule, schedules)):
-                if isinstance(scheduler, Scheduler):
-                    name = scheduler.entries[0].schedule.name
-                    with reporting():
-                        await _check_table(scheduler.broker, scheduler.check, stack)
+            for table in (*_scheduler_checks(schedules), *extra):
+                name = table.name
+                with reporting():
+                    await _check_table(table.broker, table.run, stack)
             failed = {each.subscription for each in findings if each.level == "error"}
             for name, queue in tick_queues(subscriptions):
                 if name not in failed:
@@ -124,7 +141,15 @@ async def _check_all(*subscriptions: AnySubscription | Schedule) -> list[Finding
     return list(dict.fromkeys(findings))
 
 
-async def _check_table(broker: Broker, check: Callable[[], Awaitable[None]], stack: AsyncExitStack) -> None:
+def _scheduler_checks(schedules: Sequence[Schedule]) -> list[ExtraCheck]:
+    return [
+        ExtraCheck(scheduler.entries[0].schedule.name, scheduler.broker, scheduler.check)
+        for scheduler in schedulers_of(map(RunningSchedule, schedules))
+        if isinstance(scheduler, Scheduler)
+    ]
+
+
+async def _check_table(broker: Broker, check: Callable[[], Awaitable[object]], stack: AsyncExitStack) -> None:
     await stack.enter_async_context(using(broker, CLOSE_TIMEOUT, responding(broker)))
     with responding(broker):
         await check()
@@ -185,7 +210,7 @@ async def _check_dead_letters(subscription: AnySubscription, *, attached: bool) 
     source, policy = subscription.source, subscription.policy
     to = policy.dead_letter
     if isinstance(to, Publisher) and isinstance(to, _ChecksAccess):
-        await _check_access(to, "publish dead letters to")
+        await check_access(to, "publish dead letters to")
     elif attached and not isinstance(to, str):
         # If the broker moves them, the runtime needs no permission on their queue, and asking about it may fail.
         tolerated = (ValueError, LinkBroken) if to is None else (ValueError,)
@@ -203,10 +228,11 @@ async def _check_store(subscription: AnySubscription, stack: AsyncExitStack) -> 
     except ValueError:  # the store of another transport need not repeat how it is written
         return
     await stack.enter_async_context(reaching(publisher))
-    await _check_access(publisher, "store delayed retries in")
+    await check_access(publisher, "store delayed retries in")
 
 
-async def _check_access(publisher: Publisher, purpose: str) -> None:
+async def check_access(publisher: Publisher, purpose: str) -> None:
+    """Internal. Raise `LinkRefused` if a publisher is known to be unusable. Cancellation: nothing is published."""
     if not isinstance(publisher, _ChecksAccess):
         return
     try:

@@ -1,28 +1,23 @@
-"""The command group, with `check`, `cancel-ticks` and `stats`."""
+"""The command group, with `cancel-ticks`."""
 
 from __future__ import annotations
 
-from contextlib import suppress
-from datetime import timedelta
 from importlib import metadata
-from typing import Any
 
-import attrs
 import click
 import trio
 
-from actors.admin import DeadLetters, check, depth
 from actors.admin._ticks import tick_queues, waiting_ticks
 from actors.admin.queues import reaching, responding
-from actors.cli.application import Application, runtime_of, subscriptions_of, with_application
+from actors.cli.application import Application, inventory_of, with_application
+from actors.cli.checking import check
 from actors.cli.creating import create
 from actors.cli.dead import dead
+from actors.cli.pausing import pause, resume
 from actors.cli.serving import run
-from actors.cli.terminal import BROKER, FAILED, Terminal
+from actors.cli.stats import stats
+from actors.cli.terminal import FAILED, Terminal
 from actors.schedule import tick_key
-from actors.subscription import AnySubscription
-from links.abc import Depth
-from links.errors import LinkError
 
 
 def _version() -> str:
@@ -32,7 +27,9 @@ def _version() -> str:
         return "unknown, because it runs from a checkout that is not installed"
 
 
-@click.group(commands=[run, create, dead], context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(
+    commands=[run, create, check, stats, pause, resume, dead], context_settings={"help_option_names": ["-h", "--help"]}
+)
 @click.version_option(_version(), message="%(prog)s %(version)s")
 def command() -> None:
     """Run and operate message consumers.
@@ -43,25 +40,6 @@ def command() -> None:
     """
 
 
-@command.command("check")
-@with_application
-@click.option("--strict", is_flag=True, help="Fail on warnings too.")
-def check_command(terminal: Terminal, application: Application, *, strict: bool) -> int:
-    """Report start-up errors and unsafe settings, without consuming."""
-    runtime = runtime_of(application)
-    checked = [*runtime.subscriptions, *runtime.schedules]
-    findings = trio.run(check, *checked)
-    errors = sum(each.level == "error" for each in findings)
-    for each in findings:
-        if terminal.as_json:
-            terminal.json({**attrs.asdict(each), "message": each.text})
-        else:
-            terminal.line(f"{each.subscription}: {each.level}: {each.text}", "red" if each.level == "error" else "")
-    if not terminal.as_json:
-        terminal.line(f"{len(checked)} checked: {errors} error(s), {len(findings) - errors} warning(s)")
-    return FAILED if errors or (strict and findings) else 0
-
-
 @command.command("cancel-ticks")
 @with_application
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
@@ -70,11 +48,13 @@ def cancel_ticks(terminal: Terminal, application: Application, *, names: tuple[s
 
     Ticks that are already due stay. A process that still has the schedule publishes its next tick again.
     """
-    runtime, missing = runtime_of(application), {*names}
+    inventory = inventory_of(application)
+    missing = {*names}
 
     async def cancel() -> None:
-        for user, queue in tick_queues([*runtime.subscriptions, *runtime.schedules]):
-            async with reaching(queue):
+        queues = tick_queues([*inventory.subscriptions, *inventory.schedules])
+        async with reaching(*(queue for _, queue in queues)):
+            for user, queue in queues:
                 with responding(queue.broker):
                     for name, tick in await waiting_ticks(queue, names):
                         if not await queue.cancel_tick(key := tick_key(name, tick)):
@@ -89,37 +69,3 @@ def cancel_ticks(terminal: Terminal, application: Application, *, names: tuple[s
     for name in sorted(missing):
         terminal.note("error", f"no tick of a schedule named {name!r} is waiting in the application's queues")
     return FAILED if missing else 0
-
-
-@command.command()
-@with_application
-def stats(terminal: Terminal, application: Application) -> int:
-    """Show each queue's depth, oldest age and dead letters.
-
-    A dash means that the broker does not report the figure.
-    """
-    rows = [trio.run(_measure, each) for each in subscriptions_of(application)]
-    errors = [f"{row['subscription']}: {row['error']}" for row in rows if row["error"]]
-    for row in rows:
-        if terminal.as_json:
-            terminal.json({**row, "dead": row["dead_letters"]})  # a released key
-        elif row["oldest_age"] is not None:
-            row["oldest_age"] = timedelta(seconds=round(row["oldest_age"]))
-    if not terminal.as_json:
-        headings = ("Subscription", "Ready", "Delayed", "In flight", "Oldest", "Dead")
-        terminal.table(headings, ([*row.values()][:-1] for row in rows))
-    for error in errors:
-        terminal.note("error", error)
-    return BROKER if errors else 0
-
-
-async def _measure(subscription: AnySubscription) -> dict[str, Any]:
-    row = {"subscription": subscription.name, **attrs.asdict(Depth()), "dead_letters": None, "error": None}
-    try:
-        async with reaching(subscription.source):
-            row |= attrs.asdict(await depth(subscription.source))
-            with suppress(ValueError):  # no known destination
-                row["dead_letters"] = await DeadLetters(subscription).count()
-    except LinkError as error:
-        row["error"] = str(error)
-    return row

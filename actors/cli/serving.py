@@ -12,6 +12,7 @@ import click
 import trio
 
 from actors._app.app import App, service_of
+from actors._app.choice import Choice
 from actors._app.service import Service
 from actors.cli.application import Application, runtime_of, with_application
 from actors.cli.signals import escalating
@@ -20,7 +21,9 @@ from actors.monitoring.counts import copy_counts, delivery_counts
 from actors.monitoring.sampler import INTERVAL
 from actors.monitoring.status import StatusApp
 from actors.portal.asyncio_portal import run_asyncio
-from actors.runtime import Instrument, Runtime, add_instrument, uses_asyncio
+from actors.runtime import Instrument, Runtime, add_instrument, unconsumed, uses_asyncio
+from actors.schedule import Schedule
+from actors.subscription import AnySubscription
 
 _ESCALATION: Final = {
     2: "second signal: cancelling the running handlers; their messages will be redelivered. A handler that blocks "
@@ -31,6 +34,8 @@ _ESCALATION: Final = {
 
 @click.command()
 @with_application
+@click.option("--only", metavar="NAME", multiple=True, help="Consume only this job. Can be repeated.")
+@click.option("--except", "excepted", metavar="NAME", multiple=True, help="Do not consume this job. Can be repeated.")
 @click.option("--port", type=click.IntRange(0, 65535), help="Serve health, metrics and the status page on this port.")
 @click.option("--host", default="127.0.0.1", show_default=True, help="The address for --port.")
 @click.option(
@@ -47,6 +52,8 @@ def run(
     terminal: Terminal,
     application: Application,
     *,
+    only: tuple[str, ...],
+    excepted: tuple[str, ...],
     port: int | None,
     host: str,
     depth_interval: float,
@@ -55,14 +62,19 @@ def run(
     """Consume until stopped.
 
     SIGTERM or Ctrl-C drains. A second signal cancels the running handlers, and a third exits at once.
+
+    With --only or --except, the other jobs can still be published, and all schedules still run, so that no tick depends
+    on which workers are up. A table of stored delays is relayed if a job that is consumed here uses it.
     """
     options: dict[str, Any] = {} if grace is None else {"grace": grace}
     if options and isinstance(application, Runtime):
         raise click.UsageError("--grace does not apply to a Runtime; pass grace= when you create it")
+    if (only or excepted) and isinstance(application, Runtime):
+        raise click.UsageError("--only and --except do not apply to a Runtime; name an App or a list of subscriptions")
     status, metrics = None, None if port is None else _metrics(application)
     if metrics is not None and metrics not in (instruments := _instruments(application)):
         options["instruments"] = [metrics, *instruments]
-    service = _service(application, options)
+    service = _service(application, Choice(only, excepted), options)
     runtime = cast("Runtime", service.runtime)
     if port is not None:
         status = StatusApp(metrics=metrics, depth_interval=depth_interval or None)
@@ -73,12 +85,18 @@ def run(
     return code
 
 
-def _service(application: Application, options: dict[str, Any]) -> Service:
+def _service(application: Application, choice: Choice, options: dict[str, Any]) -> Service:
     if isinstance(application, App):
-        return service_of(application, **options)
+        return service_of(application, choice, **options)
+    left_out: list[AnySubscription] = []
+    if not isinstance(application, Runtime):
+        chosen, left_out = choice.split([each for each in application if not isinstance(each, Schedule)])
+        application = [*chosen, *(each for each in application if isinstance(each, Schedule))]
     runtime = runtime_of(application, **options)
+    unconsumed(runtime).extend(left_out)
     service = Service("asyncio" if uses_asyncio(runtime) else "trio")
     service.runtime = runtime
+    service.brokers = [*dict.fromkeys(each.source.broker for each in left_out)]  # Handlers may publish to them.
     return service
 
 

@@ -314,6 +314,19 @@ async def limits_an_outage():
         assert limit <= round(trio.current_time() - began) < limit + MINUTE
 
 
+@row("App.pauses")
+@in_real_time
+async def obeys_that_table():
+    database = SqlBroker(DATABASE)
+    pauses = database.pauses("stopped")
+    await database.create(pauses)
+    execute("INSERT INTO stopped (job) VALUES ('numbers')")
+    app = App(MemoryBroker(), pauses=pauses)
+    Calls(app, NUMBERS)
+    async with app.open() as runtime:
+        assert runtime.statistics()["numbers"].paused
+
+
 # --- Job
 
 

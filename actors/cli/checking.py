@@ -1,0 +1,89 @@
+"""The `check` command."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from functools import partial
+from typing import Final
+
+import attrs
+import click
+import trio
+
+from actors._app.inventory import Inventory
+from actors.admin import depth
+from actors.admin._ticks import place_of
+from actors.admin.checks import ExtraCheck, check_access, check_all
+from actors.cli.application import Application, inventory_of, runtime_of, with_application
+from actors.cli.terminal import FAILED, Terminal
+from links.abc import SchedulingPublisher, log
+
+_NEGLECTED_AFTER: Final = 300.0
+"""The seconds that a due message may wait while none is being handled, as during a deploy of its consumer."""
+
+
+@click.command()
+@with_application
+@click.option("--strict", is_flag=True, help="Fail on warnings too.")
+def check(terminal: Terminal, application: Application, *, strict: bool) -> int:
+    """Report start-up errors and unsafe settings, without consuming.
+
+    For a job without a handler, this checks that it can be published. If it has a schedule, it is pointed out, and
+    counts as a warning once a message has waited for five minutes while none is being handled.
+    """
+    inventory = inventory_of(application)
+    started = [*inventory.consumed, *inventory.schedules]
+    if started:
+        runtime_of(application)  # to raise the errors of its options
+    extra = _extra_checks(inventory)
+    findings = trio.run(check_all, started, extra)
+    errors = sum(each.level == "error" for each in findings)
+    for name in _scheduled_without_handler(inventory):
+        text = f"{name} is scheduled but has no handler here; unless another app handles it, its ticks pile up"
+        terminal.note("info", text, subscription=name)
+    for each in findings:
+        if terminal.as_json:
+            terminal.json({**attrs.asdict(each), "message": each.text})
+        else:
+            terminal.line(f"{each.subscription}: {each.level}: {each.text}", "red" if each.level == "error" else "")
+    if not terminal.as_json:
+        terminal.line(f"{len(started) + len(extra)} checked: {errors} error(s), {len(findings) - errors} warning(s)")
+    return FAILED if errors or (strict and findings) else 0
+
+
+def _extra_checks(inventory: Inventory) -> list[ExtraCheck]:
+    checks = [
+        ExtraCheck(name, job.publisher.broker, partial(_check_unhandled, inventory, name))
+        for name, job in inventory.unhandled.items()
+    ]
+    if inventory.pauses is not None:
+        checks.append(ExtraCheck(inventory.pauses.name, inventory.pauses.broker, inventory.pauses.paused))
+    return checks
+
+
+def _scheduled_without_handler(inventory: Inventory) -> list[str]:
+    scheduled = {place_of(each.target) for each in inventory.schedules if isinstance(each.target, SchedulingPublisher)}
+    return [
+        name
+        for name, job in inventory.unhandled.items()
+        if isinstance(job.publisher, SchedulingPublisher) and place_of(job.publisher) in scheduled
+    ]
+
+
+async def _check_unhandled(inventory: Inventory, name: str) -> None:
+    """Check a job with only a publisher's privileges. Nothing but its queue can tell whether another app handles it."""
+    job = inventory.unhandled[name]
+    await check_access(job.publisher, "publish to")
+    if name not in _scheduled_without_handler(inventory):
+        return
+    found = await depth(job.subscription.source)
+    if found.in_flight != 0 or found.oldest_age is None or found.oldest_age < _NEGLECTED_AFTER:
+        return
+    if inventory.pauses is not None and name in await inventory.pauses.paused():
+        return
+    log.warning(
+        "it is scheduled, but nothing seems to handle it: %s message(s) have waited for up to %s, and none is running; "
+        "import the module of its handler, start the app that handles it, or remove the schedule",
+        found.ready,
+        timedelta(seconds=round(found.oldest_age)),
+    )

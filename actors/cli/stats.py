@@ -1,0 +1,208 @@
+"""The `stats` command. It counts the queues side by side, and opens each broker once."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime, timedelta
+from typing import Any, Final
+
+import attrs
+import click
+import trio
+
+from actors._app.inventory import Inventory
+from actors.admin import DeadLetters, depth
+from actors.admin.queues import reaching
+from actors.cli.application import Application, inventory_of, with_application
+from actors.cli.terminal import BROKER, Terminal
+from actors.subscription import AnySubscription
+from actors.supervision.pause_follower import PauseTable
+from links.abc import Broker, Depth
+from links.errors import LinkError
+from settlement.groups import leaves
+
+PATIENCE: Final = 2.0
+"""The seconds without a new result after which the finished rows are shown, ahead of the others."""
+_COUNTS_PER_BROKER: Final = 16
+"""Each count takes an AMQP session, of which RabbitMQ allows a connection 64."""
+_HEADINGS: Final = ("Subscription", "Ready", "Delayed", "In flight", "Oldest", "Dead")
+
+
+@click.command()
+@with_application
+def stats(terminal: Terminal, application: Application) -> int:
+    """Show each queue's depth, oldest age and dead letters.
+
+    This covers every job that the app knows, and says which are paused or have no handler in it. A dash means that the
+    broker does not report the figure. A queue that is slow to count is shown after the others.
+    """
+    survey = _Survey(terminal, inventory_of(application))
+    trio.run(survey.run)
+    for error in survey.errors:
+        terminal.note("error", error)
+    return BROKER if survey.errors else 0
+
+
+@attrs.define(eq=False)
+class _Row:
+    """What is known about one queue. `paused` is None if the table of pauses has not been read."""
+
+    subscription: AnySubscription
+    has_handler: bool
+    depth: Depth = attrs.field(factory=Depth)
+    dead_letters: int | None = None
+    paused: bool | None = None
+    paused_at: datetime | None = None
+    error: str | None = None
+    finished: bool = False
+    shown: bool = False
+
+    @property
+    def name(self) -> str:
+        return self.subscription.name
+
+    def as_json(self) -> dict[str, Any]:
+        return {
+            "subscription": self.name,
+            **attrs.asdict(self.depth),
+            "dead_letters": self.dead_letters,
+            "error": self.error,
+            "dead": self.dead_letters,  # a released key
+            "has_handler": self.has_handler,
+            "paused": self.paused,
+            "paused_at": None if self.paused_at is None else self.paused_at.isoformat(),
+        }
+
+    def cells(self) -> list[object]:
+        counts = self.depth
+        oldest = None if counts.oldest_age is None else timedelta(seconds=round(counts.oldest_age))
+        return [self.name, counts.ready, counts.delayed, counts.in_flight, oldest, self.dead_letters]
+
+    def notes(self) -> str:
+        notes: list[str] = []
+        if self.paused:
+            notes.append(_paused_since(self.paused_at))
+        if not self.has_handler:
+            notes.append("no handler here")
+        return ", ".join(notes)
+
+
+class _Survey:
+    """One run of the command. Its tasks fill in the rows, and put off showing them for as long as results arrive."""
+
+    def __init__(self, terminal: Terminal, inventory: Inventory) -> None:
+        self._terminal = terminal
+        self._table = inventory.pauses
+        self._rows = [_Row(each, each.name not in inventory.unhandled) for each in inventory.subscriptions]
+        self._pauses: Mapping[str, datetime | None] | None = {} if self._table is None else None
+        self._pauses_error: str | None = None
+        self._waiting = trio.CancelScope()
+
+    @property
+    def errors(self) -> list[str]:
+        errors = [f"{row.name}: {row.error}" for row in self._rows if row.error]
+        if self._pauses_error is not None:
+            errors.append(self._pauses_error)
+        return errors
+
+    async def run(self) -> None:
+        by_broker = defaultdict[Broker, list[_Row]](list)
+        for row in self._rows:
+            by_broker[row.subscription.source.broker].append(row)
+        async with trio.open_nursery() as showing:
+            showing.start_soon(self._show_when_stalled)
+            async with trio.open_nursery() as counting:
+                for rows in by_broker.values():
+                    counting.start_soon(self._count_on_one_broker, rows)
+                if self._table is not None:
+                    counting.start_soon(self._read_pauses, self._table)
+            showing.cancel_scope.cancel()
+        self._show_finished()
+        self._note_other_pauses()
+
+    async def _read_pauses(self, table: PauseTable) -> None:
+        try:
+            self._pauses = await table.paused()
+        except* LinkError as errors:
+            self._pauses_error = f"it is not known which jobs are paused: {leaves(errors)[0]}"
+
+    async def _count_on_one_broker(self, rows: Sequence[_Row]) -> None:
+        limiter = trio.CapacityLimiter(_COUNTS_PER_BROKER)
+        try:
+            async with reaching(rows[0].subscription.source), trio.open_nursery() as nursery:
+                for row in rows:
+                    nursery.start_soon(self._count, row, limiter)
+        except* LinkError as errors:
+            for row in rows:
+                if not row.finished:
+                    row.error = str(leaves(errors)[0])
+                    self._finish(row)
+
+    async def _count(self, row: _Row, limiter: trio.CapacityLimiter) -> None:
+        async with limiter:
+            try:
+                row.depth = await depth(row.subscription.source)
+                await self._count_dead_letters(row)
+            except LinkError as error:
+                row.error = str(error)
+        self._finish(row)
+
+    async def _count_dead_letters(self, row: _Row) -> None:
+        try:
+            with suppress(ValueError):  # no known destination
+                row.dead_letters = await DeadLetters(row.subscription).count()
+        except LinkError as error:
+            if row.has_handler:
+                raise
+            # A publisher needs no access to them, and the app that handles the job may keep them elsewhere.
+            self._terminal.note("warning", f"{row.name}: its dead letters were not counted: {error}")
+
+    def _finish(self, row: _Row) -> None:
+        row.finished = True
+        self._waiting.deadline = trio.current_time() + PATIENCE
+
+    async def _show_when_stalled(self) -> None:
+        while True:
+            with self._waiting:
+                await trio.sleep_forever()
+            self._waiting = trio.CancelScope()
+            self._show_finished()
+            awaited = [row.name for row in self._rows if not row.finished]
+            if self._pauses is None and self._pauses_error is None:
+                awaited.append("the table of pauses")
+            if awaited:
+                self._terminal.note("info", f"still waiting for {', '.join(awaited)}, which may be large or locked")
+
+    def _show_finished(self) -> None:
+        rows = [row for row in self._rows if row.finished and not row.shown]
+        for row in rows:
+            row.shown = True
+            if self._pauses is not None:
+                row.paused = row.name in self._pauses
+                row.paused_at = self._pauses.get(row.name)
+        if self._terminal.as_json:
+            for row in rows:
+                self._terminal.json(row.as_json())
+        elif any(row.notes() for row in rows):
+            self._terminal.table([*_HEADINGS, "Notes"], ([*row.cells(), row.notes()] for row in rows))
+        elif rows:
+            self._terminal.table(_HEADINGS, (row.cells() for row in rows))
+
+    def _note_other_pauses(self) -> None:
+        """Name the pauses that no row has shown, because they were read too late or belong to no known job."""
+        rows = {row.name: row for row in self._rows}
+        for name, since in sorted((self._pauses or {}).items()):
+            text = f"{name}: {_paused_since(since)}"
+            if name not in rows:
+                text += ", but this app has no such job; if it was removed, end the pause with `trio-settlement resume`"
+            elif rows[name].paused:
+                continue
+            self._terminal.note("warning", text, subscription=name)
+
+
+def _paused_since(time: datetime | None) -> str:
+    if time is None:
+        return "paused"
+    return f"paused since {time:%Y-%m-%d %H:%M} UTC"
