@@ -46,7 +46,7 @@ def pause(terminal: Terminal, application: Application, *, names: tuple[str, ...
 @with_application
 @_names
 def resume(terminal: Terminal, application: Application, *, names: tuple[str, ...]) -> int:
-    """End a `pause` of jobs, even of ones that the app no longer has.
+    """End the `pause` of jobs, including removed ones.
 
     Workers follow within five seconds. One whose own code has called runtime.pause() stays paused.
     """

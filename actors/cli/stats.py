@@ -25,8 +25,8 @@ from settlement.groups import leaves
 
 PATIENCE: Final = 2.0
 """The seconds without a new result after which the finished rows are shown, ahead of the others."""
-_COUNTS_PER_BROKER: Final = 16
-"""Each count takes an AMQP session, of which RabbitMQ allows a connection 64."""
+_COUNTS_PER_BROKER: Final = 8
+"""On AMQP each count takes a session, and on Artemis a temporary queue too. Brokers limit both."""
 _HEADINGS: Final = ("Subscription", "Ready", "Delayed", "In flight", "Oldest", "Dead")
 
 

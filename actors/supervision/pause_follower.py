@@ -117,7 +117,7 @@ class PauseFollower:
                 log.warning("%s: the operator's pause has ended", name, extra=log_fields(name))
             self._changed(name)
 
-    async def _report_delay(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    async def _report_delay(self, task_status: trio.TaskStatus[None]) -> None:  # noqa: ASYNC114 -- started only above
         task_status.started()
         await trio.sleep(SLOW)
         self._degrade(
