@@ -42,7 +42,10 @@ SECTIONS: Final = {
     "summary": f"({'|'.join(SUMMARY)})$",
     "metrics": "amqp-metrics",
     "ordered": r"\w+-ordered",
-    "options": r"\w+-dead-letters|postgres-publish-notify|app-insert-commits|.*-async-commit|memory-(serial|app)",
+    "options": (
+        r"\w+-dead-letters|postgres-publish-notify|app-insert-commits|.*-async-commit|memory-(serial|app)"
+        "|postgres-latency-failures-causes"
+    ),
     "apps": "app-",
     "memory": "memory",
     "engine": "amqp-.*-bare|amqp-publish-1000",

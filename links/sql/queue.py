@@ -270,6 +270,12 @@ class SqlQueue(Source[R]):
             return super().with_failure_record(plan, failure)
         return attrs.evolve(plan, verb=sql.RecordFailure(failure, plan.verb))
 
+    def _with_retry_cause(self, plan: Plan[Any], failure: FailureRecord) -> Plan[sql.SettlementAction]:
+        prepared = self._prepared
+        if prepared is None or prepared.statements.headers is None or not prepared.may_write_headers:
+            return plan
+        return sql.with_retry_cause(plan, failure, self._facts)
+
     def check(self, policy: Policy) -> None:
         """Check that this queue supports a policy. Does no I/O.
 

@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 
 from links.sql import InboxTable, Table
+from links.sql.model.codec import retry_failure
 from tests.compat.worker import TIMEOUT
 from tests.support.outbox_fixtures import RECORDS, RecordTables
 from tests.support.programs import ROOT
@@ -463,3 +464,51 @@ async def test_an_app_of_several_jobs_is_handed_over(backend: Backend, workers: 
     assert len(ticks) == len(set(ticks))
     for table in ("emails", "dead_emails", "exports", "entries"):
         assert not backend.run(f"SELECT id FROM {table}")  # noqa: S608 -- a constant
+
+
+@pairs(variants("lease", long=("mariadb", "mysql")), ("a6c91892",))
+def test_rows_with_the_cause_of_a_retry_are_shared(backend: Backend, workers: list[WorkerProcess]) -> None:
+    old, new = workers
+    for name in ("emails", "copies"):
+        run_script(backend, Table.standard(name).ddl(dialect_of(backend)))
+    backend.run("INSERT INTO emails (body, headers) VALUES (?, ?)", b'{"text": "hi"}', '{"tenant": "7"}')
+
+    def fail_once(worker: WorkerProcess, reason: str) -> list[Any]:
+        backend.run("UPDATE emails SET due = ?", backend.choose(sqlite=0, postgres="2000-01-01", mysql="2000-01-01"))
+        worker.open_failing_app(url=url_of(backend), reason=reason)
+        call = worker.next()
+        worker.stop()
+        return call
+
+    def replay(worker: WorkerProcess) -> list[Any]:
+        worker.open_failing_app(url=url_of(backend), consume=False)
+        replayed = worker.replay_notes(job="emails")
+        worker.stop()
+        return replayed
+
+    def stored(table: str) -> list[str]:
+        column = "headers::text" if backend.postgres else "headers"
+        return [text for (text,) in backend.run(f"SELECT {column} FROM {table} ORDER BY id")]  # noqa: S608 -- constants
+
+    def cause() -> tuple[str, int]:
+        failure = retry_failure(*stored("emails"))
+        return failure.reason, failure.attempts
+
+    # The release takes the cause for a header. It leaves it alone, so that its attempt shows its age.
+    assert fail_once(new, "first") == [1, ["tenant"]]
+    assert fail_once(old, "second") == [2, ["tenant", "x-retry-cause"]]
+    assert cause() == ("first", 1)
+    assert "first" in stored("copies")[-1]
+    assert retry_failure(stored("copies")[-1]) is None
+    assert fail_once(new, "third") == [3, ["tenant"]]
+    assert "x-retry-cause" not in stored("dead_emails")[0]
+
+    assert replay(old) == [["hi", "third"]]
+    assert fail_once(old, "fourth") == [1, ["tenant"]]
+    assert fail_once(new, "fifth") == [2, ["tenant"]]
+    assert cause() == ("fifth", 2)
+
+    # The release's dead letter keeps the cause, and the current version's replay removes it.
+    fail_once(old, "sixth")
+    assert replay(new) == [["hi", "sixth"]]
+    assert json.loads(*stored("emails")) == {"tenant": "7"}

@@ -260,6 +260,20 @@ class Worker:
     async def publish_note(self, job, text, **options):
         return await self._app.publish(self._jobs[job], Note(text), **options)
 
+    async def open_failing_app(self, url, *, reason="", consume=True):
+        """Run a job that fails three times, an hour apart. It reports `[attempt, headers]` and copies its message."""
+
+        async def handle(delivery):
+            await self._app.publish(copies, delivery.message, headers=delivery.headers)
+            self._report.send_nowait([delivery.attempt, sorted(delivery.headers)])
+            raise ValueError(reason)
+
+        copies = actors.Job("copies", Note)
+        self._jobs = {"emails": actors.Job("emails", Note)}
+        self._app = actors.App(SqlBroker(url, poll_interval=0.03), close_timeout=30.0)
+        self._app.handle(self._jobs["emails"], max_attempts=3, on_error=RetryAfter(3600))(handle)
+        self._runtime = await self._stack.enter_async_context(self._app.open(consume=consume))
+
     async def ticks(self):
         """Return the time of each tick that the app has handled."""
         return self._calls

@@ -22,9 +22,10 @@ as the operation allows (`Lane.max_connections`, from 1 to 3), or an operation f
 
 **What meets a lock waits here, not on a connection.** A statement gives up on another transaction's lock after 50 ms.
 That can take a second on MySQL, in a trigger, and in a dead-letter move. Its operation then waits for that table or row
-in this scheduler, and so does each new write that needs the same lock. However many locks there are, they occupy at
-most three connections, each with a `Role`. When a try succeeds, everything that waited for that lock is ready again.
-If that was a table's lock, so is what waited for other tables, because a backup or a migration frees them together.
+in this scheduler, and so does each new write that needs the same lock. However many locks there are, three
+connections at most keep trying them, each with a `Role`. When a try succeeds, everything that waited for that lock is
+ready again. If that was a table's lock, so is what waited for other tables, because a backup or a migration frees them
+together. Tables that are still locked then briefly occupy more connections, until their statements give up again.
 The executor fails what has waited for `TIMING.statement`, or for the server's own timeout.
 
 For example, the tables `mail` and `reports` each have a settlement ready, when a migration locks `reports`:

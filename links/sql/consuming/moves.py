@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from links.sql.consuming.custom import settle_custom
 from links.sql.consuming.store import QueueStore
 from links.sql.consuming.verdicts import SUPPRESSED, RowDeleted
-from links.sql.model.codec import Token, load_headers, name_of, with_headers
+from links.sql.model.codec import Token, body_of, has_cause, load_headers, name_of, own_headers, with_headers
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, NoRowsAffected, Query, Result, Session, StatementFailed
 from links.sql.model.statements import MovedRow, Statements
@@ -99,6 +99,8 @@ class DeadLettering:
         self._move = first.move if isinstance(first, RecordFailure) else first
         self._writes_record, self._writes_id = isinstance(first, RecordFailure), True
         """Which headers to add. If a row is refused, it is tried again with fewer."""
+        self._removes_cause = self._writes_record
+        """Whether to remove the cause of the last retry, which the failure record supersedes."""
         self._warnings: list[str] = []
         self._renumbered = False
 
@@ -149,6 +151,7 @@ class DeadLettering:
                     raise failure
             elif self._writes_record:
                 self._writes_record, without_record = False, failure
+                self._removes_cause = Failure.DENIED not in failure.failure
             elif self._writes_id and self._renumbered:
                 self._writes_id = False
             else:
@@ -231,7 +234,10 @@ class DeadLettering:
         if new_id is not None and self._writes_id and statements.headers:
             added[ID_HEADER] = id_change(name_of(row_id), name_of(new_id))
         try:
-            headers = with_headers(row.headers, added) if added else None
+            if self._removes_cause and has_cause(row.headers):
+                headers = own_headers(body_of(row.headers).decode())
+            if added:
+                headers = with_headers(headers or row.headers, added)
         except (ValueError, RecursionError) as error:
             if self._writes_record:
                 self._warnings.append(self._no_record(row_id, error))

@@ -16,7 +16,7 @@ from links.sql.model.session import Query, Result, Session
 from links.sql.model.statements import Statements
 from links.sql.model.timing import TIMING
 from links.sql.tables.prepared import PreparedQueue
-from settlement.sql import Custom, Delay, RecordFailure, SettlementAction, lease_of
+from settlement.sql import Custom, Delay, PutBack, RecordFailure, SettlementAction, lease_of
 
 N = TypeVar("N", bound=Session)
 Q = TypeVar("Q", bound=Statements[Any])
@@ -27,7 +27,9 @@ def batch_key(action: SettlementAction) -> Hashable:
     if isinstance(action, Custom):
         return object()
     if isinstance(action, Delay) and (action.seconds or not action.refund):
-        return Delay, action.refund
+        return Delay, action.refund, action.failure is None
+    if isinstance(action, PutBack):
+        return PutBack, action.count, action.failure is None
     return move_key(action) if isinstance(action, RecordFailure) else action
 
 

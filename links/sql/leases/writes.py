@@ -39,7 +39,7 @@ from links.sql.model.session import (
 )
 from links.sql.model.timing import TIMING, backoff
 from links.sql.tables.prepared import EveryRowFails, retrying
-from settlement.sql import Custom, Delay, PutBack, SettlementAction
+from settlement.sql import Custom, Delay, PutBack, SettlementAction, cause_of, without_cause
 
 Deliveries: TypeAlias = list[Received[Any]]
 Batch: TypeAlias = Sequence[Received[Any]]
@@ -326,7 +326,33 @@ class Settle(_RowOperation):
 
     async def _attempt(self, session: Session, batch: Batch) -> Exception | None:
         late = self.results and time.monotonic() > self._turn_end and self.interrupted.isdisjoint(batch)
-        return None if late else await super()._attempt(session, batch)
+        if late:
+            return None
+        error = await super()._attempt(session, batch)
+        if error is None and cause_of(self.actions[batch[0]]) is not None:
+            await self._do_without_causes(session, batch)
+        return error
+
+    async def _do_without_causes(self, session: Session, batch: Batch) -> None:
+        """Attempt failed retries again without their causes, if those may be what the table has refused."""
+        refusals: dict[Received[Any], StatementFailed] = {}
+        for received in batch:
+            result = self.results.get(received)
+            if isinstance(result, StatementFailed) and self._may_concern_cause(result):
+                refusals[received] = result
+                del self.results[received]
+        if not refusals:
+            return
+        self.actions = {**self.actions, **{each: without_cause(self.actions[each]) for each in refusals}}
+        self.results.update(await isolate([*refusals], partial(super()._attempt, session)))
+        for received, refusal in refusals.items():
+            if self.results[received] is None:
+                self._store.queue.cause_refused(received.delivery.id, refusal)
+
+    def _may_concern_cause(self, error: StatementFailed) -> bool:
+        if isinstance(error, RowLocked):
+            return bool(self._store.queue.statements.schema.suppresses_writes)
+        return bool(error.failure & (Failure.BAD_ROW | Failure.DENIED))
 
     async def run(self, session: Session) -> None:
         self._turn_end = time.monotonic() + min(TIMING.settlement_turn, self._store.duration / 6)

@@ -14,10 +14,12 @@ from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 import attrs
 
-from links.sql.model.codec import ClaimedRow
+from links.sql.model.causes import PATTERNS
+from links.sql.model.codec import ClaimedRow, cause_member
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Parameters, Query, StatementFailed
 from links.sql.table import Table, defaults_of
+from settlement.failures import FailureRecord
 from settlement.sql import (
     AdvisoryLock,
     ClaimStrategy,
@@ -319,12 +321,13 @@ class Statements(ABC, Generic[S]):
         """Delete the rows `ids`."""
         return self.schema.delete(self.table.id)
 
-    def _end_claim(self, column: Column | None = None, value: str = "", *, attempt: str = "") -> str:
-        """`attempt` is the assignment to the attempt column, if any."""
+    def _end_claim(self, column: Column | None = None, value: str = "", *, attempt: str = "", headers: str = "") -> str:
+        """`attempt` and `headers` are the assignments to those columns, if any."""
         parts = (
             f"{self.locked_until.sql} = NULL" if self.locked_until else "",
             f"{column.sql} = {value}" if column else "",
             attempt,
+            headers,
         )
         return self.update(", ".join(filter(None, parts)), column) if any(parts) else ""
 
@@ -363,9 +366,37 @@ class Statements(ABC, Generic[S]):
         """Combine `delay` and `refund`."""
         return self._delayed(self._refunded)
 
-    def _delayed(self, attempt: str) -> str:
+    def _delayed(self, attempt: str, headers: str = "") -> str:
         column = self.retry_after
-        return self._end_claim(column, column.time.from_now(self.delay_placeholder), attempt=attempt) if column else ""
+        if column is None:
+            return ""
+        return self._end_claim(column, column.time.from_now(self.delay_placeholder), attempt=attempt, headers=headers)
+
+    def headers_with_cause(self, column: Column) -> str:
+        """Return an expression for a leased row's headers with the parameter `cause`, a result of `cause_member`.
+
+        It replaces any earlier cause. It may fail, but must not change the application's headers.
+        """
+        raise NotImplementedError
+
+    @cached_property
+    def _store_cause(self) -> str:
+        return f"{self.headers.sql} = {self.headers_with_cause(self.headers)}" if self.headers else ""
+
+    @cached_property
+    def put_back_with_cause(self) -> str:
+        """Like `put_back`, and store `cause`."""
+        return self._end_claim(attempt=self._counted, headers=self._store_cause)
+
+    @cached_property
+    def delay_with_cause(self) -> str:
+        """Like `delay`, and store `cause`."""
+        return self._delayed(self._counted, self._store_cause)
+
+    @cached_property
+    def postpone_with_cause(self) -> str:
+        """Like `postpone`, and store `cause`."""
+        return self._delayed(self._refunded, self._store_cause)
 
     @cached_property
     def regroup(self) -> str:
@@ -383,6 +414,12 @@ class Statements(ABC, Generic[S]):
         match action:
             case Finish():
                 return self.finish, {}
+            case PutBack(failure=FailureRecord() as failure):
+                return self.put_back_with_cause, {"cause": cause_member(failure), **PATTERNS}
+            case Delay(duration, failure=FailureRecord() as failure) if self.retry_after:
+                sql = self.postpone_with_cause if action.refund else self.delay_with_cause
+                delay = self.retry_after.time.offset(duration)
+                return sql, {"delay": delay, "cause": cause_member(failure), **PATTERNS}
             case PutBack(count):
                 return self.put_back if count or self.locked_until else "", {}
             case Delay(0, refund=True):

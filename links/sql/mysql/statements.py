@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from typing import Any, ClassVar, Final, NamedTuple
@@ -28,6 +28,7 @@ from links.sql.model.statements import QueueSpec, Statements, all_of
 from links.sql.mysql.ddl import DDL
 from links.sql.mysql.keys import MysqlKeys
 from links.sql.times import TimeFormat, to_micros
+from settlement.sql import SettlementAction, cause_of
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -280,10 +281,15 @@ class MysqlStatements(Statements[MysqlSchema]):
         return f"SELECT {self.id.as_id}, {self.next_attempt} {source}{self.claim_lock}"
 
     def _set_each(self, column: Column, ids: list[Any], values: list[Any]) -> list[Query]:
-        cases = " ".join(f"WHEN %(id{index})s THEN %(value{index})s" for index in range(len(ids)))
+        value, parameters = self._by_row("value", ids, values)
+        return [(self.update(f"{column.sql} = {value}"), parameters)]
+
+    def _by_row(self, name: str, ids: list[Any], values: list[Any]) -> tuple[str, dict[str, Any]]:
+        """Return an expression that has a value of its own for each row, and its parameters, including `ids`."""
+        cases = " ".join(f"WHEN %(id{index})s THEN %({name}{index})s" for index in range(len(ids)))
         parameters = {f"id{index}": each for index, each in enumerate(ids)} | {"ids": ids}
-        parameters |= {f"value{index}": each for index, each in enumerate(values)}
-        return [(self.update(f"{column.sql} = CASE {self.id.sql} {cases} END"), parameters)]
+        parameters |= {f"{name}{index}": each for index, each in enumerate(values)}
+        return f"CASE {self.id.sql} {cases} END", parameters
 
     def _in_ranges(self, ranges: Sequence[str], where: str, lock: str) -> str:
         """One index scan can read several ranges."""
@@ -361,6 +367,40 @@ class LeaseStatements(MysqlStatements):
             others = all_of(expired, f"({self.id.among('held')}) IS NOT TRUE")
             source = self._found("", others, [self.table.id])
             self.lock_expired = f"SELECT {self.id.ref} {source} WHERE {expired}{self.claim_lock}"
+
+    def headers_with_cause(self, column: Column) -> str:
+        stored = column.ref
+        text = f"COALESCE(CONVERT({stored} USING utf8mb4), '') COLLATE utf8mb4_bin"  # other collations ignore case
+        is_empty = f"{text} REGEXP %(no_headers)s"
+        is_object = f"IF(JSON_VALID({stored}), JSON_TYPE({stored}), '') = 'OBJECT'"
+        if column.type == "json":  # only on MySQL; MariaDB's JSON is text
+            merged = f"JSON_MERGE_PATCH(COALESCE({stored}, JSON_OBJECT()), CONCAT('{{', %(cause)s, '}}'))"
+            return f"COALESCE(CASE WHEN {is_object} OR {is_empty} THEN {merged} END, {stored})"
+        without_end = f"REGEXP_REPLACE({text}, %(end_of_headers)s, ', ')"
+        start = f"CASE WHEN {is_empty} THEN '{{' WHEN {is_object} THEN {without_end} END"
+        return f"COALESCE(CONCAT({start}, %(cause)s, '}}'), {stored})"
+
+    def settlements(self, actions: Iterable[tuple[Any, SettlementAction]]) -> list[tuple[str, dict[str, Any]]]:
+        """Let retries share a statement although their causes, which include a time, are all different."""
+        others: list[tuple[Any, SettlementAction]] = []
+        retries: dict[str, dict[Any, dict[str, Any]]] = {}
+        for row_id, action in actions:
+            if cause_of(action) is None:
+                others.append((row_id, action))
+            else:
+                sql, parameters = self.settlement(action)
+                retries.setdefault(sql, {})[row_id] = parameters
+        return super().settlements(others) + [self._shared_retry(sql, rows) for sql, rows in retries.items()]
+
+    def _shared_retry(self, sql: str, rows: dict[Any, dict[str, Any]]) -> tuple[str, dict[str, Any]]:
+        """Make the statement of a retry serve several rows, given the parameters of each by its id."""
+        parameters = {**next(iter(rows.values()))}
+        for name in parameters.keys() & {"delay", "cause"}:
+            expression, bound = self._by_row(name, [*rows], [each[name] for each in rows.values()])
+            # With the space, this cannot match in a quoted name, whose percent signs are doubled.
+            sql = sql.replace(f" %({name})s", f" {expression}")
+            parameters |= bound
+        return sql, parameters
 
     def _hint(self, index: IndexSpec) -> str:
         indexes = self.schema.indexes

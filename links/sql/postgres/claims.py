@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping, Sequence
 from functools import partial
 from operator import length_hint
@@ -139,8 +140,11 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
             return for_rows(sql, len(tokens)), _token_arrays(tokens) | parameters
         settlement = self.queue.statements.settlement
         sql, parameters = settlement(actions[0])
+        by_row = [each for _, each in map(settlement, actions)] if parameters else []
         if "delay" in parameters:
-            parameters["delays"] = [each["delay"] for _, each in map(settlement, actions)]
+            parameters["delays"] = [each["delay"] for each in by_row]
+        if "cause" in parameters:
+            parameters["causes"] = json.dumps([each["cause"] for each in by_row])
         return for_rows(sql, len(tokens)), _token_arrays(tokens) | parameters
 
     async def settle(

@@ -26,6 +26,7 @@ from links.sql.model.session import Parameters, Query
 from links.sql.model.statements import MovedRow, MoveStatements, QueueSpec, Statements, all_of
 from links.sql.times import TimeFormat, to_micros, wall_clock
 from settlement.failures import PLACE_HEADER
+from settlement.sql import CAUSE_HEADER
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -472,6 +473,25 @@ class LeaseStatements(PostgresStatements):
         delete = f"DELETE FROM {self.schema.sql} j USING held WHERE {self.id.ref} = held.id"
         return f"{self._held('UPDATE')} {delete} RETURNING held.n, true"
 
+    def headers_with_cause(self, column: Column) -> str:
+        """Take each row's cause from the JSON array `causes`."""
+        if column.type == "name":  # it is too short for any cause, and would truncate without an error
+            return column.ref
+        cause = "(%(causes)s::jsonb ->> (held.n::int - 1))"
+        if column.type == "jsonb":
+            stored = f"COALESCE({column.ref}::jsonb, 'null')"
+            own = (
+                f"CASE WHEN {stored} IN ('null', '[]') THEN '{{}}' "
+                f"WHEN jsonb_typeof({stored}) = 'object' THEN {stored} END"
+            )
+            return f"COALESCE({own} || ('{{' || {cause} || '}}')::jsonb, {stored})"
+        text = f"COALESCE({column.ref}::text, '')"
+        start = (
+            f"CASE WHEN {text} ~ %(no_headers)s::text THEN '{{' "
+            f"WHEN json_typeof({text}::json) = 'object' THEN regexp_replace({text}, %(end_of_headers)s::text, ', ') END"
+        )
+        return _from_text(f"COALESCE({start} || {cause} || '}}', {text})", column)
+
     @cached_property
     def finish_or_fail(self) -> str | None:
         """Like `finish` for one row, but much quicker to plan. None if a failure would be routine, or repeat a trigger.
@@ -506,7 +526,8 @@ class LeaseStatements(PostgresStatements):
         values = {column.name: "NULL" if column is self.lease else column.ref for column in self.schema.writable}
         if recorded and self.headers:
             stored = f"COALESCE({self.headers.ref}::jsonb, '{{}}')"
-            values[self.headers.name] = f"({stored} - '{PLACE_HEADER}') || (%(records)s::jsonb -> (held.n::int - 1))"
+            record = "(%(records)s::jsonb -> (held.n::int - 1))"
+            values[self.headers.name] = f"({stored} - '{PLACE_HEADER}' - '{CAUSE_HEADER}') || {record}"
             check += f" AND jsonb_typeof({stored}) = 'object'"
         returned = ", ".join(f"{value} AS c{index}" for index, value in enumerate(values.values()))
         selected = ", ".join("NULL" if value == "NULL" else f"c{index}" for index, value in enumerate(values.values()))

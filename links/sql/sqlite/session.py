@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from links.errors import ConnectionBroken, LinkError, LinkRefused, TransactionUsageError
+from links.sql.model.causes import with_cause
 from links.sql.model.codec import BadText
 from links.sql.model.session import (
     EXPLICIT_TRANSACTION,
@@ -39,7 +40,7 @@ from links.sql.model.session import (
 )
 from links.sql.model.timing import TIMING
 from links.sql.sqlite.files import FileWatch
-from links.sql.sqlite.statements import CLOCKS, SqliteTime
+from links.sql.sqlite.statements import CLOCKS, WITH_CAUSE, SqliteTime
 
 _BUSY_TIMEOUT: Final = 0.05
 """How long the thread waits for a lock. Longer waits happen in trio, where they can be cancelled."""
@@ -163,6 +164,7 @@ class SqliteSession(Session):
 
     def _configure(self, connection: sqlite3.Connection) -> None:
         connection.text_factory = _decode
+        connection.create_function(WITH_CAUSE, 3, with_cause)
         connection.execute("SELECT count(*) FROM sqlite_master").fetchone()
         if connection.execute("PRAGMA journal_mode").fetchone() != ("wal",):
             (mode,) = connection.execute("PRAGMA journal_mode = WAL").fetchone()

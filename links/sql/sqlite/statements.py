@@ -31,6 +31,8 @@ _FIRST: Final = to_micros(datetime(1980, 1, 1, tzinfo=UTC))
 """A smaller positive number is taken to be in another unit, such as Julian days."""
 _HOUR: Final = 3_600_000_000
 _TEN_YEARS: Final = 3653 * 24 * _HOUR
+WITH_CAUSE: Final = "settlement_with_cause"
+"""The name under which each session offers `links.sql.model.causes.with_cause` to SQL."""
 CLOCKS: Final[dict[str, SqliteTime]] = {}
 """Each codec, by the name of the parameter in its `now`."""
 
@@ -260,6 +262,9 @@ class LeaseStatements(SqliteStatements):
 
     def update(self, assignments: str, written: Column | None = None) -> str:
         return self.schema.update(assignments, self._by_token)
+
+    def headers_with_cause(self, column: Column) -> str:
+        return f"{WITH_CAUSE}({column.ref}, %(cause)s, {int(column.binary)})"
 
     @property
     def delete(self) -> str:

@@ -115,6 +115,8 @@ class PreparedQueue(Generic[Q]):
         self.dead: TableSchema[Column] | None = None
         self.reads_dead_letters = True
         """False if this user may be unable to look up ids in the dead-letter table."""
+        self.may_write_headers = True
+        """False once this user has turned out to lack the privilege, so that retries store no more causes."""
         self.cache = SchemaCache(catalog, self.tables, self._inspect)
         self._data_checked_at = -math.inf
         self._warned: set[str] = set()
@@ -249,6 +251,19 @@ class PreparedQueue(Generic[Q]):
             self._data_checked_at = time.monotonic()
             for subject, line in (await self.catalog.warnings(session, self.statements)).items():
                 self._warn_once(subject, f"{self.spec}: {line}")
+
+    def cause_refused(self, row_id: str, error: StatementFailed) -> None:
+        """Note that a retry has failed with its cause, and has then succeeded without it."""
+        column = f"column {self.table.headers!r}"
+        remedy = f"check that {column} holds a JSON object, has room for the cause, and may be changed"
+        if error.failure == Failure.DENIED:
+            self.may_write_headers = False
+            remedy = f"grant this user UPDATE on {column}, and restart the worker"
+        self._warn_once(
+            remedy,
+            f"{self.spec}: row {row_id} will be retried, but its cause could not be stored ({error}); {remedy}. "
+            "This is not logged for further rows",
+        )
 
     def _warn_once(self, subject: str, line: str) -> None:
         if subject not in self._warned:
