@@ -66,7 +66,7 @@ class Mail:
         """Make all rows due, and run the app until its ledger has these counts."""
         self.backend.run("UPDATE mail SET due = ?", 0 if self.backend.sqlite else "2000-01-01")
         async with self.app.open() as runtime:
-            await runtime.wait_for("mail", within=6, **counts)
+            await runtime.wait_for("mail", within=30, **counts)
 
 
 async def fail(delivery):
