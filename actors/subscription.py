@@ -311,11 +311,12 @@ AnySubscription: TypeAlias = Subscription[Any] | BatchSubscription[Any]
 
 
 class OfJob:
-    """Internal. Marks the subscription that an `App` builds for a job. The runtime treats it differently in three ways.
+    """Internal. Marks the subscription that an `App` builds for a job. The runtime treats it differently in four ways.
 
     * A delivery that a drain cancels uses no attempt, wherever the transport can avoid that.
     * The outcome of a thread counts although it outlasts the grace period. See `actors.session.thread_calls`.
     * A result that is not an outcome makes a dead letter at once, because a retry would repeat finished work.
+    * With `record_failure`, a message that is retried keeps the cause, wherever the transport can store it.
     """
 
     __slots__ = ()

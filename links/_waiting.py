@@ -31,7 +31,8 @@ class WaitingJob:
         unique_key: The unique key, if any.
         body: The message body, which `Job.decode` turns into the message.
         headers: The headers that the handler gets.
-        failure: The job's latest recorded failure, if any. A crash leaves no record.
+        failure: Why the job's latest attempt failed, if that was recorded. A crash leaves no record, and neither does a
+            worker that uses row locks or advisory locks.
         unreadable: Why the body or headers cannot be parsed, or None.
     """
 
@@ -45,6 +46,14 @@ class WaitingJob:
     headers: Mapping[str, bytes]
     failure: FailureRecord | None
     unreadable: str | None = None
+
+
+def latest_failure(stored: FailureRecord | None, attempt: int) -> FailureRecord | None:
+    """Return a job's stored failure, unless a later attempt has left no record, or a replay has reset the attempt."""
+    # The two numbers are equal after a failure that did not use an attempt.
+    if stored is not None and stored.attempts in (attempt - 1, attempt):
+        return stored
+    return None
 
 
 @attrs.frozen(kw_only=True)

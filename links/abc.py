@@ -528,6 +528,10 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
 
         return attrs.evolve(plan, before=recording(plan.before), after=recording(plan.after))
 
+    def _with_retry_cause(self, plan: Plan[Any], failure: FailureRecord) -> Plan[Any]:  # noqa: ARG002 -- for overrides
+        """Make the plan of a retry keep its cause with the waiting message, if the transport can. For the runtime."""
+        return plan
+
     def _unpublished(self, plan: Plan[Any], delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
         """Return what replaces a plan whose publish was given up, under `Link.broker_dead_letters`. For the runtime.
 

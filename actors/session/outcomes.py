@@ -14,12 +14,12 @@ from actors._event_loops import name_remedy
 from actors.errors import HandlerCrashed, HandlerFailed
 from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder
 from actors.subscription import AnySubscription, OfJob
-from links._runtime import unpublished
+from links._runtime import unpublished, with_retry_cause
 from links.abc import Received, log, log_fields
 from links.errors import Unavailable
 from settlement.circuit import Charge
 from settlement.delivery import Delivery
-from settlement.failures import FailureRecord, failure_of
+from settlement.failures import FailureRecord, failure_of, retry_cause
 from settlement.groups import leaves
 from settlement.ledger import FinalStatus
 from settlement.outcomes import WAITED, DeadLetter, Retry, RetryAfter, no_outcome
@@ -29,6 +29,7 @@ from settlement.policy import DEFAULT_FAIL_FAST, DEFAULT_RETRY, Answer, Ending, 
 __all__ = ["Handled", "Outcomes"]
 
 _LOGGED_IDS = 5
+_RETRYING = (FinalStatus.RETRIED, FinalStatus.DELAYED)
 _NO_CHARGES: Mapping[Received[Any], Charge] = MappingProxyType({})
 _UNDECODABLE = "it cannot be decoded: fix the decoder or the message, or change on_undecodable in the Policy"
 _SPARED = "the service may be down, so the message will be tried again without using an attempt"
@@ -73,6 +74,8 @@ class Outcomes:
         self._subscription, self._recorder = subscription, recorder
         self._source, self._policy, self._breaker = subscription.source, subscription.policy, subscription.breaker
         self._read, self._tentative, self._refunds = read, tentative, refunds
+        self.records_retries = isinstance(subscription, OfJob) and self._policy.record_failure
+        """Whether `decide` adds the cause to the plan of a retry."""
 
     def decode(self, received: Received[Any]) -> Delivery[Any] | Handled:
         """Return the decoded delivery, or the policy's outcome if decoding fails. Raises `HandlerFailed`."""
@@ -186,6 +189,8 @@ class Outcomes:
         plan = handled.plan or self._source.decide(handled.ending, delivery, self._policy)
         if not self._refunds and isinstance(handled.ending, RetryAfter) and not handled.ending.counted:
             plan = counted_anyway(plan, "this transport cannot give an attempt back")
+        if self.records_retries and plan.line in _RETRYING:
+            plan = with_retry_cause(self._source, plan, retry_cause(delivery, handled.cause, datetime.now(UTC)))
         if plan.plain:
             return plan
         if self._policy.record_failure and plan.line is FinalStatus.DEAD_LETTERED:

@@ -45,7 +45,7 @@ __all__ = ["SingleWorker", "Worker", "WorkerContext"]
 ACK = Ack()
 _IDLE: Any = None
 _ON_DEAD_LETTER_LIMIT = 30.0
-_ALWAYS_VALID = frozenset({Ack, Retry, Drop})
+_ALWAYS_VALID = frozenset({Ack, Drop})
 """The outcomes that need nothing from the policy or the source. So does a `RetryAfter` that is counted."""
 
 
@@ -458,7 +458,7 @@ class SingleWorker(Worker):
                 called = result, None
                 await trio.lowlevel.checkpoint_if_cancelled()  # in case the handler swallowed `Cancelled`
                 ending: Any = ACK if result is None else result
-                if type(ending) not in _ALWAYS_VALID and not (type(ending) is RetryAfter and ending.counted):
+                if type(ending) not in _ALWAYS_VALID and not self._is_plain_retry(ending):
                     break
                 plan = decide(ending, received.delivery, policy)
                 if not plan.plain or received.commits or ending is SKIPPED:
@@ -483,6 +483,12 @@ class SingleWorker(Worker):
         elif self._current:  # otherwise the grace period ended while the worker was idle
             await self._finish(received, called, plan)
         return None
+
+    def _is_plain_retry(self, result: object) -> bool:
+        """Return whether a handler's result is a retry to whose plan `Outcomes.decide` would add nothing."""
+        if self._outcomes.records_retries:
+            return False
+        return type(result) is Retry or (type(result) is RetryAfter and result.counted)
 
     async def _finish(
         self, received: Received[Any], called: tuple[object, Exception | None] | None, plan: Plan[Any] | None

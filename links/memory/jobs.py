@@ -9,7 +9,17 @@ from typing import Any
 
 import trio
 
-from links._waiting import IS_CONTENDED, IS_GONE, IS_RUNNING, JobBrowser, JobChange, JobQuery, JobState, WaitingJob
+from links._waiting import (
+    IS_CONTENDED,
+    IS_GONE,
+    IS_RUNNING,
+    JobBrowser,
+    JobChange,
+    JobQuery,
+    JobState,
+    WaitingJob,
+    latest_failure,
+)
 from links.memory.store import MemoryMessage, MemoryStore
 
 
@@ -68,7 +78,7 @@ class MemoryJobs(JobBrowser):
                 unique_key=message.unique_key,
                 body=message.body,
                 headers=dict(message.headers),
-                failure=message.failure,
+                failure=latest_failure(message.failure, message.attempt),
             )
         return jobs
 

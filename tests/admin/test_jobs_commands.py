@@ -69,6 +69,13 @@ def test_finding_hastening_and_deleting():
     assert sql("SELECT id FROM orders") == [(2,)]
 
 
+def test_a_cause_is_not_shown_after_an_attempt_that_left_no_record():
+    sql("UPDATE orders SET attempt = attempt + 1 WHERE id = 1")
+    assert objects("jobs show shop:app -s orders 1")[0]["failure"] is None
+    [report] = objects("jobs run-now shop:app -s orders --error-type OSError", 4)
+    assert (report["done"], report["undecided"]) == (1, 1)
+
+
 def test_summaries():
     def groups(line):
         return [(each["count"], each["state"], each["reason"]) for each in objects(f"{line} -s orders --summary")]

@@ -12,7 +12,7 @@ import attrs
 from links.abc import Browser, QueueAdmin, Received
 from links.errors import NotApplied, PublishNotAccepted
 from links.sql.database import Database
-from links.sql.model.codec import ClaimedRow, RowReader, body_of, name_of, original_id, without_members
+from links.sql.model.codec import ClaimedRow, RowReader, body_of, has_cause, name_of, original_id, without_members
 from links.sql.model.schema import Column
 from links.sql.model.session import Failure, NoRowsAffected, Query, Session, StatementFailed
 from links.sql.model.statements import Statements, all_of, null_or_past
@@ -316,7 +316,9 @@ class TableBrowser(Browser):
                 values[column.name] = content.decode() if content is not None and column.textual else content
             elif queue.schema.typed and column.textual and dead[column.name].binary:  # it could turn into hex digits
                 raise StatementFailed(f"column {column.name!r} is {dead[column.name].type}, but text in the queue")
-        if (headers := queue.headers) and any(map(target.clears, received.delivery.headers)):
+        if (headers := queue.headers) and (
+            any(map(target.clears, received.delivery.headers)) or has_cause(row.headers)
+        ):
             text = without_members(body_of(row.headers).decode(), target.clears)
             if text == "{}" and headers.nullable and headers.default is None:  # as when a publisher gives no headers
                 values[headers.name] = None

@@ -16,7 +16,17 @@ from typing import Any, Final, cast
 
 import attrs
 
-from links._waiting import IS_CONTENDED, IS_GONE, IS_RUNNING, JOB_STATES, JobBrowser, JobChange, JobQuery, WaitingJob
+from links._waiting import (
+    IS_CONTENDED,
+    IS_GONE,
+    IS_RUNNING,
+    JOB_STATES,
+    JobBrowser,
+    JobChange,
+    JobQuery,
+    WaitingJob,
+    latest_failure,
+)
 from links.errors import NotApplied
 from links.sql.admin.browser import Rows
 from links.sql.admin.job_conditions import JobConditions
@@ -163,8 +173,7 @@ class TableJobs(JobBrowser):
                 unique_key=_key_text(unique_key),
                 body=delivery.body,
                 headers=dict(delivery.headers),
-                # An older release can copy the record to a new message along with the other headers.
-                failure=retry_failure(row.headers) if attempt > 1 else None,
+                failure=latest_failure(retry_failure(row.headers), attempt),
                 unreadable=None if received.unreadable is None else str(received.unreadable),
             )
         return jobs

@@ -23,7 +23,7 @@ from links.sql.writing.row_replay import restore_row
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.failures import FAILURE_HEADERS
 from settlement.policy import Policy
-from settlement.sql import ID_HEADER, AdvisoryLock, RowLock
+from settlement.sql import CAUSE_HEADER, ID_HEADER, AdvisoryLock, RowLock
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -168,7 +168,7 @@ class TableAdmin(Rows, HasWaitingJobs):
         return origin in (self.name, *places)
 
     def clears(self, header: str) -> bool:
-        return header == ID_HEADER or super().clears(header)
+        return header in (ID_HEADER, CAUSE_HEADER) or super().clears(header)
 
 
 class _RowPublisher(SqlPublisher):
