@@ -1,7 +1,6 @@
 """Counts the messages in a runtime's queues and dead-letter destinations, at a bounded cost.
 
-It uses only connections that the runtime has open, and receives no message. One count runs at a time. On a table a
-count scans rows, and goes on in the server after a timeout, so the rests grow with the time that it took.
+It uses only connections that the runtime has open, and receives no message. One count runs at a time.
 """
 
 from __future__ import annotations
@@ -14,20 +13,14 @@ from weakref import WeakKeyDictionary
 
 import trio
 
-from actors.runtime import Runtime
+from actors.monitoring.pace import TIMEOUT, Pace
+from actors.runtime import Runtime, unconsumed
 from actors.subscription import AnySubscription
 from links._runtime import connection_of
 from links.abc import Broker, ConnectionState, Depth, Publisher, log, log_fields
 from settlement.outcomes import Duration, seconds
 
 INTERVAL: Final = 15.0
-_TIMEOUT: Final = 5.0
-_REST: Final = 9
-"""After a count, no other starts for this many times its duration."""
-_OWN_REST: Final = 100
-"""The same, for the next count of the same queue."""
-_MAX_BACKOFF: Final = 16
-"""A queue that cannot be counted is tried again after at most this many intervals."""
 
 
 class Sample(NamedTuple):
@@ -47,9 +40,31 @@ class _Key(NamedTuple):
     dead: bool
 
 
+class _Turn(NamedTuple):
+    """The next count of a queue. Of those that have been put off to the same time, the most overdue sorts first."""
+
+    time: float
+    due: float
+    key: _Key
+
+
 def check_interval(interval: Duration | None) -> float:
     """Convert a `depth_interval` to seconds, with infinity for None. Raises `ValueError`."""
     return math.inf if interval is None else seconds("depth_interval", interval, zero=False)
+
+
+def monitored(runtime: Runtime) -> list[AnySubscription]:
+    """Return the runtime's subscriptions, and then one for each job of its app that it does not consume."""
+    by_name = {each.name: each for each in runtime.subscriptions}
+    for each in unconsumed(runtime):
+        by_name.setdefault(each.name, each)  # a subscription from `App.add` may consume the job
+    return list(by_name.values())
+
+
+def _table_of(subscription: AnySubscription) -> str:
+    """Name the table of a SQL queue, which the queues of other groups may share, or else the queue itself."""
+    table = getattr(subscription.source, "table", None)
+    return getattr(table, "name", subscription.source.name)
 
 
 class Sampler:
@@ -59,7 +74,6 @@ class Sampler:
         self.requested: list[float] = []
         """The intervals that instruments have set."""
         self._samples: dict[_Key, tuple[Depth, float]] = {}
-        self._failures: dict[_Key, int] = {}
         self._warned: set[Broker] = set()
         self._now: Callable[[], float] = float
         self._running = False
@@ -88,42 +102,48 @@ class Sampler:
         if self._running or self.interval == math.inf:
             return
         self._running, self._now = True, trio.lowlevel.current_clock().current_time
-        subscriptions = {each.name: each for each in runtime.subscriptions}
-        due = sorted((-math.inf, dead, name) for name in subscriptions for dead in (False, True))
         try:
-            while True:  # until cancelled
-                await trio.sleep_until(due[0][0] if due else math.inf)  # a runtime may have only schedules
-                if runtime.draining:
-                    await trio.sleep_forever()
-                _, dead, name = due[0]
-                key, start = _Key(name, dead), trio.current_time()
-                await self._take(key, subscriptions[name])
-                took = trio.current_time() - start
-                backoff = min(2 ** max(self._failures.get(key, 0) - 1, 0), _MAX_BACKOFF)
-                heapq.heapreplace(due, (start + max(self.interval * backoff, _OWN_REST * took), dead, name))
-                await trio.sleep(_REST * took)
+            await self._count_in_turns(runtime)
+            await trio.sleep_forever()  # the samples remain during the drain
         finally:
             self._running = False
             self._samples.clear()
 
-    async def _take(self, key: _Key, subscription: AnySubscription) -> None:
-        """Replace a sample. One that cannot be renewed becomes unknown."""
+    async def _count_in_turns(self, runtime: Runtime) -> None:
+        subscriptions = {each.name: each for each in monitored(runtime)}
+        pace = Pace(self.interval)
+        keys = [_Key(name, dead) for name in subscriptions for dead in (False, True)]
+        turns = sorted(_Turn(-math.inf, -math.inf, key) for key in keys)
+        while turns:  # a runtime may have only schedules
+            time, due, key = turns[0]
+            await trio.sleep_until(max(time, pace.earliest))
+            if runtime.draining:
+                return
+            subscription = subscriptions[key.subscription]
+            table = _table_of(subscription)
+            start = trio.current_time()
+            if start >= pace.earliest_for(table):
+                failed = await self._take(key, subscription)
+                due = pace.counted(key, table, start, trio.current_time(), failed=failed)
+            heapq.heapreplace(turns, _Turn(max(due, pace.earliest_for(table)), due, key))
+
+    async def _take(self, key: _Key, subscription: AnySubscription) -> bool:
+        """Replace a sample, or else make it unknown. Return whether a count was tried and failed."""
         to, start, depth = subscription.policy.dead_letter, trio.current_time(), Depth()
         broker = to.broker if key.dead and isinstance(to, Publisher) else subscription.source.broker
         if connection_of(broker).state is not ConnectionState.UP:
             self._samples.pop(key, None)
-            return
+            return False
         try:
-            with trio.fail_after(_TIMEOUT):
+            with trio.fail_after(TIMEOUT):
                 depth = await self._count(subscription, dead=key.dead)
         except Exception as error:  # noqa: BLE001 -- logged; monitoring must not stop the consumer
             self._warn(key, broker, error)
         if depth == Depth():
             self._samples.pop(key, None)
-            self._failures[key] = min(self._failures.get(key, 0) + 1, _MAX_BACKOFF)
-        else:
-            self._samples[key] = depth, start
-            self._failures.pop(key, None)
+            return True
+        self._samples[key] = depth, start
+        return False
 
     async def _count(self, subscription: AnySubscription, *, dead: bool) -> Depth:
         source, policy = subscription.source, subscription.policy
@@ -148,7 +168,7 @@ class Sampler:
                 "depth_interval=None turns counting off",
                 key.subscription,
                 "dead letters" if key.dead else "queue",
-                f"no result within {_TIMEOUT:g} s"
+                f"no result within {TIMEOUT:g} s"
                 if isinstance(error, trio.TooSlowError)
                 else str(error) or repr(error),
                 broker.name,

@@ -1,189 +1,359 @@
-// Polls status.json and draws it. Names are inserted only as text nodes, never as HTML.
+// Polls status.json and draws it. The worker keeps the history, and decides what needs attention.
+
+import { barCount, bars, element, tableRows, tallestBar, update } from "./elements.js";
 
 const POLL_MS = 1000;
-const HISTORY_SECONDS = 300;
-const MAX_PROBLEMS = 5;
+const TIMEOUT_MS = 5000;
+const SHOWN_NAMES = 3;
+const SHOWN_OF_A_KIND = 2;
 const UNITS = [[86400, "d"], [3600, "h"], [60, "min"]];
-const COLORS = ["#2f7ec1", "#e07b1a", "#2a9d6f", "#c45a9b", "#8469cf", "#9a7b4f", "#d1495b", "#3aa9bd"];
+
+// The kinds of concern, the most urgent first.
+const KINDS = {
+  problem: { label: "degraded", tone: "bad", others: "problems" },
+  failing: { label: "failing", tone: "bad", others: "failing jobs" },
+  stuck: { label: "stuck", tone: "bad", others: "jobs with a stuck call" },
+  backlog: { label: "backlog", tone: "warning", others: "backlogs" },
+  dead_letters: { label: "dead letters", tone: "warning", others: "jobs with new dead letters" },
+  paused: { label: "paused", tone: "warning", others: "paused jobs" },
+};
+const TICK_RESULTS = {
+  published: { label: "published", tone: "neutral" },
+  running: { label: "running", tone: "neutral" },
+  succeeded: { label: "succeeded", tone: "good" },
+  failed: { label: "failed", tone: "bad" },
+  cancelled: { label: "cancelled", tone: "warning" },
+  overlap: { label: "skipped", tone: "warning", why: "an earlier tick was unfinished" },
+  late: { label: "missed here", tone: "warning", why: "another worker may have been in time" },
+};
+const STATE_TONES = { running: "good", consuming: "good", stopped: "bad" };
 
 const byId = (id) => document.getElementById(id);
-const format = (value) => value.toLocaleString("en", { maximumFractionDigits: 1 });
-const badge = (text, kind) => element("span", `badge ${kind}`, text);
+const sum = (numbers) => numbers.reduce((total, each) => total + each, 0);
+const format = (value) => value.toLocaleString("en", { maximumFractionDigits: 2 });
+const bold = (text) => element("b", "", text);
 const note = (text) => element("small", "", text);
-const branch = (label, ...children) =>
-  element("li", "", ...label, children.length ? element("ul", "", ...children) : "");
-
-let samples = [];
-
-function element(tag, className, ...children) {
-  const node = document.createElement(tag);
-  if (className) node.className = className;
-  node.append(...children);
-  return node;
-}
+const muted = (text) => element("span", "muted", text);
+const none = () => element("span", "muted nothing", "–");
+const badge = (text, tone) => element("span", `badge ${tone}`, text);
+const stateBadge = (state) => badge(state, STATE_TONES[state] ?? "warning");
 
 function duration(seconds) {
   const [size, unit] = UNITS.find(([size]) => seconds >= 2 * size) ?? [1, "s"];
   return `${Math.floor(seconds / size)} ${unit}`;
 }
 
-function drawHealth({ health: { state, ready, degraded, problems }, subscriptions }) {
-  const paused = subscriptions.filter((each) => each.paused).length;
-  byId("state").replaceChildren(
-    badge(state, { running: "good", stopped: "bad" }[state] ?? "warning"),
-    ready ? badge("ready", "good") : badge("not ready", "bad"),
-    degraded ? badge("degraded", "warning") : "",
-    paused ? badge(`${format(paused)} paused`, "warning") : "",
-  );
-  const describe = ({ name, operation }) =>
-    `${name}: ${operation === "progress" ? "it is making no progress" : `${operation} is failing`}. The log has the cause.`;
-  const lines = problems.slice(0, MAX_PROBLEMS).map(describe);
-  if (problems.length > MAX_PROBLEMS) lines.push(`There are ${format(problems.length - MAX_PROBLEMS)} more problems.`);
-  byId("problems").replaceChildren(...lines.map((line) => element("li", "warning", line)));
+function count(value) {
+  if (value === null) return muted("unknown");
+  if (value === 0) return element("span", "muted nothing", "0");
+  return format(value);
 }
 
-// Subscriptions that need attention come first. Otherwise rows keep their place, so that they can be followed.
-function drawQueues({ subscriptions, depth_interval: interval }) {
-  const urgency = ({ degraded, state }) => 2 * degraded + (state !== "consuming");
-  const figure = (value, show = format) => (value === null ? element("span", "zero", "unknown") : show(value));
-  const none = () => element("span", "zero", "none");
-  const words = (name) => name.split(/(?=[A-Z][a-z])/).flatMap((word) => [word, element("wbr")]);
-  const counted = (age) => (age === null ? "" : note(`counted ${duration(age)} ago`));
-  const columns = {
-    Subscription: (each) => [element("b", "", each.name)],
-    State: (each) => [
-      badge(each.state, { consuming: "good", stopped: "bad" }[each.state] ?? "warning"),
-      each.degraded ? badge("degraded", "warning") : "",
-      each.reason && (each.state !== "consuming" || each.breaker === "recovering") ? note(each.reason) : "",
-    ],
-    Ready: (each) => [figure(each.depth.ready), counted(each.depth_sample_age)],
-    "Oldest waiting": ({ depth }) => [depth.ready === 0 ? none() : figure(depth.oldest_age, duration)],
-    Delayed: ({ depth }) => [figure(depth.delayed)],
-    "Dead letters": (each) => [
-      each.dead_letters ? badge(format(each.dead_letters), "warning") : figure(each.dead_letters),
-      counted(each.dead_letters_sample_age),
-    ],
-    "In flight here": ({ deliveries }) => [format(deliveries.in_flight)],
-    "Oldest handler": (each) => [each.oldest_handler === null ? none() : duration(each.oldest_handler)],
-    "Latest error": (each) =>
-      each.latest_error === null ? [none()] : [...words(each.latest_error), note(`${duration(each.latest_error_age)} ago`)],
-  };
-  const cell = (each, [label, content]) => {
-    const node = element("td", "", ...content(each));
-    node.dataset.label = label;
-    return node;
-  };
-  byId("sampling").replaceChildren(interval === null ? "counting the queues is turned off" : "");
-  byId("queues").replaceChildren(
-    element("tr", "", ...Object.keys(columns).map((label) => element("th", "", label))),
-    ...[...subscriptions]
-      .sort((a, b) => urgency(b) - urgency(a))
-      .map((each) => element("tr", "", ...Object.entries(columns).map((column) => cell(each, column)))),
-  );
-}
+// The header
 
-function drawSchedules(schedules) {
-  const tick = ({ next_tick: time, next_tick_in: seconds }) =>
-    time === null
-      ? [element("span", "zero", "none")]
-      : [`${time.slice(0, 19).replace("T", " ")} UTC`, note(`in ${duration(seconds)}`)];
-  byId("schedules").parentElement.hidden = !schedules.length;
-  byId("schedules").replaceChildren(
-    element("tr", "", element("th", "", "Schedule"), element("th", "", "Next tick")),
-    ...schedules.map((each) =>
-      element("tr", "", element("td", "", element("b", "", each.schedule)), element("td", "", ...tick(each))),
-    ),
-  );
-}
+function drawHeader({ worker, health, attention }) {
+  const prefix = attention.length ? `(${attention.length}) ` : "";
+  document.title = `${prefix}${worker.host} · trio-settlement`;
+  update(byId("worker"), [bold(worker.host), muted(` process ${worker.pid}`)]);
 
-function drawLedgers(subscriptions) {
-  const keys = Object.keys(subscriptions[0]?.deliveries ?? {}).filter((key) => /^\w+$/.test(key)); // no aliases
-  const cell = (count) => element("td", count ? "" : "zero", format(count));
-  byId("ledgers").replaceChildren(
-    element("tr", "", ...["subscription", ...keys].map((key) => element("th", "", key.replace("_", " ")))),
-    ...subscriptions.map(({ name, deliveries }) =>
-      element("tr", "", element("td", "", name), ...keys.map((key) => cell(deliveries[key]))),
-    ),
-  );
-}
-
-function subscriptionBranch(subscription) {
-  const { name, source, paused, breaker, degraded, attached, restarts, concurrency, rate, lease, copies } = subscription;
-  const link = attached ? badge("attached", "good") : badge("detached", paused || breaker === "open" ? "warning" : "bad");
-  const session = [
-    branch(["workers", note(rate ? `${concurrency}, limited to ${+rate.toPrecision(3)}/s` : concurrency)]),
-    lease ? branch(["lease keeper", note(`${lease} s leases`)]) : "",
-    branch(["dead-letter publisher"]),
+  // Green badges above a list of concerns would say that all is well.
+  const fine = attention.length ? "neutral" : "good";
+  const badges = [
+    health.state === "running" ? badge("running", fine) : stateBadge(health.state),
+    health.ready ? badge("ready", fine) : badge("not ready", "bad"),
   ];
-  return branch(
-    [element("b", "", name), paused ? badge("paused", "warning") : "", degraded ? badge("degraded", "warning") : ""],
-    branch(["link", note(`${source}, restarts: ${restarts}`), link], ...(attached ? session : [])),
-    breaker ? branch(["breaker", badge(breaker, breaker === "closed" ? "good" : "warning")]) : "",
-    branch(["delay timer", note(`copies: ${copies.waiting} waiting, ${copies.published} published, ${copies.lost} lost`)]),
-  );
+  if (health.degraded) badges.push(badge("degraded", "bad"));
+  update(byId("state"), badges);
+}
+
+// What needs attention
+
+function listOf(names) {
+  const shown = names.slice(0, SHOWN_NAMES).join(", ");
+  if (names.length <= SHOWN_NAMES) return shown;
+  return `${shown} and ${format(names.length - SHOWN_NAMES)} more`;
+}
+
+// A line may break between the words of a command, but should not at the hyphens of an option.
+function commandLine(command) {
+  const words = command.split(" ").flatMap((word) => [" ", element("span", "", word)]);
+  return element("code", "", ...words.slice(1));
+}
+
+function concernRow({ kind, names, summary, evidence, advice, command }) {
+  const finding = element("div", "", element("h3", "", bold(listOf(names)), `: ${summary}`), note(evidence));
+  const nextStep = element("div", "", note(advice));
+  if (command) nextStep.append(commandLine(command));
+  return element("div", `concern ${KINDS[kind].tone}`, finding, nextStep);
+}
+
+// Many concerns of one kind are folded, so that they do not push the other kinds out of sight.
+function concernsOfKind(kind, attention) {
+  const concerns = attention.filter((each) => each.kind === kind);
+  if (concerns.length <= SHOWN_OF_A_KIND) return element("div", "", ...concerns.map(concernRow));
+  const [first, ...rest] = concerns;
+  const names = listOf(rest.flatMap((each) => each.names));
+  const summary = element("summary", KINDS[kind].tone, `${format(rest.length)} other ${KINDS[kind].others}: `, muted(names));
+  return element("div", "", concernRow(first), element("details", "", summary, ...rest.map(concernRow)));
+}
+
+function calmBanner(health, jobs) {
+  if (health.state !== "running") return element("p", "banner warning", bold(`This worker is ${health.state}.`));
+  if (!health.ready) return element("p", "banner warning", bold("This worker is not ready."));
+  const uncounted = jobs.filter((job) => job.depth.ready === null).map((job) => job.subscription);
+  if (!uncounted.length) return element("p", "banner good", bold("Nothing needs attention."));
+  const caveat = ` It has no count of ${listOf(uncounted)}, so it would miss a backlog there.`;
+  return element("p", "banner neutral", bold("This worker sees nothing that needs attention."), caveat);
+}
+
+function drawAttention({ attention, health }, jobs) {
+  if (!attention.length) {
+    update(byId("attention"), [calmBanner(health, jobs)]);
+    return;
+  }
+  const heading = element("h2", "", "Needs attention ");
+  if (attention.some((each) => each.command)) heading.append(note("Replace APP with your app, such as shop:app"));
+  const groups = Object.keys(KINDS).map((kind) => concernsOfKind(kind, attention));
+  update(byId("attention"), [element("section", "", heading, ...groups)]);
+}
+
+// The jobs
+
+// Jobs that need attention come first. Otherwise rows keep their place, so that they can be followed.
+function sortedJobs({ subscriptions, unconsumed, attention }) {
+  const jobs = [
+    ...subscriptions.map((job) => ({ ...job, consumed: true })),
+    ...unconsumed.map((job) => ({ ...job, consumed: false })),
+  ];
+  const order = Object.keys(KINDS);
+  for (const job of jobs) {
+    const concerns = attention.filter((each) => each.names.includes(job.subscription));
+    job.kinds = new Set(concerns.map((each) => each.kind));
+    if (!job.degraded) job.kinds.delete("problem"); // a schedule can have the name of its job
+    job.rank = Math.min(order.length, ...[...job.kinds].map((kind) => order.indexOf(kind)));
+  }
+  return jobs.sort((a, b) => a.rank - b.rank);
+}
+
+function jobState(job) {
+  const badges = element("span", "badges", ...[...job.kinds].map((kind) => badge(KINDS[kind].label, KINDS[kind].tone)));
+  if (!job.consumed) {
+    badges.append(badge("not consumed here", "neutral"));
+    return badges;
+  }
+  const needsReason = !["consuming", "paused"].includes(job.state) || job.breaker === "recovering";
+  if (needsReason || !job.kinds.size) badges.append(stateBadge(job.state));
+  return needsReason ? [badges, note(job.reason)] : badges;
+}
+
+// Marks a figure if it is the reason for one of the job's concerns.
+function marked(job, kind, figure) {
+  return job.kinds.has(kind) ? element("strong", KINDS[kind].tone, figure) : figure;
+}
+
+function oldestReady(job) {
+  if (job.depth.ready === 0) return none();
+  if (job.depth.oldest_age === null) return muted("unknown");
+  return marked(job, "backlog", duration(job.depth.oldest_age));
+}
+
+function oldestCall(job) {
+  if (job.oldest_handler === null) return none();
+  return marked(job, "stuck", duration(job.oldest_handler));
+}
+
+function latestError(job) {
+  if (job.latest_error === null) return none();
+  const words = job.latest_error.split(/(?=[A-Z][a-z])/).flatMap((word) => [word, element("wbr")]);
+  return [...words, " ", note(`${duration(job.latest_error_age)} ago`)];
+}
+
+const ifConsumed = (content) => (job) => (job.consumed ? content(job) : []);
+
+const NAME_COLUMNS = [
+  { label: "Job", className: "name", content: (job) => bold(job.subscription) },
+  { label: "State", className: "state", content: jobState },
+];
+const QUEUE_COLUMNS = [
+  { label: "Ready", className: "main", content: (job) => count(job.depth.ready) },
+  { label: "Oldest", content: oldestReady },
+  { label: "Delayed", content: (job) => count(job.depth.delayed) },
+  { label: "Dead letters", content: (job) => marked(job, "dead_letters", count(job.dead_letters)) },
+];
+const HISTORY_COLUMNS = [
+  { label: "Succeeded", className: "main", content: ifConsumed((job) => count(sum(job.history.succeeded))) },
+  {
+    label: "Failed",
+    className: "main",
+    content: ifConsumed((job) => marked(job, "failing", count(sum(job.history.failed)))),
+  },
+  { label: "Trend", className: "trend", content: ifConsumed((job) => bars(job.history)) },
+];
+const PRESENT_COLUMNS = [
+  { label: "In flight", className: "minor", content: ifConsumed((job) => count(job.deliveries.in_flight)) },
+  { label: "Oldest call", className: "minor", content: ifConsumed(oldestCall) },
+  { label: "Latest error", className: "error", content: ifConsumed(latestError) },
+];
+
+function countsAge(jobs, interval) {
+  if (interval === null) return "Counting the queues is turned off";
+  const ages = jobs.flatMap((job) => [job.depth_sample_age, job.dead_letters_sample_age]).filter((age) => age !== null);
+  if (!ages.length) return "The queues have no counts";
+  return `Queues counted up to ${duration(Math.ceil(Math.max(...ages)))} ago`;
+}
+
+function drawJobs({ subscriptions, depth_interval: interval }, jobs) {
+  const groups = [{ title: "", columns: NAME_COLUMNS }];
+  if (interval !== null) groups.push({ title: "Queue, for all workers", columns: QUEUE_COLUMNS });
+  if (subscriptions.length) {
+    groups.push({ title: `This worker, last ${duration(subscriptions[0].history.seconds)}`, columns: HISTORY_COLUMNS });
+    groups.push({ title: "This worker, now", columns: PRESENT_COLUMNS });
+  }
+  const titles = groups.map(({ title, columns }) => {
+    const heading = element("th", "", element("span", "", title));
+    heading.colSpan = columns.length;
+    return heading;
+  });
+  const columns = groups.flatMap((group) => group.columns);
+  byId("jobs").parentElement.hidden = !jobs.length;
+  byId("counts-age").textContent = countsAge(jobs, interval);
+  update(byId("jobs"), [element("tr", "headings groups", ...titles), ...tableRows(columns, jobs)]);
+}
+
+// The chart of all jobs together
+
+function roundUp(value) {
+  const unit = 10 ** Math.floor(Math.log10(value));
+  return Math.ceil(value / unit) * unit;
+}
+
+function drawActivity({ subscriptions, history_step: stepSeconds }) {
+  byId("activity").hidden = !subscriptions.length;
+  if (!subscriptions.length) return;
+  const histories = subscriptions.map((each) => each.history);
+  const added = (series) => histories[0][series].map((_, step) => sum(histories.map((each) => each[series][step])));
+  const total = { succeeded: added("succeeded"), failed: added("failed") };
+  const top = roundUp(tallestBar(total));
+  const key = (series) => element("span", series, bold(format(sum(total[series]))), ` ${series}`);
+  const rates = element("div", "rates", note(`${format(top / stepSeconds)}/s`), note("0"));
+  const times = element("div", "times", note(`${duration(barCount(total) * stepSeconds)} ago`), note("now"));
+  update(byId("activity"), [
+    element("h2", "", "Deliveries ", note(`This worker, last ${duration(histories[0].seconds)}`)),
+    element("div", "legend", key("succeeded"), key("failed")),
+    element("div", "chart", rates, bars(total, top), times),
+  ]);
+}
+
+// The schedules
+
+const dateAndTime = (iso) => note(new Date(iso).toISOString().replace("T", " ").split(".")[0]);
+
+function lastTick({ last_tick: time, last_tick_age: age }) {
+  if (time === null) return muted("none seen by this worker");
+  return [`${duration(age)} ago `, dateAndTime(time)];
+}
+
+function lastResult({ last_tick_result: result }) {
+  if (result === null) return [];
+  const { label, tone, why } = TICK_RESULTS[result];
+  return why ? [badge(label, tone), note(why)] : badge(label, tone);
+}
+
+function nextTick({ next_tick: time, next_tick_in: seconds }) {
+  if (time === null) return none();
+  return [`in ${duration(seconds)} `, dateAndTime(time)];
+}
+
+function drawSchedules({ schedules }) {
+  const columns = [
+    { label: "Schedule", className: "name", content: (each) => bold(each.schedule) },
+    { label: "Last result", className: "state", content: lastResult },
+    { label: "Last tick", className: "tick", content: lastTick },
+    { label: "Next tick", className: "tick", content: nextTick },
+  ];
+  byId("schedules").parentElement.hidden = !schedules.length;
+  update(byId("schedules"), tableRows(columns, schedules));
+}
+
+// The ledgers and the actors
+
+function drawLedgers({ subscriptions }) {
+  const isAlias = (key) => /\W/.test(key);
+  const keys = Object.keys(subscriptions[0]?.deliveries ?? {}).filter((key) => !isAlias(key));
+  const columns = [
+    { label: "Job", className: "name", content: (job) => bold(job.subscription) },
+    ...keys.map((key) => ({ label: key.replace("_", " "), content: (job) => count(job.deliveries[key]) })),
+  ];
+  update(byId("ledgers"), tableRows(columns, subscriptions));
+}
+
+function branch(label, children = []) {
+  const node = element("li", "", ...label);
+  if (children.length) node.append(element("ul", "", ...children));
+  return node;
+}
+
+function linkBranch({ source, restarts, attached, paused, breaker, concurrency, rate, lease }) {
+  const label = ["link", note(`${source}, restarts: ${restarts}`)];
+  if (!attached) {
+    const onPurpose = paused || breaker === "open";
+    return branch([...label, badge("detached", onPurpose ? "warning" : "bad")]);
+  }
+  const limit = rate ? `, limited to ${Number(rate.toPrecision(3))}/s` : "";
+  const actors = [branch(["workers", note(`${concurrency}${limit}`)])];
+  if (lease) actors.push(branch(["lease keeper", note(`${lease} s leases`)]));
+  actors.push(branch(["dead-letter publisher"]));
+  return branch([...label, badge("attached", "good")], actors);
+}
+
+function subscriptionBranch(job) {
+  const { waiting, published, lost } = job.copies;
+  const actors = [linkBranch(job)];
+  if (job.breaker) actors.push(branch(["breaker", badge(job.breaker, job.breaker === "closed" ? "good" : "warning")]));
+  actors.push(branch(["delay timer", note(`copies: ${waiting} waiting, ${published} published, ${lost} lost`)]));
+  return branch([bold(job.subscription), note(job.reason ?? "")], actors);
+}
+
+function connectionBranch({ name, connected }) {
+  return branch(["connection", note(name), connected ? badge("connected", "good") : badge("not connected", "bad")]);
 }
 
 function drawTree({ brokers, subscriptions }) {
-  const connections = brokers.map(({ name, connected }) =>
-    branch(["connection", note(name), connected ? badge("connected", "good") : badge("not connected", "bad")]),
-  );
-  byId("tree").replaceChildren(branch(["runtime"], ...connections, ...subscriptions.map(subscriptionBranch)));
+  const actors = [...brokers.map(connectionBranch), ...subscriptions.map(subscriptionBranch)];
+  update(byId("tree"), [branch(["runtime"], actors)]);
 }
 
-function drawChart({ clock, subscriptions }) {
-  const finished = new Map(subscriptions.map(({ name, deliveries }) => [name, deliveries.received - deliveries.in_flight]));
-  samples = [...samples.filter((each) => each.clock < clock && clock - each.clock < HISTORY_SECONDS), { clock, finished }];
-  const series = subscriptions.map(({ name }) =>
-    samples.slice(1).map((sample, index) => {
-      const count = sample.finished.get(name) - samples[index].finished.get(name); // not positive after a restart
-      return { age: clock - sample.clock, rate: count > 0 ? count / (sample.clock - samples[index].clock) : 0 };
-    }),
-  );
-  const peak = series.flat().reduce((most, { rate }) => Math.max(most, rate), 1);
-  const step = 10 ** Math.floor(Math.log10(peak));
-  const top = Math.ceil(peak / step) * step;
-  const span = Math.max(10, Math.ceil((clock - samples[0].clock) / 10) * 10);
+// Polling
 
-  const chart = byId("chart");
-  const x = (age) => 56 + (chart.clientWidth - 60) * (1 - age / span);
-  const y = (rate) => 10 + 160 * (1 - rate / top);
-  const draw = (tag, attributes, text = "") => {
-    const node = chart.appendChild(document.createElementNS(chart.namespaceURI, tag));
-    for (const [name, value] of Object.entries(attributes)) node.setAttribute(name, value);
-    node.append(text);
-  };
-  chart.replaceChildren();
-  for (const rate of [0, top / 2, top]) {
-    draw("line", { x1: x(span), x2: x(0), y1: y(rate), y2: y(rate) });
-    draw("text", { x: x(span) - 8, y: y(rate) + 4, "text-anchor": "end" }, format(rate));
+async function fetchStatus() {
+  try {
+    const response = await fetch("status.json", { signal: AbortSignal.timeout(TIMEOUT_MS) });
+    return response.ok ? await response.json() : null;
+  } catch {
+    return null;
   }
-  draw("text", { x: x(span), y: 190 }, `${span} s ago`);
-  draw("text", { x: x(0), y: 190, "text-anchor": "end" }, "now");
-  byId("legend").replaceChildren();
-  series.forEach((points, index) => {
-    const stroke = COLORS[index % COLORS.length];
-    draw("polyline", { stroke, points: points.map(({ age, rate }) => `${x(age)},${y(rate)}`).join(" ") });
-    const label = element("span", "", subscriptions[index].name, points.length ? note(`${format(points.at(-1).rate)}/s`) : "");
-    byId("legend").appendChild(label).style.borderColor = stroke;
-  });
 }
 
 async function refresh() {
-  const status = await fetch("status.json", { signal: AbortSignal.timeout(5 * POLL_MS) })
-    .then((response) => (response.ok ? response.json() : null))
-    .catch(() => null);
+  const status = await fetchStatus();
   setTimeout(refresh, POLL_MS);
-  document.querySelector("main").classList.toggle("stale", !status);
+  const main = document.querySelector("main");
+  main.classList.toggle("stale", !status);
+  byId("no-response").hidden = Boolean(status);
   if (!status) {
-    byId("state").replaceChildren(badge("no response; retrying", "bad"));
+    document.title = "No response · trio-settlement";
+    update(byId("state"), [badge("no response", "bad")]);
     return;
   }
-  drawHealth(status);
-  drawQueues(status);
-  drawSchedules(status.schedules);
-  drawChart(status);
-  drawLedgers(status.subscriptions);
+  const jobs = sortedJobs(status);
+  drawHeader(status);
+  drawAttention(status, jobs);
+  drawJobs(status, jobs);
+  drawActivity(status);
+  drawSchedules(status);
+  drawLedgers(status);
   drawTree(status);
+  main.hidden = false;
 }
 
 refresh();

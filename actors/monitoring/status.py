@@ -3,24 +3,17 @@
 from __future__ import annotations
 
 import json
-import math
-import time
 from collections.abc import Awaitable, Callable, Mapping
-from datetime import UTC, datetime
 from functools import partial
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any
 
-import attrs
 import trio
 
-from actors.monitoring.counts import copy_counts, delivery_counts
+from actors.monitoring.history import History
 from actors.monitoring.sampler import INTERVAL, Sampler, check_interval
-from actors.reporting.health import Health
+from actors.monitoring.snapshot import STARTING, empty_status_json, health_json, status_json
 from actors.runtime import Instrument, Runtime
-from actors.subscription import AnyHandler, AnySubscription
-from links._runtime import connection_of
-from links.abc import ConnectionState
 from links.extras import missing_extra
 from settlement.outcomes import Duration
 
@@ -33,6 +26,7 @@ _FILES = {
     "/": ("status.html", "text/html"),
     "/status.css": ("status.css", "text/css"),
     "/status.js": ("status.js", "text/javascript"),
+    "/elements.js": ("elements.js", "text/javascript"),
 }
 _COSTLY = ("/metrics", "/status.json")
 _HEADERS = {
@@ -54,6 +48,10 @@ class StatusApp(Instrument):
     Mount it as in FastAPI's `app.mount("/consumer", status)`, or call `serve` before opening the runtime, so that it
     answers during start-up and the drain.
 
+    The page puts first what needs attention: health problems, jobs whose recent calls mostly fail, calls that have run
+    for `stuck_after`, backlogs older than five minutes, dead letters of the last ten minutes, and pauses. The data has
+    these under `attention`, and the app's jobs that this worker does not consume under `unconsumed`.
+
     Args:
         metrics: What to serve at `/metrics`, if anything. Pass it to the runtime too.
         depth_interval: The least time between two counts of a queue or its dead letters, or None to count nothing. A
@@ -62,27 +60,24 @@ class StatusApp(Instrument):
 
     def __init__(self, *, metrics: Metrics | None = None, depth_interval: Duration | None = INTERVAL) -> None:
         self._depth_interval = check_interval(depth_interval)
-        self._sampler = Sampler()
         self._metrics = metrics
-        self._runtime: Runtime | None = None
-        self._subscriptions: dict[str, AnySubscription] = {}
+        self._history: History | None = None
         self._files = {
             path: ((files("actors.monitoring") / name).read_bytes(), f"{kind}; charset=utf-8")
             for path, (name, kind) in _FILES.items()
         }
 
-    def wrap(self, subscription: AnySubscription, handler: AnyHandler) -> AnyHandler:
-        """Note the subscription's settings, and return `handler` unchanged."""
-        self._subscriptions[subscription.name] = subscription
-        return handler
-
     def bind(self, runtime: Runtime) -> None:
         """Start reporting on `runtime`."""
-        self._runtime, self._sampler = runtime, Sampler.of(runtime, self._depth_interval)
+        Sampler.of(runtime, self._depth_interval)
+        self._history = History(runtime)
 
     async def run_alongside(self, runtime: Runtime) -> None:
-        """Count the queues of `runtime` from time to time. Cancellation: the counts become unknown."""
-        await Sampler.of(runtime).run(runtime)
+        """Count the queues of `runtime`, and keep its recent history. Cancellation: the counts become unknown."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(Sampler.of(runtime).run, runtime)
+            if self._history is not None and self._history.runtime is runtime:
+                nursery.start_soon(self._history.run)
 
     async def serve(  # noqa: ASYNC128 -- the server calls started
         self, port: int, host: str = "127.0.0.1", *, task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED
@@ -148,73 +143,14 @@ class StatusApp(Instrument):
         return _json(404, {"error": "not found"})
 
     def _health(self) -> dict[str, object]:
-        health = Health("starting", ready=False) if self._runtime is None else self._runtime.health()
-        return {
-            "state": health.state,
-            "live": health.live,
-            "ready": health.ready,
-            "degraded": health.degraded,
-            # Without the cause, because a server's error can quote a message.
-            "problems": [{"name": each.name, "operation": each.operation} for each in health.problems],
-        }
+        if self._history is None:
+            return health_json(STARTING)
+        return health_json(self._history.runtime.health())
 
     def _status(self) -> dict[str, object]:
-        brokers: list[object] = []
-        subscriptions: list[object] = []
-        schedules: list[object] = []
-        if (runtime := self._runtime) is not None:
-            now, ticking = datetime.now(UTC), runtime.health().state in ("starting", "running")
-            for schedule in runtime.schedules:
-                tick = schedule.next_tick(now) if ticking else None
-                schedules.append(
-                    {
-                        "schedule": schedule.name,
-                        "next_tick": tick and tick.isoformat(),
-                        "next_tick_in": tick and (tick - now).total_seconds(),
-                    }
-                )
-            brokers += [
-                {"name": each.name, "connected": connection_of(each).state is ConnectionState.UP}
-                for each in runtime.brokers
-            ]
-            for name, statistics in runtime.statistics().items():
-                subscription, ledger = self._subscriptions[name], runtime.ledger(name)
-                queue, dead = self._sampler.sample(name), self._sampler.sample(name, dead=True)
-                error, error_age = statistics.latest_error or (None, None)
-                subscriptions.append(
-                    {
-                        "subscription": name,
-                        "name": name,  # a released key
-                        "source": subscription.source.name,
-                        "concurrency": subscription.concurrency,
-                        "rate": subscription.rate,
-                        "lease": subscription.source.lease,
-                        "state": statistics.state.value,
-                        "reason": statistics.reason,
-                        "oldest_handler": statistics.oldest_handler,
-                        "latest_error": error,
-                        "latest_error_age": error_age,
-                        "depth": attrs.asdict(queue.depth),
-                        "depth_sample_age": queue.age,
-                        "dead_letters": dead.stored,
-                        "dead_letters_sample_age": dead.age,
-                        "attached": statistics.attached,
-                        "paused": statistics.paused,
-                        "breaker": statistics.breaker,
-                        "degraded": bool(statistics.degraded),
-                        "restarts": statistics.restarts,
-                        "deliveries": delivery_counts(ledger),
-                        "copies": copy_counts(ledger),
-                    }
-                )
-        return {
-            "clock": time.monotonic(),  # not trio's, because the server may run under asyncio
-            "health": self._health(),
-            "brokers": brokers,
-            "subscriptions": subscriptions,
-            "schedules": schedules,
-            "depth_interval": None if self._sampler.interval == math.inf else self._sampler.interval,
-        }
+        if self._history is None:
+            return empty_status_json()
+        return status_json(self._history)
 
 
 def _json(status: int, value: object) -> tuple[int, bytes, str]:

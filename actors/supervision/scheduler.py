@@ -36,18 +36,23 @@ class RunningSchedule:
         schedule: The schedule.
         problem: What is failing and why, or None.
         skipped: The number of ticks that this process has let pass, for each reason.
+        last_tick: The latest tick that has come while this process ran and what became of it, or None. A tick that
+            was skipped has the reason. Any other is `published` if it is a message, whoever handles that, and
+            `running`, `succeeded`, `failed` or `cancelled` if it is a call.
     """
 
     def __init__(self, schedule: Schedule) -> None:
         self.schedule, self.name = schedule, schedule.name
         self.problem: tuple[str, str] | None = None
         self.skipped = dict.fromkeys(_SKIPPED, 0)
+        self.last_tick: tuple[datetime, str] | None = None
 
     def skip(self, reason: str, ticks: Sequence[datetime]) -> None:
         """Log and count ticks that have passed, if there are any."""
         if not ticks:
             return
         self.skipped[reason] += len(ticks)
+        self.last_tick = ticks[-1], reason
         first, more = ticks[0].isoformat(), " or more" if len(ticks) >= MOST_COUNTED else ""
         which = f"the tick {first}" if len(ticks) == 1 else f"{len(ticks)}{more} ticks from {first} on"
         log.warning("schedule %r: %s", self.name, _SKIPPED[reason] % which)
@@ -89,6 +94,19 @@ class _Entry:
         self.running, self.schedule, self.publisher = running, running.schedule, publisher
         self.planner = TickPlanner(running.schedule)
         self.wake, self.pause = -math.inf, _FIRST_PAUSE
+        self._next_tick: datetime | None = None
+
+    def report_ticks(self, plan: TickPlan, now: datetime) -> None:
+        """Report the ticks that have come since the previous plan. `now` is the time for which this one was made."""
+        tick = self._next_tick
+        if tick is not None and now < tick:
+            return
+        self._next_tick = self.schedule.next_tick(now)
+        if plan.skipped or plan.missed:
+            self.running.skip("overlap", plan.skipped)
+            self.running.skip("late", plan.missed)
+        elif tick is not None:
+            self.running.last_tick = tick, "published"
 
 
 class Scheduler:
@@ -153,8 +171,7 @@ class Scheduler:
             except Exception as error:  # noqa: BLE001 -- reported; the schedule may have no further tick
                 self._failed(entry, _PUBLISHING, error)
                 continue
-            entry.running.skip("overlap", plan.skipped)
-            entry.running.skip("late", plan.missed)
+            entry.report_ticks(plan, now)
             if plan.publish or plan.cancel:
                 entry.wake = math.inf
                 writes.start_soon(self._write, entry, plan)
@@ -208,20 +225,26 @@ class Caller:
             self._running.skip("late", ticks_between(schedule, tick, began))
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._report_overrun, (schedule.next_tick(tick) - tick).total_seconds())
-                await self._call()
+                await self._call(tick)
                 nursery.cancel_scope.cancel()
             now = max(datetime.now(UTC), tick + timedelta(seconds=trio.current_time() - started))
             self._running.skip("overlap", ticks_between(schedule, began, now))
 
-    async def _call(self) -> None:
+    async def _call(self, tick: datetime) -> None:
+        self._running.last_tick = tick, "running"
+        result = "cancelled"
         try:
             await self._function()
         except Exception as error:  # noqa: BLE001 -- reported
+            result = "failed"
             name_remedy(error)
             self._running.problem = None  # each failure is logged
             self._running.failed(_CALLING, error, "it is called again at the next tick")
         else:
+            result = "succeeded"
             self._running.recovered()
+        finally:
+            self._running.last_tick = tick, result
 
     async def _report_overrun(self, interval: float) -> None:
         await trio.sleep(interval + _PATIENCE)

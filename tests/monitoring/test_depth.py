@@ -9,12 +9,13 @@ import pytest
 import trio
 from prometheus_client import CollectorRegistry
 
-from actors import Subscription, open_runtime
+from actors import App, Job, Subscription, open_runtime
 from actors.monitoring.metrics import Metrics
 from actors.monitoring.status import StatusApp
 from links.abc import Depth, QueueAdmin
 from links.errors import LinkRefused
 from links.memory import MemoryBroker
+from links.sql import Table
 from settlement import DeadLetter, Policy
 from tests.actors.doubles import answers, numbered
 from tests.monitoring.test_status import mounted
@@ -124,9 +125,78 @@ async def test_slow_counts_run_one_at_a_time_and_rarely(autojump_clock):
         await trio.sleep(3600)
         assert [monitors.value("queue_ready", name) for name in "abc"] == [0, None, 0]
         assert not runtime.health().degraded
-    for (_, start, end), (_, following, _) in pairwise(broker.counts):
-        assert following - start >= 9.99 * (end - start)
-    assert (len(broker.starts("a")) <= 19, len(broker.starts("b")) <= 8, len(broker.starts("c")) > 100) == (True,) * 3
+    for (_, _, end), (_, following, _) in pairwise(broker.counts):
+        assert following >= end
+    assert len(broker.starts("a")) <= 21
+    assert len(broker.starts("b")) <= 11
+    assert len(broker.starts("c")) > 200
+
+
+@pytest.mark.parametrize("seconds", [0.2, 3, math.inf])
+async def test_if_every_count_is_slow_they_take_a_tenth_of_the_time_and_each_has_its_turn(seconds, autojump_clock):
+    names = [f"q{number}" for number in range(20)]
+    broker = Counted(**dict.fromkeys(names, partial(trio.sleep, seconds)))
+    subscriptions = [Subscription(broker.queue(name), answers()) for name in names]
+    async with open_runtime(*subscriptions, instruments=[Monitors(depth_interval=1).metrics]):
+        await trio.sleep(1000)
+    spent = 0
+    for _, start, end in broker.counts:
+        spent += end - start
+        assert spent <= end / 10 + 20
+    assert all(broker.starts(name) for name in names)
+
+
+@pytest.mark.parametrize("seconds", [3, math.inf])
+async def test_one_slow_count_does_not_hide_a_backlog(seconds, autojump_clock):
+    broker = Counted()
+    monitors = Monitors(depth_interval=1)
+    async with open_runtime(Subscription(broker.queue("q"), answers()), instruments=monitors.both) as runtime:
+        runtime.pause()
+        await trio.sleep(10.5)
+        broker.behaviours["q"] = partial(trio.sleep, seconds)
+        await trio.sleep(1)
+        broker.behaviours.clear()
+        await trio.sleep(3)
+        broker.fill("q", numbered(500))
+        await trio.sleep(4)
+        assert monitors.value("queue_ready") == 500
+
+
+@pytest.mark.parametrize("groups", [1, 20])
+async def test_a_locked_table_does_not_freeze_the_figures_of_another(groups, autojump_clock):
+    names = [f"group{number}" for number in range(groups)]
+    broker = Counted(**dict.fromkeys(names, trio.sleep_forever))
+    locked = [broker.queue(name) for name in names]
+    for queue in locked:
+        queue.table = Table.standard("locked")
+    subscriptions = [Subscription(queue, answers()) for queue in (*locked, broker.queue("q"))]
+    monitors = Monitors()
+    async with open_runtime(*subscriptions, instruments=[monitors.metrics]):
+        await trio.sleep(600)
+        broker.behaviours.clear()
+        await trio.sleep(600)
+        assert {monitors.value("queue_ready", name) for name in names} == {0}
+    assert max(later - earlier for earlier, later in pairwise([0, *broker.starts("q")])) <= 20
+
+
+async def test_a_job_without_a_handler_has_the_series_of_its_queue_and_no_others(autojump_clock):
+    monitors = Monitors()
+    invoices = Job("invoices", int)
+    app = App(MemoryBroker(), instruments=monitors.both)
+    app.handle(Job("q", bytes))(answers())
+    app.add(invoices)
+    async with app.open():
+        await app.publish_many(invoices, range(3))
+        await trio.sleep(20)
+        samples = [sample for family in monitors.registry.collect() for sample in family.samples]
+    assert {each.name: each.value for each in samples if each.labels["subscription"] == "invoices"} == {
+        "trio_settlement_queue_ready": 3,
+        "trio_settlement_queue_delayed": 0,
+        "trio_settlement_queue_in_flight": 0,
+        "trio_settlement_queue_sample_age_seconds": 5,
+        "trio_settlement_dead_letters": 0,
+        "trio_settlement_dead_letters_sample_age_seconds": 5,
+    }
 
 
 @pytest.mark.parametrize("error", [LinkRefused("no permission"), KeyError("a bug in a transport")])

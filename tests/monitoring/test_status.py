@@ -1,7 +1,9 @@
 """`Runtime.health` and the ASGI application."""
 
 import itertools
+import os
 import re
+import socket
 import sys
 from datetime import UTC, datetime, timedelta
 
@@ -82,6 +84,36 @@ async def test_each_schedule_is_shown_with_its_next_tick_until_the_drain(autojum
     assert [each["next_tick"] for each in (await client.get("/status.json")).json()["schedules"]] == [None, None]
 
 
+async def test_a_schedules_last_tick_is_what_this_worker_has_seen(autojump_clock):
+    async def fail():
+        raise ValueError("private")
+
+    async def shown(key):
+        schedules = (await mounted(app).get("/status.json")).json()["schedules"]
+        return {each["schedule"]: each[key] for each in schedules}
+
+    broker = MemoryBroker()
+    broker.set_time(datetime(2027, 1, 1, 0, 0, 30, tzinfo=UTC))
+    schedules = [  # each is named after the result that it will have
+        Schedule("published", 60, broker.publisher("q")),
+        Schedule("overlap", 60, broker.publisher("q"), overlap=False),
+        Schedule("succeeded", 60, trio.lowlevel.checkpoint),
+        Schedule("failed", 60, fail),
+        Schedule("running", 60, trio.sleep_forever),
+    ]
+    app = StatusApp()
+    async with open_runtime(schedules=schedules, instruments=[app]):
+        await trio.sleep(20)
+        assert (await shown("last_tick"))["published"] is None  # it is in the queue, but its time has not come
+        await trio.sleep(80)
+        assert await shown("last_tick_result") == {each.name: each.name for each in schedules}
+        assert (await shown("last_tick"))["published"] == "2027-01-01T00:02:00+00:00"
+        broker.set_time(datetime(2027, 1, 1, 1, tzinfo=UTC))
+        await trio.sleep(55)
+        assert (await shown("last_tick_result"))["published"] == "late"
+    assert (await shown("last_tick_result"))["running"] == "cancelled"
+
+
 async def test_the_latest_error_is_shown_by_its_class_and_age_alone(autojump_clock):
     broker, client = MemoryBroker(), mounted(app := StatusApp())
 
@@ -141,15 +173,25 @@ async def test_the_page_in_chromium(tmp_path, nursery):
         runtime.pause()
         dom, console = await render(url, tmp_path, "--virtual-time-budget=3500")
     assert console == []
-    assert "<td>&lt;i&gt;q&lt;/i&gt;</td><td>1,234</td><td>1,234</td>" in dom
     assert "<i>" not in dom
-    assert re.search(r"yearly&lt;/i&gt;</b></td><td>\d+-01-01 03:00:00 UTC<small>in \d+ ", dom)
-    assert "hidden" not in dom
-    cells = {label: re.sub("<.*?>", "", cell) for label, cell in re.findall(r'<td data-label="(.*?)">(.*?)</td>', dom)}
-    assert (cells["State"], cells["Dead letters"], cells["Latest error"]) == ("pausedit was paused", "unknown", "none")
-    assert re.fullmatch(r"[\d,]+counted \d+ s ago", cells["Ready"])
-    assert {"running", "ready", "paused", "connected", "delay timer"} <= set(re.findall(r">([^<]+)<", dom))
-    assert re.search(r'<polyline [^>]*points="[\d.,]+ [\d., ]+"', dom)
+    assert "<main>" in dom  # it is hidden until everything has been drawn
+    text = re.sub("<.*?>", "", dom)
+    assert f"{socket.gethostname()} process {os.getpid()}" in text
+    assert text.index("trio-settlement resume APP -s '&lt;i&gt;q&lt;/i&gt;'") < text.index("Jobs")
+    assert text.count("counted") == 1
+    cells = {label: re.sub("<.*?>", "", cell) for label, cell in re.findall(r'data-label="(.*?)">(.*?)</td>', dom)}
+    expected = {
+        "State": "paused",
+        "Succeeded": "1,234",
+        "Failed": "0",
+        "Dead letters": "unknown",
+        "Last tick": "none seen by this worker",
+        "acked": "1,234",
+    }
+    assert {label: cells[label] for label in expected} == expected
+    assert re.fullmatch(r"in \d+ \w+ \d+-01-01 03:00:00", cells["Next tick"])
+    assert {"running", "ready", "connected", "delay timer"} <= set(re.findall(r">([^<]+)<", dom))
+    assert '<path class="succeeded" d="M' in dom
 
 
 @pytest.mark.parametrize("path", ["/metrics", "/status.json", "/ready"])

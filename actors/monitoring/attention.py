@@ -1,0 +1,218 @@
+"""Decides what the status page puts first, and what it advises. No I/O and no clock; callers pass the facts."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from typing import Final, Literal
+
+import attrs
+
+from actors.monitoring.history import Reading
+from actors.monitoring.sampler import Sample
+from actors.reporting.health import Problem, Statistics
+from actors.session.progress import OPERATION as PROGRESS
+
+_SHORTEST_PERIOD: Final = 60.0
+_ENOUGH_DELIVERIES: Final = 5
+"""Failures are judged over the shortest period that has this many deliveries, so that a rare job is judged too."""
+_FEWEST_FAILURES: Final = 3
+_OLD_BACKLOG: Final = 300.0
+"""The seconds of waiting that need attention. The manual's Backlog alert has the same limit."""
+_UNITS: Final = ((86400, "d"), (3600, "h"), (60, "min"))
+
+
+@attrs.frozen
+class JobFacts:
+    """What this worker knows about one job.
+
+    Attributes:
+        name: The name of its subscription.
+        readings: Its history, oldest first. The last reading is the present one.
+        statistics: Its state, or None if this worker does not consume it.
+        queue: The latest count of its queue.
+        dead: The latest count of its dead letters.
+        stuck_after: The seconds after which a call counts as stuck, or None for never.
+        listable: Whether the `jobs` commands work on its queue.
+    """
+
+    name: str
+    readings: Sequence[Reading]
+    statistics: Statistics | None
+    queue: Sample
+    dead: Sample
+    stuck_after: float | None
+    listable: bool
+
+
+@attrs.frozen
+class Concern:
+    """Something that needs attention. It quotes no message and no error text.
+
+    Attributes:
+        kind: The rule that found it.
+        names: The jobs, schedules or brokers that it affects.
+        summary: What is wrong.
+        evidence: The figures that show it.
+        advice: What to do next. If there is a command, this introduces it.
+        command: A line for a shell, in which `APP` stands for the application, or None.
+    """
+
+    kind: Literal["problem", "failing", "stuck", "backlog", "dead_letters", "paused"]
+    names: Sequence[str]
+    summary: str
+    evidence: str
+    advice: str
+    command: str | None = None
+
+
+def needing_attention(jobs: Sequence[JobFacts], problems: Sequence[Problem]) -> list[Concern]:
+    """Return the concerns, the most urgent kind first. Within a kind, the jobs keep their order."""
+    concerns = list(_health_problems(problems))
+    for rule in (_failing, _stuck, _backlog, _new_dead_letters, _paused):
+        concerns += filter(None, map(rule, jobs))
+    return concerns
+
+
+def _health_problems(problems: Sequence[Problem]) -> Iterator[Concern]:
+    """Yield one concern for each failing operation, because an outage gives every job the same problem."""
+    affected: dict[str, list[str]] = {}
+    for problem in problems:
+        affected.setdefault(problem.operation, []).append(problem.name)
+    for operation, names in affected.items():
+        summary = f"{operation} is failing"
+        if operation == PROGRESS:
+            summary = "work is making no progress"
+        yield Concern("problem", names, summary, "This worker is degraded.", "This worker's log has the cause.")
+
+
+def _failing(job: JobFacts) -> Concern | None:
+    if job.statistics is None:
+        return None
+    now = job.readings[-1]
+    start = _start_of_recent_deliveries(job.readings)
+    recent = now.totals.since(start.totals)
+    deliveries = max(recent.ended, recent.succeeded + recent.failed)  # a failed one may not have been settled yet
+    if recent.failed < _FEWEST_FAILURES or recent.failed <= deliveries / 2:
+        return None
+
+    summary = "most calls are failing"
+    if recent.failed == deliveries:
+        summary = "every call is failing"
+    evidence = f"{recent.failed:,} of {deliveries:,} failed here in the last {_duration(now.time - start.time)}."
+    if job.statistics.latest_error is not None:
+        error_class, _ = job.statistics.latest_error
+        evidence += f" The latest error was {error_class}."
+    if not job.listable:
+        return Concern("failing", [job.name], summary, evidence, "This worker's log has the tracebacks.")
+    command = _command("jobs list", job, "--state", "retrying", "--summary")
+    return Concern("failing", [job.name], summary, evidence, "See the causes:", command)
+
+
+def _start_of_recent_deliveries(readings: Sequence[Reading]) -> Reading:
+    now = readings[-1]
+    for reading in reversed(readings):
+        long_enough = now.time - reading.time >= _SHORTEST_PERIOD
+        if long_enough and now.totals.ended - reading.totals.ended >= _ENOUGH_DELIVERIES:
+            return reading
+    return readings[0]
+
+
+def _stuck(job: JobFacts) -> Concern | None:
+    if job.statistics is None or job.stuck_after is None:
+        return None
+    running_for = job.statistics.oldest_handler
+    if running_for is None or running_for < job.stuck_after:
+        return None
+
+    summary = "a call seems stuck"
+    evidence = f"It has run here for {_duration(running_for)}, and stuck_after is {job.stuck_after:g} s."
+    if not job.listable:
+        return Concern("stuck", [job.name], summary, evidence, "This worker's log names the delivery.")
+    command = _command("jobs list", job, "--state", "running")
+    return Concern("stuck", [job.name], summary, evidence, "See what is running:", command)
+
+
+def _backlog(job: JobFacts) -> Concern | None:
+    depth = job.queue.depth
+    if not depth.ready:
+        return None
+    if depth.oldest_age is not None and depth.oldest_age > _OLD_BACKLOG:
+        summary = "the backlog is ageing"
+        evidence = f"{depth.ready:,} ready, and the oldest has waited {_duration(depth.oldest_age)}."
+    elif depth.oldest_age is None and _is_not_shrinking(job):
+        summary = "the backlog is not shrinking"
+        evidence = f"{depth.ready:,} ready, and the count has not fallen in the last {_duration(_OLD_BACKLOG)}."
+    else:
+        return None
+
+    if job.statistics is None:
+        evidence += " This worker does not consume it, so check that another one does."
+    elif job.statistics.paused:
+        evidence += " The job is paused."
+    if not job.listable:
+        return Concern("backlog", [job.name], summary, evidence, "Count it again:", "trio-settlement stats APP")
+    command = _command("jobs list", job, "--summary")
+    return Concern("backlog", [job.name], summary, evidence, "See what is waiting:", command)
+
+
+def _is_not_shrinking(job: JobFacts) -> bool:
+    """Judge a queue by its counts, for brokers that do not report the age of a message."""
+    if job.queue.age is None or job.queue.age >= _OLD_BACKLOG:
+        return False  # the readings repeat a single count
+    readings = _covering(job.readings, _OLD_BACKLOG)
+    first = readings[0]
+    now = readings[-1]
+    if now.time - first.time < _OLD_BACKLOG or not first.ready:
+        return False
+    if now.totals.since(first.totals).ended >= first.ready:
+        return False  # what was waiting then has been handled
+    counts = [each.ready for each in readings if each.ready is not None]
+    return all(earlier <= later for earlier, later in pairwise(counts))
+
+
+def _new_dead_letters(job: JobFacts) -> Concern | None:
+    first = job.readings[0]
+    now = job.readings[-1]
+    from_here = now.totals.since(first.totals).dead_lettered
+    new = from_here
+    if now.dead_letters is not None and job.dead.age is not None:
+        # The counts also show what other workers have added, and what an operator has since replayed or deleted.
+        fewest = min(each.dead_letters for each in job.readings if each.dead_letters is not None)
+        before_count = _covering(job.readings, job.dead.age)[0]
+        uncounted = now.totals.since(before_count.totals).dead_lettered
+        remaining = min(from_here, now.dead_letters + uncounted)
+        new = max(remaining, now.dead_letters - fewest)
+    if not new:
+        return None
+
+    evidence = f"{new:,} reached its dead-letter destination in the last {_duration(now.time - first.time)}."
+    command = _command("dead list", job, "--summary")
+    return Concern("dead_letters", [job.name], "there are new dead letters", evidence, "See the causes:", command)
+
+
+def _paused(job: JobFacts) -> Concern | None:
+    if job.statistics is None or not job.statistics.paused:
+        return None
+    evidence = "This worker starts no calls. If the program paused the job, the program must resume it."
+    advice = "If the pause command was used:"
+    return Concern("paused", [job.name], "it is paused", evidence, advice, _command("resume", job))
+
+
+def _covering(readings: Sequence[Reading], seconds: float) -> Sequence[Reading]:
+    """Return the fewest of the latest readings that span so many seconds, or all if they span less."""
+    start = readings[-1].time - seconds
+    later = sum(each.time > start for each in readings)
+    return readings[-(later + 1) :]
+
+
+def _command(words: str, job: JobFacts, *options: str) -> str:
+    return shlex.join(["trio-settlement", *words.split(), "APP", "-s", job.name, *options])
+
+
+def _duration(seconds: float) -> str:
+    for size, unit in _UNITS:
+        if seconds >= 2 * size:
+            return f"{seconds // size:.0f} {unit}"
+    return f"{int(seconds)} s"

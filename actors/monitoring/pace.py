@@ -1,0 +1,69 @@
+"""Decides when queues may be counted. No I/O; callers pass the times.
+
+On a table, a count scans rows, and goes on in the server after a timeout. The time spent counting is therefore limited
+for each queue, for each table and in total. The limits take hold gradually, because a count that has merely met a lock
+says little about the next one.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Hashable
+from typing import Final
+
+TIMEOUT: Final = 5.0
+"""The seconds after which a count is abandoned."""
+_REST: Final = 100
+"""A queue whose counts stay slow rests for this many times their duration."""
+_MAX_BACKOFF: Final = 16
+"""A queue whose counts keep failing rests for this many intervals."""
+
+
+class _Budget:
+    """A share of the time, which counts may exceed by a reserve of some seconds."""
+
+    def __init__(self, *, share: float, reserve: float) -> None:
+        self._share = share
+        self._reserve = reserve
+        self._within_share_at = -math.inf
+
+    @property
+    def available_at(self) -> float:
+        return self._within_share_at - self._reserve / self._share
+
+    def spend(self, start: float, seconds: float) -> None:
+        self._within_share_at = max(self._within_share_at, start) + seconds / self._share
+
+
+class Pace:
+    """The cost of one runtime's counts so far. `interval` is the least rest between two counts of a queue."""
+
+    def __init__(self, interval: float) -> None:
+        self._interval = interval
+        self._periods: dict[Hashable, float] = {}
+        """For each queue, the duration of its latest count plus that of the rest after it."""
+        self._total = _Budget(share=0.1, reserve=3 * TIMEOUT)
+        # This is less, so that a locked table cannot use up the total, however many queues it holds.
+        self._tables = defaultdict[Hashable, _Budget](lambda: _Budget(share=0.05, reserve=2 * TIMEOUT))
+
+    @property
+    def earliest(self) -> float:
+        """The time before which no count may start."""
+        return self._total.available_at
+
+    def earliest_for(self, table: Hashable) -> float:
+        """Return the time until which this table must leave the counting to the others."""
+        return self._tables[table].available_at
+
+    def counted(self, queue: Hashable, table: Hashable, start: float, end: float, *, failed: bool) -> float:
+        """Note a count, and return when the next one of that queue is due."""
+        took = end - start
+        self._total.spend(start, took)
+        self._tables[table].spend(start, took)
+        rest = max(self._interval, _REST * took)
+        if failed:
+            rest = max(rest, _MAX_BACKOFF * self._interval)
+        rest = min(rest, 2 * self._periods.get(queue, self._interval))
+        self._periods[queue] = took + rest
+        return end + rest

@@ -1,0 +1,165 @@
+"""Builds the JSON of the status page and the probes, from any thread. It has no messages and no error texts."""
+
+from __future__ import annotations
+
+import math
+import os
+import socket
+import time
+from datetime import UTC, datetime
+from itertools import pairwise
+
+import attrs
+
+from actors.monitoring.attention import JobFacts, needing_attention
+from actors.monitoring.counts import copy_counts, delivery_counts
+from actors.monitoring.history import STEP, History
+from actors.monitoring.sampler import INTERVAL, Sampler, monitored
+from actors.reporting.health import Health, Statistics
+from actors.runtime import running_schedules
+from actors.subscription import AnySubscription
+from actors.supervision.scheduler import RunningSchedule
+from links._runtime import connection_of
+from links.abc import ConnectionState, QueueAdmin
+from settlement.ledger import Ledger
+
+STARTING = Health("starting", ready=False)
+"""The health to report until there is a runtime."""
+
+
+def health_json(health: Health) -> dict[str, object]:
+    """Return the response of `/live` and `/ready`."""
+    return {
+        "state": health.state,
+        "live": health.live,
+        "ready": health.ready,
+        "degraded": health.degraded,
+        # Without the cause, because a server's error can quote a message.
+        "problems": [{"name": each.name, "operation": each.operation} for each in health.problems],
+    }
+
+
+def empty_status_json() -> dict[str, object]:
+    """Return the response of `/status.json` until there is a runtime."""
+    return {
+        "clock": time.monotonic(),  # not trio's, because the server may run under asyncio
+        "worker": {"host": socket.gethostname(), "pid": os.getpid()},
+        "health": health_json(STARTING),
+        "attention": [],
+        "brokers": [],
+        "subscriptions": [],
+        "unconsumed": [],
+        "schedules": [],
+        "depth_interval": INTERVAL,
+        "history_step": STEP,
+    }
+
+
+def status_json(history: History) -> dict[str, object]:
+    """Return the response of `/status.json` for the runtime whose history this is."""
+    runtime = history.runtime
+    health = runtime.health()
+    sampler = Sampler.of(runtime)
+    readings = history.readings()
+    statistics = runtime.statistics()
+    jobs: list[JobFacts] = []
+    consumed: list[object] = []
+    unconsumed: list[object] = []
+    for subscription in monitored(runtime):
+        name = subscription.name
+        if name not in readings:
+            continue  # the app has only just added it, in another thread
+        job = JobFacts(
+            name=name,
+            readings=readings[name],
+            statistics=statistics.get(name),
+            queue=sampler.sample(name),
+            dead=sampler.sample(name, dead=True),
+            stuck_after=subscription.stuck_after,
+            listable=_is_listable(subscription),
+        )
+        jobs.append(job)
+        queue = _queue(subscription, job)
+        if job.statistics is None:
+            unconsumed.append(queue)
+        else:
+            consumer = _consumer(subscription, job.statistics, runtime.ledger(name))
+            consumed.append({**queue, **consumer, "history": _history(job)})
+
+    return empty_status_json() | {
+        "health": health_json(health),
+        "attention": [attrs.asdict(each) for each in needing_attention(jobs, health.problems)],
+        "brokers": [
+            {"name": each.name, "connected": connection_of(each).state is ConnectionState.UP}
+            for each in runtime.brokers
+        ],
+        "subscriptions": consumed,
+        "unconsumed": unconsumed,
+        "schedules": [_schedule(each, health) for each in running_schedules(runtime).values()],
+        "depth_interval": None if sampler.interval == math.inf else sampler.interval,
+    }
+
+
+def _is_listable(subscription: AnySubscription) -> bool:
+    """Return whether the queue can be read without receiving from it, as a table can."""
+    admin = subscription.source.broker.admin(subscription.source)
+    return type(admin).browser is not QueueAdmin.browser
+
+
+def _queue(subscription: AnySubscription, job: JobFacts) -> dict[str, object]:
+    return {
+        "subscription": job.name,
+        "source": subscription.source.name,
+        "depth": attrs.asdict(job.queue.depth),
+        "depth_sample_age": job.queue.age,
+        "dead_letters": job.dead.stored,
+        "dead_letters_sample_age": job.dead.age,
+    }
+
+
+def _consumer(subscription: AnySubscription, statistics: Statistics, ledger: Ledger) -> dict[str, object]:
+    error, error_age = statistics.latest_error or (None, None)
+    return {
+        "name": subscription.name,  # a released key
+        "concurrency": subscription.concurrency,
+        "rate": subscription.rate,
+        "lease": subscription.source.lease,
+        "state": statistics.state.value,
+        "reason": statistics.reason,
+        "oldest_handler": statistics.oldest_handler,
+        "latest_error": error,
+        "latest_error_age": error_age,
+        "attached": statistics.attached,
+        "paused": statistics.paused,
+        "breaker": statistics.breaker,
+        "degraded": bool(statistics.degraded),
+        "restarts": statistics.restarts,
+        "deliveries": delivery_counts(ledger),
+        "copies": copy_counts(ledger),
+    }
+
+
+def _history(job: JobFacts) -> dict[str, object]:
+    """Return the deliveries of each step, oldest first. The last step is not over yet."""
+    steps = [later.totals.since(earlier.totals) for earlier, later in pairwise(job.readings)]
+    return {
+        "seconds": job.readings[-1].time - job.readings[0].time,
+        "succeeded": [each.succeeded for each in steps],
+        "failed": [each.failed for each in steps],
+    }
+
+
+def _schedule(running: RunningSchedule, health: Health) -> dict[str, object]:
+    now = datetime.now(UTC)
+    next_tick = None
+    if health.state in ("starting", "running"):
+        next_tick = running.schedule.next_tick(now)
+    last_tick, result = running.last_tick or (None, None)
+    return {
+        "schedule": running.name,
+        "next_tick": next_tick and next_tick.isoformat(),
+        "next_tick_in": next_tick and (next_tick - now).total_seconds(),
+        "last_tick": last_tick and last_tick.isoformat(),
+        "last_tick_age": last_tick and max((now - last_tick).total_seconds(), 0.0),  # the queue's clock may be ahead
+        "last_tick_result": result,
+    }
