@@ -13,6 +13,7 @@ from actors.monitoring.history import Reading
 from actors.monitoring.sampler import Sample
 from actors.reporting.health import Problem, Statistics
 from actors.session.progress import OPERATION as PROGRESS
+from links._runtime import LINK
 
 _SHORTEST_PERIOD: Final = 60.0
 _ENOUGH_DELIVERIES: Final = 5
@@ -84,7 +85,13 @@ def _health_problems(problems: Sequence[Problem]) -> Iterator[Concern]:
         summary = f"{operation} is failing"
         if operation == PROGRESS:
             summary = "work is making no progress"
-        yield Concern("problem", names, summary, "This worker is degraded.", "This worker's log has the cause.")
+        evidence = "This worker is degraded."
+        advice = "This worker's log has the cause."
+        command = None
+        if operation in ("the connection", LINK):
+            advice += " Test the broker and its queues:"
+            command = "trio-settlement check APP"
+        yield Concern("problem", names, summary, evidence, advice, command)
 
 
 def _failing(job: JobFacts) -> Concern | None:
@@ -214,5 +221,5 @@ def _command(words: str, job: JobFacts, *options: str) -> str:
 def _duration(seconds: float) -> str:
     for size, unit in _UNITS:
         if seconds >= 2 * size:
-            return f"{seconds // size:.0f} {unit}"
-    return f"{int(seconds)} s"
+            return f"{seconds / size:.0f} {unit}"
+    return f"{seconds:.0f} s"

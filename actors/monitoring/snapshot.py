@@ -157,6 +157,7 @@ def _schedule(running: RunningSchedule, health: Health) -> dict[str, object]:
     last_tick, result = running.last_tick or (None, None)
     return {
         "schedule": running.name,
+        "degraded": running.problem is not None,
         "next_tick": next_tick and next_tick.isoformat(),
         "next_tick_in": next_tick and (next_tick - now).total_seconds(),
         "last_tick": last_tick and last_tick.isoformat(),

@@ -31,7 +31,7 @@ const STATE_TONES = { running: "good", consuming: "good", stopped: "bad" };
 const byId = (id) => document.getElementById(id);
 const sum = (numbers) => numbers.reduce((total, each) => total + each, 0);
 const format = (value) => value.toLocaleString("en", { maximumFractionDigits: 2 });
-const bold = (text) => element("b", "", text);
+const bold = (text) => element("b", "", ...breakable(text));
 const note = (text) => element("small", "", text);
 const muted = (text) => element("span", "muted", text);
 const none = () => element("span", "muted nothing", "–");
@@ -40,13 +40,23 @@ const stateBadge = (state) => badge(state, STATE_TONES[state] ?? "warning");
 
 function duration(seconds) {
   const [size, unit] = UNITS.find(([size]) => seconds >= 2 * size) ?? [1, "s"];
-  return `${Math.floor(seconds / size)} ${unit}`;
+  return `${Math.round(seconds / size)} ${unit}`;
 }
 
 function count(value) {
   if (value === null) return muted("unknown");
   if (value === 0) return element("span", "muted nothing", "0");
   return format(value);
+}
+
+// Lets a long name break between its words, as in send_invoices or TimeoutError.
+function breakable(name) {
+  return name.split(/(?<=_)|(?=[A-Z][a-z])/).flatMap((word) => [word, element("wbr")]);
+}
+
+// A bar for the step that is not over yet would look like a sudden fall.
+function finishedSteps({ succeeded, failed }) {
+  return { succeeded: succeeded.slice(0, -1), failed: failed.slice(0, -1) };
 }
 
 // The header
@@ -164,8 +174,7 @@ function oldestCall(job) {
 
 function latestError(job) {
   if (job.latest_error === null) return none();
-  const words = job.latest_error.split(/(?=[A-Z][a-z])/).flatMap((word) => [word, element("wbr")]);
-  return [...words, " ", note(`${duration(job.latest_error_age)} ago`)];
+  return [...breakable(job.latest_error), " ", note(`${duration(job.latest_error_age)} ago`)];
 }
 
 const ifConsumed = (content) => (job) => (job.consumed ? content(job) : []);
@@ -187,7 +196,7 @@ const HISTORY_COLUMNS = [
     className: "main",
     content: ifConsumed((job) => marked(job, "failing", count(sum(job.history.failed)))),
   },
-  { label: "Trend", className: "trend", content: ifConsumed((job) => bars(job.history)) },
+  { label: "Trend", className: "trend", content: ifConsumed((job) => bars(finishedSteps(job.history))) },
 ];
 const PRESENT_COLUMNS = [
   { label: "In flight", className: "minor", content: ifConsumed((job) => count(job.deliveries.in_flight)) },
@@ -206,7 +215,9 @@ function drawJobs({ subscriptions, depth_interval: interval }, jobs) {
   const groups = [{ title: "", columns: NAME_COLUMNS }];
   if (interval !== null) groups.push({ title: "Queue, for all workers", columns: QUEUE_COLUMNS });
   if (subscriptions.length) {
-    groups.push({ title: `This worker, last ${duration(subscriptions[0].history.seconds)}`, columns: HISTORY_COLUMNS });
+    const period = duration(subscriptions[0].history.seconds);
+    byId("period").textContent = `Successes and failures: this worker, last ${period}`;
+    groups.push({ title: `This worker, last ${period}`, columns: HISTORY_COLUMNS });
     groups.push({ title: "This worker, now", columns: PRESENT_COLUMNS });
   }
   const titles = groups.map(({ title, columns }) => {
@@ -233,14 +244,15 @@ function drawActivity({ subscriptions, history_step: stepSeconds }) {
   const histories = subscriptions.map((each) => each.history);
   const added = (series) => histories[0][series].map((_, step) => sum(histories.map((each) => each[series][step])));
   const total = { succeeded: added("succeeded"), failed: added("failed") };
-  const top = roundUp(tallestBar(total));
+  const drawn = finishedSteps(total);
+  const top = roundUp(tallestBar(drawn));
   const key = (series) => element("span", series, bold(format(sum(total[series]))), ` ${series}`);
+  const legend = element("span", "legend", key("succeeded"), key("failed"));
   const rates = element("div", "rates", note(`${format(top / stepSeconds)}/s`), note("0"));
-  const times = element("div", "times", note(`${duration(barCount(total) * stepSeconds)} ago`), note("now"));
+  const times = element("div", "times", note(`${duration(barCount(drawn) * stepSeconds)} ago`), note("now"));
   update(byId("activity"), [
-    element("h2", "", "Deliveries ", note(`This worker, last ${duration(histories[0].seconds)}`)),
-    element("div", "legend", key("succeeded"), key("failed")),
-    element("div", "chart", rates, bars(total, top), times),
+    element("h2", "", "Deliveries ", note(`This worker, last ${duration(histories[0].seconds)}`), legend),
+    element("div", "chart", rates, bars(drawn, top), times),
   ]);
 }
 
@@ -253,7 +265,8 @@ function lastTick({ last_tick: time, last_tick_age: age }) {
   return [`${duration(age)} ago `, dateAndTime(time)];
 }
 
-function lastResult({ last_tick_result: result }) {
+function lastResult({ last_tick_result: result, degraded }) {
+  if (degraded) return badge("degraded", "bad");
   if (result === null) return [];
   const { label, tone, why } = TICK_RESULTS[result];
   return why ? [badge(label, tone), note(why)] : badge(label, tone);
@@ -267,7 +280,7 @@ function nextTick({ next_tick: time, next_tick_in: seconds }) {
 function drawSchedules({ schedules }) {
   const columns = [
     { label: "Schedule", className: "name", content: (each) => bold(each.schedule) },
-    { label: "Last result", className: "state", content: lastResult },
+    { label: "Result", className: "state", content: lastResult },
     { label: "Last tick", className: "tick", content: lastTick },
     { label: "Next tick", className: "tick", content: nextTick },
   ];

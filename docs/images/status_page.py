@@ -1,4 +1,4 @@
-"""Run a small shop on SQLite for two minutes, and take the README's screenshot of its status page.
+"""Run a small shop on SQLite for four minutes, and take the README's screenshot of its status page.
 
 From the repository's root, after `tests/run --fast`: `.venv/tests/bin/python docs/images/status_page.py`
 """
@@ -20,8 +20,8 @@ from tests.support.chromium import render
 PICTURE = Path(__file__).resolve().with_name("status-page.png")
 ORDERS, EMAILS, THUMBNAILS, REPORTS = (Job(name, int) for name in ("orders", "emails", "thumbnails", "reports"))
 INVOICES = Job("invoices", int)
-SECONDS = 127
-MAIL_FAILS_FROM = 300
+SECONDS = 242
+MAIL_FAILS_FROM = 660
 """The number of the first email that cannot be sent."""
 
 
@@ -50,7 +50,7 @@ async def _main(folder):
     status = StatusApp(depth_interval=5)
     app = App(SqlBroker(f"sqlite:///{folder}/shop.db"), instruments=[status])
     app.handle(ORDERS, concurrency=8)(_ship)
-    app.handle(EMAILS, concurrency=8)(_send)
+    app.handle(EMAILS, concurrency=8, max_attempts=25)(_send)
     app.handle(THUMBNAILS, concurrency=4)(_work)
     app.handle(REPORTS)(_work)
     app.handle(INVOICES)(_work)
@@ -60,7 +60,7 @@ async def _main(folder):
             nursery.start_soon(_keep_publishing, app, job, rate)
         [url] = await nursery.start(status.serve, 0)
         await trio.sleep(SECONDS)
-        flags = ("--virtual-time-budget=500", "--window-size=1280,872", "--hide-scrollbars")
+        flags = ("--virtual-time-budget=500", "--window-size=1280,785", "--hide-scrollbars")
         await render(url, folder, *flags, f"--screenshot={PICTURE}")
         nursery.cancel_scope.cancel()
 

@@ -108,6 +108,7 @@ def test_jobs_list_is_not_advised_where_it_would_be_refused():
 def test_an_outage_is_one_concern_and_comes_first():
     first, *others = needing_attention([troubled()], [Problem(name, "the link", "private") for name in "abc"])
     assert (first.names, first.summary) == (["a", "b", "c"], "the link is failing")
+    assert first.command == "trio-settlement check APP"
     assert "private" not in str(first)
     assert "problem" not in [each.kind for each in others]
 

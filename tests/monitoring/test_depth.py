@@ -15,7 +15,7 @@ from actors.monitoring.status import StatusApp
 from links.abc import Depth, QueueAdmin
 from links.errors import LinkRefused
 from links.memory import MemoryBroker
-from links.sql import Table
+from links.sql import SqlBroker, Table
 from settlement import DeadLetter, Policy
 from tests.actors.doubles import answers, numbered
 from tests.monitoring.test_status import mounted
@@ -249,6 +249,20 @@ async def test_a_broker_that_cannot_count_is_not_read_instead(autojump_clock, ca
         shown = await monitors.json()
     assert (Depth(**shown["depth"]), shown["dead_letters"], shown["depth_sample_age"]) == (Depth(), None, None)
     assert (len(broker.ready("dead")), warnings(caplog)) == (1, [])
+
+
+@pytest.mark.sqlite
+async def test_a_missing_table_of_a_job_without_a_handler_does_not_affect_health(tmp_path, caplog):
+    monitors = Monitors()
+    app = App(SqlBroker(f"sqlite:///{tmp_path}/db"), instruments=monitors.both)
+    app.handle(Job("q", bytes))(answers())
+    async with app.open(create=True, consume=False):
+        pass
+    app.add(Job("missing", bytes))
+    async with app.open() as runtime:
+        await until(lambda: warnings(caplog) and monitors.value("queue_ready") == 0)
+        assert monitors.value("queue_ready", "missing") is None
+        assert not runtime.health().degraded
 
 
 @pytest.fixture

@@ -191,7 +191,7 @@ async def test_the_page_in_chromium(tmp_path, nursery):
     assert {label: cells[label] for label in expected} == expected
     assert re.fullmatch(r"in \d+ \w+ \d+-01-01 03:00:00", cells["Next tick"])
     assert {"running", "ready", "connected", "delay timer"} <= set(re.findall(r">([^<]+)<", dom))
-    assert '<path class="succeeded" d="M' in dom
+    assert '<path class="succeeded"' in dom
 
 
 @pytest.mark.parametrize("path", ["/metrics", "/status.json", "/ready"])
