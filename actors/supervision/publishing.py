@@ -80,15 +80,18 @@ async def _send(publisher: Publisher, step: Publish) -> None:
 
 
 async def _report_delay(publisher: Publisher, on_slow: Callable[[str], None]) -> None:
+    broker = publisher.broker
+    likely_cause = "a limit or heavy load"
+    if broker.name.startswith("amqp"):
+        likely_cause = "a memory or disk alarm"
     waited = 0.0
     while True:
         await trio.sleep(SLOW)
         waited += SLOW
-        broker = publisher.broker
         if connection_of(broker).state is ConnectionState.UP:
             on_slow(
                 f"{broker.name} has not confirmed the message after {waited:g} s; check whether it is blocking "
-                "publishers, for example because of a memory or disk alarm"
+                f"publishers, for example because of {likely_cause}"
             )
         else:
             on_slow(f"{broker.name} is {connection_of(broker).state.value}")
