@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, cast
 
+from actors.reporting.calls import keeping_context
 from actors.subscription import AnyHandler, AnySubscription, BatchSubscription, Middleware
 from links._runtime import guarded
 from settlement.delivery import Delivery
@@ -20,6 +21,7 @@ def with_middleware(subscription: AnySubscription) -> AnyHandler:
     source, batches = subscription.source, isinstance(subscription, BatchSubscription)
     handler: AnyHandler = guarded(source, subscription.handler)
     for middleware in reversed(subscription.middleware):
+        handler = keeping_context(handler)
         layer = partial(_call_for_batch, middleware, handler) if batches else partial(middleware, handler)
         handler = guarded(source, layer)
     return handler

@@ -352,4 +352,5 @@ class RunningSubscription:
             duplicates=self.recorder.duplicates,
             latest_error=self.recorder.latest_error(),
             failures=self.recorder.failures,
+            failed_calls=self.recorder.failed_calls,
         )

@@ -8,6 +8,7 @@ from typing import TypeVar
 
 import trio
 
+from actors.reporting.calls import keep_context
 from links._runtime import trio_function
 from settlement.callables import sync_call_problem
 
@@ -43,9 +44,16 @@ def in_thread(handler: Callable[[D], R]) -> Callable[[D], Awaitable[R]]:
     if problem := sync_call_problem(handler, "delivery"):
         raise TypeError(f"in_thread() needs a synchronous function of one argument, but {problem}")
 
+    @wraps(handler, updated=())  # trio names the thread after this function.
+    def call(delivery: D) -> R:
+        try:
+            return handler(delivery)
+        finally:
+            keep_context()
+
     @trio_function
     @wraps(handler, updated=())
     async def threaded(delivery: D) -> R:
-        return await trio.to_thread.run_sync(handler, delivery, limiter=trio.CapacityLimiter(1))
+        return await trio.to_thread.run_sync(call, delivery, limiter=trio.CapacityLimiter(1))
 
     return threaded

@@ -17,6 +17,7 @@ from actors._app.django import await_with_django, call_with_django, close_lost_c
 from actors._app.unawaited import call_checking_awaits
 from actors._event_loops import NeverBegan, lacks_asyncio, lacks_trio, needing_asyncio, needs_asyncio
 from actors._exits import raise_as_error
+from actors.reporting.calls import keep_context
 from actors.session.handler_threads import call_in_own_thread
 from actors.session.thread_calls import THREAD_CALLS
 from actors.subscription import is_async
@@ -48,6 +49,7 @@ def _on_loop(function: AsyncFunction, loop: Loop) -> AsyncFunction:
         try:
             return await function(*arguments)
         except BaseException as raised:
+            keep_context()
             close_lost_connections(raised)
             raise_as_error(raised, trio.Cancelled)
             raise
@@ -96,6 +98,7 @@ class _PlainFunction:
                 raise
         else:
             if not inspect.isawaitable(result):
+                keep_context(context)
                 return result
             self._has_returned_awaitable = True
             return await self._await_on_loop(result, context)
@@ -121,6 +124,7 @@ class _PlainFunction:
         try:
             result = call_with_django(partial(call_checking_awaits, call))
         except BaseException as raised:
+            keep_context()
             raise_as_error(raised, trio.Cancelled)
             raise
         return result, copy_context()

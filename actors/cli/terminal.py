@@ -19,6 +19,7 @@ from rich.text import Text
 
 from actors.admin import Report
 from actors.errors import LinkGaveUp
+from actors.reporting.json_log import json_fields, naming_calls
 from links.abc import log
 from links.errors import LinkError
 from settlement.groups import leaves
@@ -79,10 +80,13 @@ class Terminal(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Write a log record."""
         try:
-            time = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="seconds")
+            level = record.levelname.lower()
             trace = "".join(traceback.format_exception(record.exc_info[1])) if record.exc_info else ""
-            fields = {name: getattr(record, name, None) for name in ("subscription", "delivery_id", "attempt")}
-            self.note(record.levelname.lower(), record.getMessage(), trace, prefix=f"{time} ", time=time, **fields)
+            if self.as_json:
+                self.note(level, record.getMessage(), trace, **json_fields(record))
+            else:
+                time = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="seconds")
+                self.note(level, record.getMessage(), trace, prefix=f"{time} ")
         except Exception:  # noqa: BLE001 -- logging must not raise
             self.handleError(record)
 
@@ -146,6 +150,8 @@ class Terminal(logging.Handler):
         with ExitStack() as stack:
             stack.callback(log.setLevel, log.level)
             log.setLevel(self._threshold)
+            if self.as_json:
+                stack.enter_context(naming_calls())
             if not _has_handlers(root) and (exclusive or not _has_handlers(log)):
                 stack.callback(root.removeHandler, self)
                 root.addHandler(self)  # for the application's own records too

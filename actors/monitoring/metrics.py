@@ -38,7 +38,7 @@ _FAMILIES = {
     "copies_published": ("counter", "Retry copies that the broker confirmed."),
     "copies_lost": ("counter", "Retry copies that were lost at shutdown."),
     "link_restarts": ("counter", "Restarts of the link after a failure."),
-    "handler_errors": ("counter", "Handler calls that raised an exception."),
+    "handler_errors": ("counter", "Handler calls that failed, including by their time limit, result or commit."),
     "handler_cancellations": ("counter", "Handler calls that were cancelled, including by their time limit."),
     "handler_duration_seconds": ("histogram", "Duration of handler calls, including middleware."),
     "in_flight": ("gauge", "Deliveries without a final status."),
@@ -67,7 +67,7 @@ class _Calls:
     def __init__(self, buckets: int) -> None:
         self.counts = [0] * buckets
         self.seconds = 0.0
-        self.errors = self.cancellations = 0
+        self.cancellations = 0
 
 
 class Metrics(Instrument, Collector):
@@ -80,7 +80,8 @@ class Metrics(Instrument, Collector):
     * `received_total` and `in_flight` count the deliveries received, and those without a final status.
       `deliveries_total` counts the others, with the final status as the label `status`.
     * `handler_duration_seconds` is a histogram of handler calls, in which a batch is one call. `handler_errors_total`
-      counts those that raised, and `handler_cancellations_total` those that were cancelled, including by `within`.
+      counts those that raised, exceeded `within`, returned no outcome or could not commit. An undecodable message
+      causes no call. `handler_cancellations_total` counts the calls that were cancelled, including by `within`.
       `oldest_handler_seconds` is the age of the longest-running one, or 0.
     * `duplicates_skipped_total` counts what an inbox or outbox acknowledged without calling the handler.
     * `copies_waiting`, `copies_published_total` and `copies_lost_total` count retry copies.
@@ -135,11 +136,9 @@ class Metrics(Instrument, Collector):
             start = clock()
             try:
                 return await handler(argument)
-            except Exception:
-                calls.errors += 1
-                raise
-            except BaseException:
-                calls.cancellations += 1
+            except BaseException as raised:
+                if not isinstance(raised, Exception):
+                    calls.cancellations += 1
                 raise
             finally:
                 elapsed = clock() - start
@@ -191,7 +190,7 @@ class Metrics(Instrument, Collector):
         yield "copies_published", "_total", {}, ledger.published
         yield "copies_lost", "_total", {}, ledger.lost
         yield "link_restarts", "_total", {}, statistics.restarts
-        yield "handler_errors", "_total", {}, calls.errors
+        yield "handler_errors", "_total", {}, statistics.failed_calls
         yield "handler_cancellations", "_total", {}, calls.cancellations
         counts = list(accumulate(calls.counts))
         for bound, count in zip(self._bounds, counts, strict=True):

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final
+from urllib.parse import unquote
 
 import attrs
+import trio
 
+from actors.reporting.calls import when_call_ends
 from actors.runtime import Instrument
 from actors.subscription import AnyHandler, AnySubscription, BatchSubscription
+from links._job import Job
 from links.abc import Broker, Publisher, log
 from links.errors import PublishNotAccepted
 from links.extras import missing_extra
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, publishable
+from settlement.groups import leaves
 from settlement.outcomes import is_outcome
 
 try:
@@ -27,6 +34,10 @@ __all__ = ["TracedPublisher", "Tracing"]
 _SYSTEMS = {"pubsub": "gcp_pubsub", "amqps": "amqp", "postgres": "postgresql"}
 """The values of `messaging.system` that differ from the broker's URL scheme."""
 
+_SERVER: Final = re.compile(r"\w+://(?P<host>[\w%.-]+|\[[\w%.:]+\])(:(?P<port>\d+))?(/[^@]*)?")
+"""The name of a broker with one server. It does not match a list of hosts, or anything that may hold credentials."""
+
+_OUTCOME: Final = "trio_settlement.outcome"
 _PUBSUB: Final = "pubsub:"
 _ORDERING_KEY: Final = "messaging.gcp_pubsub.message.ordering_key"
 
@@ -55,11 +66,16 @@ class Tracing(Instrument):
     Retries, dead letters, `forward` and the outbox keep the headers, so every attempt's `process` span is a child of
     the first `send` span. Give `Policy.dead_letter` a plain publisher, and wrap the one that `Outbox.register` returns.
     A table that receives traced messages as dead letters or through `forward` must have a `headers` column. A batch
-    starts a new trace, with a link to each message's context. Decoding and settlement are outside the span.
+    starts a new trace, with a link to each message's context. Decoding is outside the span, and so is settlement,
+    unless it commits the handler's writes.
 
-    Spans have the `messaging.*` attributes, and `error.type` after an exception or a cancellation. `process` spans add
+    Spans have the `messaging.*` attributes, and `server.address` and `server.port` if the broker's URL names one
+    server. A `send` span has `messaging.message.id` if publishing returns one. `process` spans add
     `trio_settlement.subscription`, `trio_settlement.attempt` and `trio_settlement.outcome`, which is what the handler
-    returned. On Pub/Sub, spans also name the server, the ordering key and the subscription.
+    returned, or `Cancelled`. On Pub/Sub, spans also name the ordering key and the subscription.
+
+    A failed call's `error.type` is that of the exception that the policy gets, such as `trio.TooSlowError` for a time
+    limit. A call that is cancelled by a drain or a lost lease has not failed.
 
     On every transport, the context is cut to what Pub/Sub accepts, with one warning: members of `baggage` and
     `tracestate` beyond 1,024 bytes are left out, and nothing is added to a message with 90 to 100 headers. Header names
@@ -115,11 +131,7 @@ class Tracing(Instrument):
                 parent, own = self._extract(argument.headers), describe(argument)
                 links = _links(parent)
             span = self._tracer.start_span(name, parent, trace.SpanKind.CONSUMER, common | own, links)
-            with _current(span, parent):
-                result = await handler(argument)
-                if result is None or is_outcome(result):
-                    span.set_attribute("trio_settlement.outcome", "Ack" if result is None else type(result).__name__)
-                return result
+            return await _process(span, parent, handler, argument)
 
         return traced
 
@@ -129,29 +141,39 @@ class Tracing(Instrument):
 
     @contextmanager
     def sending(
-        self, to: Publisher, headers: Mapping[str, bytes] = NO_HEADERS
+        self, to: Publisher | Job[Any], headers: Mapping[str, bytes] = NO_HEADERS
     ) -> Generator[Mapping[str, bytes], None, None]:
         """Run a `with` block in a `send` span. Use it around `insert`, `Outbox.record` or `publish_many`.
 
         This also works outside trio.
 
         Args:
-            to: The destination to name in the span. Nothing is sent to it.
+            to: The job or publisher to name in the span. Nothing is sent to it. A job does not know its app's broker,
+                so unless it has its own, the span names no server and `messaging.system` defaults to `sql`.
             headers: The message's own headers.
 
         Yields:
             The headers to send, with the span's context. If they already have a context, as those of a forwarded
             message do, they are unchanged and the span links to it. What would not fit in a message is left out.
         """
+        name, table = _destination(to)
         links = _links(self._extract(headers))
         kind = trace.SpanKind.CLIENT if links else trace.SpanKind.PRODUCER
-        attributes = self._attributes("send", to.broker, to.name)
-        with _current(self._tracer.start_span(f"send {to.name}", None, kind, attributes, links)):
-            # A SQL table may have no column for headers. Its publisher cannot be imported here.
-            if links or getattr(getattr(to, "table", None), "headers", "") is None:
+        attributes = self._attributes("send", to.broker, name)
+        with _current(self._tracer.start_span(f"send {name}", None, kind, attributes, links)):
+            # A SQL table may have no column for headers.
+            if links or getattr(table, "headers", "") is None:
                 yield headers
             else:
                 yield self._inject(headers)
+
+    def _describe_sending(self, *, count: int | None = None, message_id: str | None = None) -> None:
+        """Inside `sending`, add the size of a batch or the id of a message to the span."""
+        span = trace.get_current_span()
+        if count is not None:
+            span.set_attribute("messaging.batch.message_count", count)
+        if message_id is not None:
+            span.set_attribute("messaging.message.id", message_id)
 
     def _inject(self, headers: Mapping[str, bytes]) -> Mapping[str, bytes]:
         text: dict[str, str] = {}
@@ -181,17 +203,20 @@ class Tracing(Instrument):
             self._warned.add(problem)
             log.warning("the trace context is incomplete: %s", problem)
 
-    def _attributes(self, operation: str, broker: Broker, destination: str) -> dict[str, str | int]:
-        scheme = broker.name.partition(":")[0]
+    def _attributes(self, operation: str, broker: Broker | None, destination: str) -> dict[str, str | int]:
+        url = "sql:" if broker is None else broker.name
+        scheme = url.partition(":")[0]
         attributes: dict[str, str | int] = {
             "messaging.system": self._system or _SYSTEMS.get(scheme, scheme),
             "messaging.operation.name": operation,
             "messaging.operation.type": operation,
             "messaging.destination.name": destination,
         }
-        if broker.name.startswith(_PUBSUB):
-            host, _, port = broker.name.split("/")[2].rpartition(":")
-            attributes |= {"server.address": host.strip("[]"), "server.port": int(port)}
+        server = _SERVER.fullmatch(url)
+        if server is not None and not server["host"].isdigit():  # libpq's parameters may name only a port.
+            attributes["server.address"] = unquote(server["host"].strip("[]"))
+            if server["port"]:
+                attributes["server.port"] = int(server["port"])
         return attributes
 
 
@@ -274,18 +299,65 @@ def _shorten(members: bytes) -> bytes:
     return kept
 
 
-@contextmanager
-def _current(span: trace.Span, parent: context.Context | None = None) -> Generator[None, None, None]:
-    """Make the span current, and end it. Unlike `trace.use_span`, keep the parent's baggage and record cancellation."""
+def _destination(to: Publisher | Job[Any]) -> tuple[str, object]:
+    """Return the name that a destination's consumers use, and its SQL table if it names one."""
+    if not isinstance(to, Job):
+        return to.name, getattr(to, "table", None)  # The classes of the SQL transport cannot be imported here.
+    if to.source is not None:
+        return to.source.name, getattr(to.source, "table", None)
+    table = to.options.get("table")
+    if table is None or table.group:
+        return to.name, table
+    return table.name, table
+
+
+async def _process(span: trace.Span, parent: context.Context, handler: AnyHandler, argument: Any) -> object:
+    """Call a handler in a span, with the parent's baggage. The span ends when the worker knows whether it has failed.
+
+    Cancellation: the span ends in the same way.
+    """
     token = context.attach(trace.set_span_in_context(span, parent))
+    marked = False
+    try:
+        result = await handler(argument)
+    except BaseException as error:
+        if any(isinstance(each, trio.Cancelled) for each in leaves(error)):
+            span.set_attribute(_OUTCOME, "Cancelled")
+        else:
+            marked = True
+            _mark_failed(span, error)  # An outer instrument may catch it, so the worker need not hear of it.
+        raise
+    else:
+        if result is None or is_outcome(result):
+            span.set_attribute(_OUTCOME, "Ack" if result is None else type(result).__name__)
+        return result
+    finally:
+        when_call_ends(partial(_end, span, marked=marked))
+        context.detach(token)
+
+
+def _end(span: trace.Span, failure: Exception | None, *, marked: bool) -> None:
+    if failure is not None and not marked:
+        _mark_failed(span, failure)
+    span.end()
+
+
+def _mark_failed(span: trace.Span, error: BaseException) -> None:
+    kind = type(error)
+    span.set_attribute("error.type", f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins."))
+    span.set_status(trace.StatusCode.ERROR)
+    if isinstance(error, Exception):
+        span.record_exception(error)
+
+
+@contextmanager
+def _current(span: trace.Span) -> Generator[None, None, None]:
+    """Make a `send` span current, and end it. Unlike `trace.use_span`, record cancellation."""
+    token = context.attach(trace.set_span_in_context(span))
     try:
         yield
     except BaseException as error:
-        kind = type(error)
-        span.set_attribute("error.type", f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins."))
-        span.set_status(trace.StatusCode.ERROR)
-        if isinstance(error, Exception):
-            span.record_exception(error)
+        _mark_failed(span, error)
         raise
     finally:
         context.detach(token)

@@ -18,6 +18,7 @@ from typing import Any, Final, TypeVar, cast
 import trio
 
 from actors._event_loops import NeverBegan
+from actors.reporting.calls import keep_context
 from links._runtime import PROBLEMS
 from links.abc import log
 
@@ -37,6 +38,7 @@ class _Call:
     def __init__(self, function: Callable[[], Awaitable[object]]) -> None:
         self.function = function
         self.context = copy_context()
+        """The context in which the handler starts, and later the one in which it has ended."""
         self.done = trio.Event()
         self.task: asyncio.Task[Any] | None = None
         self.reported = False
@@ -85,6 +87,8 @@ class HandlerTasks:
                     self._close_timeout,
                 )
             raise
+        finally:
+            keep_context(call.context)
         if call.task is None:
             raise never_began(NoEventLoop("the event loop was closed inside the portal's `async with` block"))
         try:
@@ -126,6 +130,7 @@ class HandlerTasks:
         try:
             return await call.function()
         finally:
+            call.context = copy_context()
             self._finished.append(call)
 
     def _report(self, call: _Call, _task: object) -> None:

@@ -76,6 +76,8 @@ class Statistics:
         latest_error: The class name of the handler's or decoder's latest exception, and its age in seconds, or None if
             there has been none. For an exception group, it is the class of the first exception inside.
         failures: The deliveries whose handler or decoder has failed, including by a time limit or a failed commit.
+            A delivery that is tried again without asking the policy, as under `isolate_failures`, is not counted.
+        failed_calls: The handler calls that have failed. A batch is one call, and an undecodable message is none.
     """
 
     attached: bool
@@ -92,6 +94,7 @@ class Statistics:
     duplicates: int = attrs.field(default=0, eq=False)
     latest_error: tuple[str, float] | None = attrs.field(default=None, eq=False)
     failures: int = attrs.field(default=0, eq=False)
+    failed_calls: int = attrs.field(default=0, eq=False)
 
     @property
     def in_flight(self) -> int:

@@ -66,7 +66,9 @@ class LedgerRecorder:
         self.duplicates = 0
         """How many deliveries an inbox or outbox has skipped."""
         self.failures = 0
-        """How many deliveries have reached the policy with an exception."""
+        """See `Statistics.failures`."""
+        self.failed_calls = 0
+        """See `Statistics.failed_calls`."""
         self._latest_error: tuple[str, float, Callable[[], float]] | None = None
         """Its class and time, and the clock, which other threads cannot look up."""
         self.rapid_retries = RapidRetries(subscription)
@@ -116,11 +118,14 @@ class LedgerRecorder:
         if self._dispatch:
             self._dispatch(Recorded(self.subscription, entry, tuple([each.delivery for each in received])))
 
-    def handler_raised(self, delivery: Delivery[Any], error: Exception, answer: Answer) -> None:
-        """Note a handler's or decoder's exception, and report it with the policy's response to the observers."""
-        self.failures += 1
+    def deliveries_failed(self, count: int, error: Exception) -> None:
+        """Count failed deliveries, and note their error as the latest."""
+        self.failures += count
         now = trio.lowlevel.current_clock().current_time
         self._latest_error = type(leaves(error)[0]).__name__, now(), now
+
+    def handler_raised(self, delivery: Delivery[Any], error: Exception, answer: Answer) -> None:
+        """Report a handler's or decoder's exception to the observers, with the policy's response."""
         if self._dispatch:
             self._dispatch(HandlerRaised(self.subscription, delivery, error, answer))
 
@@ -227,9 +232,9 @@ class LedgerRecorder:
 
     def _clear(self, operation: str, *, abandoned: bool) -> None:
         del self._reporters[operation], self._logged_causes[operation], self.degraded[operation]
-        text = "%s: %s is no longer failing"
+        text = "%s: the problem reported as '%s' is over"
         if abandoned:
-            text = "%s: the problem with %s is no longer reported, because that work was abandoned"
+            text = "%s: the problem reported as '%s' is not holding up any work now, but its cause may remain"
         log.warning(text, self.subscription, operation, extra=log_fields(self.subscription))
         if self._dispatch:
             self._dispatch(Recovered(self.subscription, abandoned))

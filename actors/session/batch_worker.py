@@ -32,8 +32,11 @@ class BatchWorker(Worker):
         while batch := await self.collector.next_batch():
             if self._drain.requested.is_set():
                 await self._release(batch)
-            else:
+                continue
+            try:
                 await self._handle([received for received in batch if self._may_start(received)])
+            finally:
+                self._report.end()
 
     async def _handle(self, batch: list[Received[Any]]) -> None:
         readable: dict[Received[Any], Delivery[Any]] = {}
@@ -102,6 +105,7 @@ class BatchWorker(Worker):
 
     async def _acknowledge(self, held: list[Received[Any]], ack: Ack) -> None:
         """Do what `_apply_outcomes` would, with fewer objects for each delivery."""
+        self._end_report_unless_committing(held)
         decide, policy = self._source.decide, self._policy
         settlements = [Settlement(received, decide(ack, received.delivery, policy)) for received in held]
         if all(each.plan.plain for each in settlements):
@@ -120,7 +124,10 @@ class BatchWorker(Worker):
     def _split(self, batch: list[Received[Any]], why: str, failure: Exception | None = None) -> None:
         """Return the deliveries of a failed batch to the backlog, each to be handled alone."""
         name = self._subscription.name
-        log.warning(
+        if failure is not None:
+            self._report.fail(failure)
+        self._report.handler_context().run(
+            log.warning,
             "%s: %s for %s; each is now handled alone, without using an attempt",
             *(name, why, describe(batch)),
             exc_info=failure,
@@ -157,10 +164,14 @@ class BatchWorker(Worker):
         if isinstance(self._subscription, OfJob) and not all(each is None or is_outcome(each) for each in results):
             return [result] * count  # It is the result of the whole batch's work, and not a short list of outcomes.
         name = self._subscription.name
-        log.error(
-            "%s: the handler returned %d outcome(s) for a batch of %d. Deliveries without an outcome are retried and "
-            "extra outcomes are ignored; return one outcome per delivery, or a single one for all",
-            *(name, len(results), count),
+        error = TypeError(f"the handler returned {len(results)} outcome(s) for a batch of {count}")
+        self._report.fail(error)
+        self._recorder.deliveries_failed(max(count - len(results), 0), error)
+        self._report.handler_context().run(
+            log.error,
+            "%s: %s. Deliveries without an outcome are retried and extra outcomes are ignored; return one outcome per "
+            "delivery, or a single one for all",
+            *(name, error),
             extra=log_fields(name),
         )
         return [*results[:count], *[Retry()] * (count - len(results))]

@@ -12,6 +12,7 @@ import attrs
 
 from actors._event_loops import name_remedy
 from actors.errors import HandlerCrashed, HandlerFailed
+from actors.reporting.calls import CALL_REPORT
 from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder
 from actors.subscription import AnySubscription, OfJob
 from links._runtime import unpublished
@@ -59,6 +60,7 @@ class Outcomes:
     """The decisions of one link session.
 
     `read` works as `Decoder.read`, and `tentative` as `PreSettlement.tentative`. `refunds` is `Source.refunds`.
+    Failures are passed in from the worker's own task, because they go to its `CALL_REPORT`.
     """
 
     def __init__(
@@ -82,7 +84,7 @@ class Outcomes:
         if type(result) is HandlerCrashed:
             return Handled(received, DeadLetter(), result)
         stage = "decoding or serial_by" if getattr(self._subscription, "serial_by", None) else "decoding"
-        return self.apply_policy(self._policy.undecodable, [received], result, stage, _UNDECODABLE)[0]
+        return self.apply_policy(self._policy.undecodable, [received], result, stage, _UNDECODABLE, called=False)[0]
 
     def apply_policy(
         self,
@@ -93,12 +95,18 @@ class Outcomes:
         advice: str | None = None,
         *,
         charges: Mapping[Received[Any], Charge] = _NO_CHARGES,
+        called: bool = True,
     ) -> list[Handled]:
-        """Return the policy's outcome for each delivery, and log the error once. Raises `HandlerFailed` on
-        `FailFast`.
+        """Return the policy's outcome for each delivery, and log the error once, in the handler's context.
+
+        `called` is whether the handler was called. Raises `HandlerFailed` on `FailFast`.
         """
         name = self._subscription.name
         name_remedy(error)
+        report = CALL_REPORT.get()
+        if called:
+            report.fail(error)
+        self._recorder.deliveries_failed(len(batch), error)
         outcomes: list[Handled] = []
         for received in batch:
             delivery = received.delivery
@@ -117,7 +125,8 @@ class Outcomes:
             outcomes.append(Handled(received, answer, error, plan))
             if answer is DEFAULT_RETRY and self._policy.max_attempts is not None:
                 self._recorder.rapid_retries.failed(delivery, self._policy.max_attempts)
-        log.error(
+        report.handler_context().run(
+            log.error,
             "%s: %s failed for %s; %s",
             *(name, stage, describe(batch), _consequences(outcomes)),
             exc_info=error,
@@ -130,6 +139,7 @@ class Outcomes:
     ) -> list[Handled]:
         """Return the outcomes for a handler's exception, which the breaker may have judged. Raises `HandlerFailed`."""
         if missing_connections(error):
+            CALL_REPORT.get().fail(error)
             return self._postponed(batch, WAITED.delay, leaves(error)[0])
         return self.apply_policy(self._policy.failed, batch, error, charges=charges)
 
@@ -147,11 +157,13 @@ class Outcomes:
         if verdict is None:
             return []
         if verdict.failure is None:
+            CALL_REPORT.get().fail(verdict)
             return self._postponed([received], verdict.delay, verdict)
         return self.apply_policy(self._policy.failed, [received], verdict.failure, COMMITTING)
 
     def _postponed(self, batch: Sequence[Received[Any]], delay: float, reason: object) -> list[Handled]:
-        log.warning(
+        CALL_REPORT.get().handler_context().run(
+            log.warning,
             "%s: %s will be tried again without using an attempt: %s",
             *(self._subscription.name, describe(batch), reason),
             extra=fields_of(self._subscription.name, batch),

@@ -10,7 +10,7 @@ Cancellation: the handler has no outcome, so its delivery stays unsettled.
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Any, NoReturn, cast
 
@@ -18,6 +18,8 @@ import attrs
 import trio
 
 from actors._event_loops import NeverBegan, name_remedy
+from actors.reporting.calls import CALL_REPORT, CallReport, keep_context
+from actors.reporting.json_log import named_in_log
 from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder
 from actors.session.backlog import Backlog
 from actors.session.handler_threads import HandlerThreads
@@ -122,6 +124,12 @@ class Worker:
         self._cancelled = False
         """Whether that scope was cancelled."""
         self.thread_calls = ThreadCalls(context.threads)
+        self._report = CallReport(context.recorder)
+
+    @property
+    def deliveries(self) -> Sequence[Received[Any]]:
+        """While `in_handler` is true, the deliveries of that call."""
+        return self._current
 
     async def run(self) -> None:
         """Run until the backlog ends. Raises `HandlerFailed`, and the link's errors."""
@@ -131,7 +139,13 @@ class Worker:
         """Fix the context variables with which each handler call starts. Call this in the worker's own task."""
         if isinstance(self._subscription, OfJob):
             THREAD_CALLS.set(self.thread_calls)
-        self._context = TaskContext()
+        CALL_REPORT.set(self._report)
+        self._context = TaskContext(CALL_REPORT, THREAD_CALLS)
+
+    def _end_report_unless_committing(self, batch: Iterable[Received[Any]]) -> None:
+        """End the report of a call that can no longer fail, so that its span does not wait for the settlement."""
+        if self._report.listeners and not any(received.commits for received in batch):
+            self._report.end()
 
     def cancel(self, received: Received[Any]) -> bool:
         """See `Holder.cancel`."""
@@ -191,6 +205,7 @@ class Worker:
         settlement was not sent stay unsettled.
         """
         batch = [*map(self._outcomes.checked, batch)]
+        self._end_report_unless_committing(handled.received for handled in batch)
         if self._subscription.on_dead_letter is not None:
             batch = [handled for handled in batch if await self._announce(handled)]
         ready: list[Settlement] = []
@@ -314,6 +329,7 @@ class Worker:
             finally:
                 self.in_handler = False
                 if self._context.changed():
+                    keep_context()
                     await self._context.restore()  # noqa: ASYNC102 -- not a cancellation point
         except Exception as error:  # noqa: BLE001 -- the policy handles any exception
             return None, error
@@ -322,7 +338,8 @@ class Worker:
 
     def _wrapped(self, handler: Callable[[Any], Awaitable[object]]) -> Callable[[Any], Awaitable[object]]:
         """Wrap the handler in the time limit, and in the reports to the breaker, which must see that limit's error."""
-        limited, breaker = self._with_time_limit(handler), self._breaker
+        limited = self._with_time_limit(named_in_log(self._subscription.name, handler))
+        breaker = self._breaker
         if breaker is None:
             return limited
 
@@ -392,10 +409,12 @@ class Worker:
             return None
         return called
 
-    def _log_error_after_cancellation(self, batch: Sequence[Received[Any]], error: BaseException | None) -> None:
+    def _log_error_after_cancellation(self, batch: Sequence[Received[Any]], error: Exception | None) -> None:
         """Log the exception of a cancelled handler, to which the policy does not apply."""
         if error is not None:
-            log.error(
+            self._report.fail(error)
+            self._report.handler_context().run(
+                log.error,
                 "%s: the handler for %s failed while it was being cancelled; no settlement is sent",
                 *(self._subscription.name, describe(batch)),
                 exc_info=error,
@@ -425,10 +444,13 @@ class SingleWorker(Worker):
             elif self._may_start(received):
                 handling = self._handle(received, backlog)
                 del received  # `_handle` may run for the worker's whole life, and must not keep this body in memory
-                following = await handling
+                try:
+                    following = await handling
+                finally:
+                    self._report.end()
             received = following or backlog.take() or await backlog.receive()
 
-    async def _handle(self, received: Received[Any], backlog: Backlog) -> Received[Any] | None:
+    async def _handle(self, received: Received[Any], backlog: Backlog) -> Received[Any] | None:  # noqa: PLR0915 -- inlined for speed
         """Handle this delivery, and further ones in the same scope for as long as each needs only a settlement.
 
         Return the delivery, if any, that was taken from the backlog but not started.
@@ -449,6 +471,7 @@ class SingleWorker(Worker):
                     finally:
                         self.in_handler = False
                         if self._context.changed():
+                            keep_context()
                             await self._context.restore()  # noqa: ASYNC102 -- not a cancellation point
                 except Exception as error:  # noqa: BLE001 -- the policy handles any exception
                     called = None, error
@@ -463,6 +486,8 @@ class SingleWorker(Worker):
                 plan = decide(ending, received.delivery, policy)
                 if not plan.plain or received.commits or ending is SKIPPED:
                     break
+                if self._report.context is not None:
+                    self._report.end()
                 self._settler.submit(Settlement(received, plan))
                 self._current = ()
                 if self._awaits_settlement:

@@ -247,9 +247,7 @@ async def test_degradation_and_recovery_are_both_warnings(
     async with open_runtime(Subscription(queue, answers()), observers=[observe]):
         await trio.sleep(10.0)
     assert [type(event) for event in events] == [Degraded, Recovered]
-    levels = [
-        each.levelno for each in caplog.records if "degraded" in each.message or "no longer failing" in each.message
-    ]
+    levels = [each.levelno for each in caplog.records if "degraded" in each.message or "' is over" in each.message]
     assert levels == [logging.WARNING, logging.WARNING]
 
 

@@ -137,7 +137,7 @@ async def test_giving_up_on_an_operation_is_not_reported_as_a_recovery(failing, 
         await runtime.wait_until(lambda: runtime.health().degraded)
         getattr(runtime, end)()
         await trio.sleep(1)
-    assert "no longer failing" not in caplog.text
+    assert "' is over" not in caplog.text
     assert all(event.abandoned for event in events if isinstance(event, Recovered))
 
 

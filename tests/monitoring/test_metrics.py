@@ -40,7 +40,7 @@ async def test_a_scrape_has_the_ledger_and_the_handler_calls(autojump_clock):
         "received_total q": 4,
         "deliveries_total acked q": 2,
         "deliveries_total dropped q": 2,
-        "handler_errors_total q": 1,
+        "handler_errors_total q": 2,
         "handler_cancellations_total q": 1,
         "handler_duration_seconds_bucket 1.0 q": 2,
         "handler_duration_seconds_bucket 2.0 q": 3,

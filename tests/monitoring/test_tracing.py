@@ -3,16 +3,19 @@
 import sqlite3
 from contextlib import asynccontextmanager, closing, contextmanager
 
+import attrs
 import pytest
 import trio
 import trio.testing
 from opentelemetry import baggage, context
+from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 
 from actors import App, BatchSubscription, Job, Runtime, Subscription, connected, open_runtime
+from actors.monitoring.tracing import Tracing
 from links.abc import Publisher
 from links.errors import NotConnected, PublishNotAccepted
 from links.memory import MemoryBroker
-from links.sql import Outbox, OutboxTable, SqlBroker, Table
+from links.sql import Outbox, OutboxTable, SqlBroker, Table, insert
 from settlement import Copies, Drop, OutgoingMessage, Policy, RetryAfter
 from tests.actors.doubles import answers
 
@@ -56,6 +59,66 @@ async def test_an_app_traces_a_job_from_its_publish_to_its_handler(tracing, span
     assert (send.name, process.parent.span_id) == ("send q", send.context.span_id)
 
 
+@pytest.mark.sqlite
+@pytest.mark.parametrize("place", ["standard", "table", "group", "source", "no headers"])
+async def test_a_trace_continues_through_the_insert_of_a_job(tracing, spans, tmp_path, place):
+    broker = SqlBroker(f"sqlite:///{tmp_path}/shop.db")
+    table = Table.standard("jobs")
+    options = {
+        "standard": {},
+        "table": {"table": table},
+        "group": {"table": attrs.evolve(table, group="kind")},
+        "no headers": {"table": attrs.evolve(table, headers=None)},
+    }
+    job = Job("orders", int, **({"source": broker.queue(table)} if place == "source" else options[place]))
+    app = App(broker, instruments=[tracing])
+    app.handle(job)(lambda _: None)
+    async with app.open(consume=False, create=True):
+        pass
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as connection, connection, tracing.sending(job) as headers:
+        insert(connection, job, 1, headers=headers)
+    async with app.open() as runtime:
+        await runtime.wait_for("orders", acked=1)
+    (send,) = spans.of("PRODUCER")
+    (process,) = spans.of("CONSUMER")
+    assert send.attributes["messaging.destination.name"] == process.attributes["messaging.destination.name"]
+    assert (process.context.trace_id == send.context.trace_id) == (place != "no headers")
+
+
+@pytest.mark.parametrize(
+    ("url", "address", "port"),
+    [
+        ("postgresql://shop:secret@db.invalid:6432/shop?sslpassword=secret", "db.invalid", 6432),
+        ("postgresql://[::1]/shop", "::1", None),
+        ("host=/run/absent password=secret", "/run/absent", None),
+        ("port=6432 dbname=shop", None, None),
+        ("postgresql://a.invalid:1,b.invalid:2/shop", None, None),
+        ("postgresql://secret:12/secret@db.invalid/shop", None, None),
+        ("mysql://shop:secret@db.invalid:3307/shop", "db.invalid", 3307),
+        ("sqlite:///shop.db", None, None),
+    ],
+)
+def test_a_span_names_the_server_and_no_credentials(tracing, spans, url, address, port):
+    with tracing.sending(Job("orders", int, broker=SqlBroker(url))):  # This does not connect.
+        pass
+    (send,) = spans.of("PRODUCER")
+    assert (send.attributes.get("server.address"), send.attributes.get("server.port")) == (address, port)
+    assert "secret" not in send.to_json()
+
+
+async def test_a_span_processor_that_raises_affects_no_message(caplog):
+    class Broken(SpanProcessor):
+        def on_end(self, _span):
+            raise OSError
+
+    provider = TracerProvider(shutdown_on_exit=False, active_span_processor=Broken())
+    broker = MemoryBroker()
+    broker.fill("q", [b"1", b"2"])
+    async with open_runtime(Subscription(broker.queue("q"), answers()), instruments=[Tracing(provider)]) as runtime:
+        await runtime.wait_for("q", acked=2)
+    assert caplog.text.count("an instrument failed to record") == 2
+
+
 async def test_a_batch_links_to_each_valid_context(tracing, spans, autojump_clock):
     broker = MemoryBroker()
     for prefix in ("", "googclient_"):
@@ -69,7 +132,7 @@ async def test_a_batch_links_to_each_valid_context(tracing, spans, autojump_cloc
     assert [link.context.span_id for link in batch.links] == [span.context.span_id for span in spans.of("PRODUCER")]
 
 
-async def test_a_failed_publish_and_a_cancelled_handler_end_their_spans(tracing, spans, autojump_clock):
+async def test_a_failed_publish_and_a_slow_handler_end_their_spans(tracing, spans, autojump_clock):
     broker = MemoryBroker()
     broker.fill("q", [b"1"])
     with pytest.raises(NotConnected):
@@ -78,7 +141,7 @@ async def test_a_failed_publish_and_a_cancelled_handler_end_their_spans(tracing,
     async with open_runtime(slow, instruments=[tracing]):
         await broker.until_empty("q")
     errors = [span.attributes["error.type"] for span in spans.get_finished_spans()]
-    assert errors == ["links.errors.NotConnected", "trio.Cancelled"]
+    assert errors == ["links.errors.NotConnected", "trio.TooSlowError"]
 
 
 @pytest.mark.sqlite

@@ -36,7 +36,7 @@ def tenants_of_log_lines(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.M
 @SHAPES
 @pytest.mark.parametrize("initial", [None, "opener"])
 @pytest.mark.parametrize("ending", ["returns", "waits", "drops", "raises", "times out"])
-async def test_values_reach_neither_the_next_call_nor_the_log(
+async def test_values_reach_only_the_log_line_of_their_own_failure(
     *,
     shape: dict[str, int],
     initial: str | None,
@@ -59,7 +59,8 @@ async def test_values_reach_neither_the_next_call_nor_the_log(
     if initial:
         TENANT.set(initial)
     await consume(handler, within=5, **shape)
-    assert set(seen) == set(logged) == {initial}
+    assert set(seen) == {initial}
+    assert logged == ["handler" if record.exc_info else initial for record in caplog.records]
 
 
 @SHAPES
@@ -79,7 +80,7 @@ async def test_a_cancelled_handler_leaves_no_values(
         await consume(handler, **shape)
     assert scope.cancelled_caught
     assert "failed while it was being cancelled" in caplog.text
-    assert set(logged) == {None}
+    assert logged == ["handler" if record.exc_info else None for record in caplog.records]
 
 
 async def test_a_value_that_equals_the_initial_one_is_discarded_too() -> None:

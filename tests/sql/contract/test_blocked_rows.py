@@ -111,7 +111,7 @@ async def test_the_runtime_reports_an_unclaimable_row_and_its_recovery(
         await until(lambda: ledger().acked == 6)
     report = "is degraded: claiming rows: table 'jobs': row 1 skipped: "
     assert any(report in line and "not this one" in line for line in caplog.messages)
-    assert "claiming rows is no longer failing" in caplog.text
+    assert "'claiming rows' is over" in caplog.text
 
 
 SETTLEMENTS = [

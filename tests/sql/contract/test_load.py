@@ -94,7 +94,7 @@ async def test_eight_consumers_and_four_producers(
         assert overlaps(children) == []
 
     # A claim briefly locks rows that turn out to be taken, which can make their settlement retry.
-    harmless = ("another transaction has locked the row", "settling is no longer failing")
+    harmless = ("another transaction has locked the row", "'settling' is over")
     assert [line for line in logs.splitlines() if not any(each in line for each in harmless)] == []
     assert all(each["balanced"] for each in ledgers)
     total = {name: sum(each[name] for each in ledgers) for name in ("received", "acked", "superseded", "unknown")}

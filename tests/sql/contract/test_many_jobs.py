@@ -164,7 +164,7 @@ async def test_giving_up_on_a_locked_table_is_not_reported_as_a_recovery(backend
             caplog.clear()
             await until(lambda: waiting_claim() not in (None, first))
             assert "gave up after waiting" in caplog.text
-            assert "no longer failing" not in caplog.text
+            assert "' is over" not in caplog.text
         await app.publish(job, 1)
         await runtime.wait_for(job.name, acked=1, within=60)
         await until(lambda: not runtime.statistics()[job.name].degraded)

@@ -1,0 +1,98 @@
+"""Collects how a handler call has ended, so that the log, the metrics and the span all say the same.
+
+A wrapper around the handler cannot tell. To it, a time limit looks like a drain, and a wrong result or a failed commit
+looks like a success. The worker can tell, but only after the handler's thread or asyncio task has ended, and after
+middleware has reset its context variables. So both sides write to the worker's `CallReport`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextvars import Context, ContextVar, copy_context
+from functools import wraps
+from typing import Any, Final, TypeAlias
+
+from actors.reporting.recorder import LedgerRecorder
+from links.abc import log, log_fields
+
+__all__ = ["CALL_REPORT", "CallReport", "keep_context", "keeping_context", "when_call_ends"]
+
+_Listener: TypeAlias = Callable[[Exception | None], None]
+
+
+class CallReport:
+    """The ending of a worker's current call. A worker reuses one report, because one for each call would be slow."""
+
+    def __init__(self, recorder: LedgerRecorder) -> None:
+        self._recorder = recorder
+        self._failure: Exception | None = None
+        self.listeners: list[_Listener] = []
+        self.context: Context | None = None
+        """The context in which the handler has ended. If this is None, a successful call needs no `end`."""
+
+    def fail(self, error: Exception) -> None:
+        """Count the call as failed. If several deliveries of a batch fail, the first error stands for all."""
+        if self._failure is None:
+            self._failure = error
+            self._recorder.failed_calls += 1
+
+    def handler_context(self) -> Context:
+        """Return the context in which to log a failure. It is a copy, because log filters may set variables."""
+        if self.context is None:
+            return copy_context()
+        return self.context.copy()
+
+    def end(self) -> None:
+        """Tell the listeners how the call has ended, and forget it. Calling this again has no effect."""
+        while self.listeners:
+            try:
+                copy_context().run(self.listeners.pop(0), self._failure)
+            except Exception:  # noqa: BLE001 -- a broken span processor must not stop the worker
+                name = self._recorder.subscription
+                log.exception(
+                    "%s: an instrument failed to record a handler call, which does not affect the message",
+                    name,
+                    extra=log_fields(name),
+                )
+        self._failure = None
+        self.context = None
+
+
+CALL_REPORT: Final[ContextVar[CallReport]] = ContextVar("trio_settlement.call_report")
+"""In a worker and in its handler, the worker's report."""
+
+
+def keep_context(context: Context | None = None) -> None:
+    """Note that the handler has ended in `context`, or in the current one. Outside a handler call, do nothing.
+
+    The first context is kept, because it comes from the layer that is closest to the application's function.
+    """
+    report = CALL_REPORT.get(None)
+    if report is not None and report.context is None:
+        report.context = copy_context() if context is None else context
+
+
+def keeping_context(handler: Callable[[Any], Awaitable[object]]) -> Callable[[Any], Awaitable[object]]:
+    """Wrap the function that middleware calls, so that its context is kept before the middleware can reset it."""
+
+    @wraps(handler, updated=())
+    async def call(argument: object) -> object:
+        report = CALL_REPORT.get(None)
+        if report is not None:
+            report.context = None  # If middleware calls the handler again, the last call decides.
+        try:
+            return await handler(argument)
+        finally:
+            keep_context()
+
+    return call
+
+
+def when_call_ends(listener: _Listener) -> None:
+    """Call `listener` with the call's failure, or None, once that is known. Use this after the handler has ended."""
+    report = CALL_REPORT.get(None)
+    if report is None:
+        listener(None)
+        return
+    keep_context()
+    report.listeners.append(listener)
