@@ -1,6 +1,7 @@
 """Reports a link session that cannot start another handler, and has not finished a delivery for a long time.
 
-It also reports one whose workers have long been idle because a few `serial_by` keys have filled its slots.
+It also reports one whose workers have long been idle because a few `serial_by` keys have filled its slots, and
+logs each handler call that runs for that long.
 """
 
 from __future__ import annotations
@@ -12,7 +13,9 @@ import attrs
 import trio
 
 from actors.session.intake import Intake, Session
+from actors.session.outcomes import describe, fields_of
 from actors.session.services import Services
+from links.abc import log
 
 __all__ = ["Load", "obstacle", "watch_progress"]
 
@@ -82,14 +85,30 @@ def _load(services: Services, session: Session, intake: Intake) -> Load | None:
     )
 
 
+def _log_long_calls(services: Services, session: Session, began_after: float, began_by: float) -> None:
+    """Log the running calls that began in this period. They do not degrade the subscription while others can start."""
+    subscription = services.subscription
+    for worker in session.pool.workers:
+        if worker.in_handler and began_after < worker.since <= began_by:
+            log.warning(
+                "%s: the handler for %s is still running after %g s, and is left to run. Set within= to cancel "
+                "handlers that hang, or raise stuck_after= if they take this long",
+                *(subscription.name, describe(worker.deliveries), subscription.stuck_after),
+                extra=fields_of(subscription.name, worker.deliveries),
+            )
+
+
 async def watch_progress(services: Services, session: Session, intake: Intake) -> None:
     """Keep the subscription degraded while it is stuck. Cancellation: the report is withdrawn."""
     recorder, capacity = services.recorder, session.in_flight.capacity
     stuck_after = services.subscription.stuck_after or math.inf
     crowded_since = math.inf
+    last_check = -math.inf
     try:
         while True:
             now, time = _load(services, session, intake), trio.current_time()
+            _log_long_calls(services, session, last_check - stuck_after, time - stuck_after)
+            last_check = time
             crowded_since = min(crowded_since, time) if now is not None and now.crowded else math.inf
             problem = None if now is None or not capacity.taken else obstacle(now, stuck_after, time - crowded_since)
             if problem is not None:

@@ -5,7 +5,7 @@ import re
 import pytest
 import trio
 
-from actors import BatchSubscription, Subscription, connected, open_runtime
+from actors import App, BatchSubscription, Job, Subscription, connected, open_runtime
 from links.memory import MemoryBroker
 from settlement import Policy, Retry
 from tests.actors.doubles import answers, numbered
@@ -70,6 +70,28 @@ async def test_handlers_that_all_hang_are_reported_until_one_returns(broker, siz
         with trio.fail_after(1):
             await runtime.wait_until(lambda: not runtime.health().degraded)
     assert len(re.findall("q is degraded: progress: .*within=", caplog.text)) == 1
+
+
+@pytest.mark.parametrize("shape", [{}, {"size": 1}], ids=str)
+@pytest.mark.parametrize("concurrency", [1, 8])
+async def test_each_long_call_is_logged_once(broker, shape, concurrency, caplog, autojump_clock):
+    app = App(broker)
+    job = Job("emails", int)
+    long_calls = []
+
+    @app.handle(job, concurrency=concurrency, stuck_after=100, **shape)
+    async def send(argument):
+        delivery = argument[0] if shape else argument
+        if delivery.message > 100:
+            long_calls.append(("emails", delivery.id))
+        await trio.sleep(delivery.message)
+
+    async with app.open() as runtime:
+        await app.publish_many(job, [99, HOUR, 1, 111, 99])
+        await runtime.wait_for("emails", acked=5)
+    records = [each for each in caplog.records if "still running after 100 s" in each.message]
+    assert sorted((each.subscription, each.delivery_id) for each in records) == sorted(long_calls)
+    assert all(f"emails: the handler for delivery {each.delivery_id} " in each.message for each in records)
 
 
 async def test_a_settlement_that_hangs_is_reported(broker, autojump_clock):
