@@ -66,6 +66,9 @@ class Instrument:
         """Return a context manager that encloses a call of `App.publish`, and yields the headers to send."""
         return contextlib.nullcontext(headers)
 
+    def _describe_sending(self, *, count: int | None = None, message_id: str | None = None) -> None:
+        """Internal. Inside `sending`, receive the size of a batch, or the id that the broker has given a message."""
+
     async def run_alongside(self, runtime: Runtime) -> None:
         """Do background work, in a task that the runtime starts after start-up. An exception stops the runtime.
 

@@ -74,7 +74,8 @@ class Subscription(Generic[T]):
         middleware: Async functions `(call_next, delivery)` that wrap the handler, outermost first. Each returns an
             outcome, usually that of `await call_next(delivery)`.
         stuck_after: How long the subscription may be unable to start a handler, with no delivery ending, before
-            `Runtime.health` reports a problem. None turns this off. Nothing is cancelled; `within` does that.
+            `Runtime.health` reports a problem. Any call that runs this long is also logged once. None turns both off.
+            Nothing is cancelled; `within` does that.
         breaker: A `Breaker` that stops the handlers while a service that they need is down, or None.
         serial_by: A synchronous function that returns a hashable key for a decoded delivery. Deliveries with equal keys
             are handled one at a time, in arrival order, and a key of None waits for nothing. A retried message can be

@@ -406,7 +406,8 @@ class App(Generic[S]):
             with self._sending(publisher, headers) as sent:
                 if options.pop("unique_key", None) is not None:
                     return cast("bool", await publisher.publish_unique(unique_key, body, sent, key=key, **options))
-                await publisher.publish(body, sent, key=key, **options)
+                message_id = await publisher.publish(body, sent, key=key, **options)
+                self._describe_sending(message_id=message_id)
                 return True
 
         return _publication("publish", job, partial(service.call, send))
@@ -447,6 +448,7 @@ class App(Generic[S]):
 
         async def send() -> None:
             with self._sending(publisher, headers) as sent:
+                self._describe_sending(count=len(encoded))
                 await publisher.publish_many([OutgoingMessage(body, sent, its_key) for body, its_key in encoded])
 
         return _publication("publish_many", job, partial(service.call, send))
@@ -478,6 +480,10 @@ class App(Generic[S]):
             for instrument in self.instruments:
                 headers = stack.enter_context(instrument.sending(publisher, headers))
             yield headers
+
+    def _describe_sending(self, *, count: int | None = None, message_id: str | None = None) -> None:
+        for instrument in self.instruments:
+            instrument._describe_sending(count=count, message_id=message_id)  # pyright: ignore[reportPrivateUsage]
 
     @overload
     def open(

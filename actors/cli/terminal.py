@@ -99,25 +99,17 @@ class Terminal(logging.Handler):
 
     @contextmanager
     def progress(self, title: str) -> Generator[Callable[[Report], None], None, None]:
-        """Show a progress bar if standard error is a terminal. If the block fails, say how far it got."""
-        latest = Report()
+        """Show a progress bar if standard error is a terminal."""
         columns = (title, BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
         hidden = self.as_json or not self._err.is_terminal
         bar = Progress(*columns, console=self._err, transient=True, redirect_stdout=False)
         task = bar.add_task(title, total=None)
 
         def update(report: Report) -> None:
-            nonlocal latest
-            latest = report
             bar.update(task, total=report.total, completed=report.scanned)
 
-        try:
-            with nullcontext() if hidden else bar:
-                yield update
-        except BaseException:
-            if latest.done:
-                self.note("warning", f"stopped after {latest.done} dead letters; run the command again to continue")
-            raise
+        with nullcontext() if hidden else bar:
+            yield update
 
     @contextmanager
     def reporting(self) -> Generator[None, None, None]:

@@ -113,7 +113,8 @@ def _failing(job: JobFacts) -> Concern | None:
         evidence += f" The latest error was {error_class}."
     if not job.listable:
         return Concern("failing", [job.name], summary, evidence, "This worker's log has the tracebacks.")
-    command = _command("jobs list", job, "--state", "retrying", "--summary")
+    # This has no `--state retrying`, because a retry that waits in a backlog is ready.
+    command = _command("jobs list", job, "--summary")
     return Concern("failing", [job.name], summary, evidence, "See the causes:", command)
 
 

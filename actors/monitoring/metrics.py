@@ -12,7 +12,7 @@ import trio
 
 from actors import Statistics
 from actors.monitoring.sampler import INTERVAL, Sampler, check_interval
-from actors.runtime import Instrument, Runtime, running_schedules
+from actors.runtime import Instrument, Runtime, running_schedules, unconsumed
 from actors.subscription import AnyHandler, AnySubscription
 from actors.supervision.scheduler import RunningSchedule
 from links.extras import missing_extra
@@ -92,6 +92,7 @@ class Metrics(Instrument, Collector):
     * `queue_ready`, `queue_delayed`, `queue_in_flight` and `queue_oldest_age_seconds` describe the queue, for all
       consumers together. `dead_letters` counts the messages at the dead-letter destination, including those of other
       queues. `queue_sample_age_seconds` and `dead_letters_sample_age_seconds` are the times since those counts.
+      A job of the app that this process does not consume has only these series.
 
     A scrape only reads the latest count. Counts become less frequent while they are slow or fail, which does not affect
     health.
@@ -120,6 +121,7 @@ class Metrics(Instrument, Collector):
         self._calls: dict[str, _Calls] = {}
         self._schedules: dict[str, RunningSchedule] = {}
         self._runtimes: dict[str, tuple[Runtime, Sampler]] = {}
+        self._unconsumed: dict[str, Sampler] = {}
         self._registry = REGISTRY if registry is None else registry
         self._registry.register(self)
 
@@ -154,7 +156,9 @@ class Metrics(Instrument, Collector):
 
     async def run_alongside(self, runtime: Runtime) -> None:
         """Count the queues of `runtime` from time to time. Cancellation: the counts become unknown."""
-        await Sampler.of(runtime).run(runtime)
+        sampler = Sampler.of(runtime)
+        self._unconsumed.update({each.name: sampler for each in unconsumed(runtime)})
+        await sampler.run(runtime)
 
     def render(self, accept: str = "") -> tuple[bytes, str]:
         """Return the body and content type of a scrape of the whole registry, given its `Accept` header."""
@@ -174,6 +178,10 @@ class Metrics(Instrument, Collector):
             samples = (*self._samples(name, runtime, statistics[runtime][name]), *_counts(name, sampler))
             for key, suffix, labels, value in samples:
                 families[key].add_sample(families[key].name + suffix, {"subscription": name, **labels}, value)
+        for name, sampler in self._unconsumed.copy().items():
+            if name not in runtimes:
+                for key, _, _, value in _counts(name, sampler):
+                    families[key].add_sample(families[key].name, {"subscription": name}, value)
         degraded, skipped = families["schedule_degraded"], families["schedule_ticks_skipped"]
         for name, running in self._schedules.copy().items():
             degraded.add_sample(degraded.name, {"schedule": name}, int(running.problem is not None))

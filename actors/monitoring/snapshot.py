@@ -20,7 +20,8 @@ from actors.runtime import running_schedules
 from actors.subscription import AnySubscription
 from actors.supervision.scheduler import RunningSchedule
 from links._runtime import connection_of
-from links.abc import ConnectionState, QueueAdmin
+from links._waiting import HasWaitingJobs
+from links.abc import ConnectionState
 from settlement.ledger import Ledger
 
 STARTING = Health("starting", ready=False)
@@ -101,9 +102,9 @@ def status_json(history: History) -> dict[str, object]:
 
 
 def _is_listable(subscription: AnySubscription) -> bool:
-    """Return whether the queue can be read without receiving from it, as a table can."""
+    """Return whether the `jobs` commands can read the queue. They cannot reach one in this process's memory."""
     admin = subscription.source.broker.admin(subscription.source)
-    return type(admin).browser is not QueueAdmin.browser
+    return isinstance(admin, HasWaitingJobs) and hasattr(subscription.source, "table")
 
 
 def _queue(subscription: AnySubscription, job: JobFacts) -> dict[str, object]:

@@ -91,7 +91,7 @@ def troubled(**options):
 def test_the_most_urgent_comes_first_and_a_name_is_one_argument_of_its_command():
     name = "Tom's $orders; all"
     assert [shlex.split(each.command) for each in needing_attention([troubled(name=name)], [])] == [
-        ["trio-settlement", "jobs", "list", "APP", "-s", name, "--state", "retrying", "--summary"],
+        ["trio-settlement", "jobs", "list", "APP", "-s", name, "--summary"],
         ["trio-settlement", "jobs", "list", "APP", "-s", name, "--state", "running"],
         ["trio-settlement", "jobs", "list", "APP", "-s", name, "--summary"],
         ["trio-settlement", "dead", "list", "APP", "-s", name, "--summary"],
@@ -191,4 +191,4 @@ async def test_jobs_list_is_advised_for_a_table(tmp_path):
         await app.publish_many(orders, range(3))
         await until(lambda: runtime.statistics()["orders"].failures >= 3)
         concern = (await load(status))["attention"][0]
-    assert concern["command"] == "trio-settlement jobs list APP -s orders --state retrying --summary"
+    assert concern["command"] == "trio-settlement jobs list APP -s orders --summary"
