@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -124,7 +124,9 @@ class ClaimSearch:
 
     def _blaming_rows(self) -> AbstractContextManager[None]:
         """Treat a lock timeout as a failure if one row's trigger may be the cause, so that other rows are tried."""
-        return lock_timeouts_fail(when=self._store.queue.statements.schema.rows_may_wait)
+        if self._store.queue.statements.schema.rows_may_wait:
+            return lock_timeouts_fail()
+        return nullcontext()
 
     async def together(self, session: Session, claim: Callable[[], Awaitable[ClaimResult]]) -> bool:
         """Claim several rows. Returns False if that has failed, and one of them may be the cause."""

@@ -176,7 +176,9 @@ class LeaseLink(SqlLink[R]):
         if _ANY_TABLE in merge_keys:
             claim.merged_poll = self._schedule.merged_poll
             claim.merged_poll.join(self._store)
-        lane = self._submissions.lane._replace(merge_keys=merge_keys)
+        lane = self._submissions.lane
+        if merge_keys:
+            lane = lane._replace(merge_keys=merge_keys)
         submission = self._submissions.new(claim, lane, on_done)
         try:
             await self._submissions.executor.execute(submission)

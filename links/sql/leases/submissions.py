@@ -19,25 +19,31 @@ class LeaseSubmissions:
     def __init__(self, executor: Executor, store: LeaseStore[Any, Any]) -> None:
         self.executor = executor
         self._store = store
+        self._claiming = Lane()
         self._settling = Lane()
-        self._settling_for: object = None
+        self._lanes_for: object = None
         self.running: set[Submission[Any]] = set()
         self.gave_up_on_lock = False
         """Whether that is how the latest one has ended, so that the lock is probably still there."""
 
+    def _update_lanes(self) -> None:
+        queue = self._store.queue
+        if self._lanes_for is not queue.statements:  # They are replaced whenever a table has changed.
+            self._lanes_for = queue.statements
+            self._claiming = Lane(queue.table.name, sharing_key=self._store.sharing_key)
+            self._settling = self._claiming._replace(parallel=True)
+
     @property
     def lane(self) -> Lane:
         """The lane of claims."""
-        return Lane(self._store.queue.table.name, sharing_key=self._store.sharing_key)
+        self._update_lanes()
+        return self._claiming
 
     def settling(self, *, large: bool) -> Lane:
         """Return the lane of a settlement. A large one would hold up those that shared its transaction."""
-        queue = self._store.queue
         if large:
-            return Lane(queue.table.name, overlaps=True)
-        if self._settling_for is not queue.statements:  # they are replaced whenever a table has changed
-            self._settling_for = queue.statements
-            self._settling = self.lane._replace(parallel=True)
+            return Lane(self._store.queue.table.name, overlaps=True)
+        self._update_lanes()
         return self._settling
 
     @property

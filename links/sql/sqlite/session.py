@@ -327,8 +327,10 @@ class SqliteSession(Session):
         SQLite does not let a transaction that has read wait for that lock. So if another writer is in the way, wait for
         the lock and call `operation` again, or raise `Busy`. In both cases, the first call has written nothing.
         """
-        with contextlib.suppress(_MustWait):
+        try:
             return await self._run_as_one("BEGIN DEFERRED", operation)
+        except _MustWait:
+            pass
         try:
             return await self._run_as_one(self.begin, operation)
         except _MustWait as error:
