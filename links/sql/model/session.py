@@ -111,14 +111,12 @@ class Locked(Postponed):
 
 
 @contextmanager
-def lock_timeouts_fail(*, when: bool = True) -> Generator[None, None, None]:
+def lock_timeouts_fail() -> Generator[None, None, None]:
     """Raise `StatementFailed` instead of `Locked`, for an operation that can go on without what is locked."""
     try:
         yield
     except Locked as locked:
-        if when:
-            raise locked.failure from locked.__cause__
-        raise
+        raise locked.failure from locked.__cause__
 
 
 def caused_by(error: E, cause: BaseException | None) -> E:
