@@ -1,5 +1,6 @@
 """`app.jobs` on tables of the application's own, and beside its other transactions."""
 
+import sqlite3
 import uuid
 from functools import partial
 
@@ -141,3 +142,29 @@ async def test_deleting_a_running_job_cancels_its_handler_and_its_writes(backend
             await app.jobs(job).delete(Filter(), running=True)
         await runtime.wait_for("orders", superseded=1)
     assert backend.rows("shipments") == []
+
+
+@backends("lease", on=("sqlite",))
+async def test_the_work_of_a_search_grows_in_proportion_to_the_group(backend, monkeypatch):
+    steps = []
+    connect = sqlite3.connect
+
+    def connect_and_count(*args, **kwargs):
+        connection = connect(*args, **kwargs)
+        connection.set_progress_handler(lambda: steps.append(None), 100)
+        return connection
+
+    monkeypatch.setattr(sqlite3, "connect", connect_and_count)
+    monkeypatch.setattr("links.sql.admin.jobs._STRETCH", 50)
+    roles = {role: role for role in ("payload", "attempt", "locked_until", "retry_after")}
+    job = Job("mail", str, table=Table("shared", id="id", group="queue", **roles))
+    app = App(backend.broker())
+    app.add(job)
+    work = []
+    async with app.open(consume=False, create=True):
+        for _ in range(2):
+            await app.publish_many(job, ["good"] * 1000)
+            steps.clear()
+            assert await app.jobs(job).list(Filter(contains=b"junk")) == []
+            work.append(len(steps))
+    assert work[1] < 2.5 * work[0]

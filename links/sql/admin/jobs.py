@@ -124,7 +124,11 @@ class TableJobs(JobBrowser):
     async def _next_stretch(self, session: Session) -> tuple[list[Any], int, Any]:
         """Return the ids in the next stretch that meet the query, the stretch's number of rows, and its last id."""
         column = self._reads.id
-        rows = f"{self._from_scope} AND {column.ref} <= {column.bound('end')}"
+        schema = self._reads.schema
+        scope = self._conditions.scope
+        if self.total > _STRETCH:  # Through another index, each stretch would read and sort the whole group.
+            scope = schema.beside_key_range(scope)
+        rows = f"FROM {schema.sql} AS j WHERE {scope} AND {column.ref} <= {column.bound('end')}"
         if self._position is not None:
             rows += f" AND {column.ref} > {column.bound('position')}"
         select = partial(self._select, session, position=self._position)

@@ -310,6 +310,10 @@ class TableSchema(Generic[C]):
         """Name the table, as `j`, for a statement that looks up its rows by a unique column."""
         return f"{self.sql} AS j"
 
+    def beside_key_range(self, condition: str) -> str:
+        """Adapt a condition for a query that is to read a range of a unique column, and no other index."""
+        return condition
+
     def exists(self, column: str) -> str:
         """Return a query for the rows in which a column equals the parameter `id`."""
         return f"SELECT 1 FROM {self.sql} WHERE {self[column].equals('id')}"  # noqa: S608 -- built from quoted names

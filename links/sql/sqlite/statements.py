@@ -217,6 +217,10 @@ class SqliteSchema(TableSchema[SqliteColumn]):
             "row; remove ON CONFLICT REPLACE from the constraint"
         )
 
+    def beside_key_range(self, condition: str) -> str:
+        """SQLite prefers any index with an equality, however many rows that matches. A unary plus hides it."""
+        return f"+({condition})"
+
     def update(self, assignments: str, condition: str) -> str:
         return f"UPDATE{self._on_conflict} {self.sql} AS j SET {assignments} WHERE {condition}"
 
