@@ -32,6 +32,11 @@ class MemoryJobs(JobBrowser):
                 raise ValueError(f"{text!r} cannot be an id in {store.name!r}, which has numbers; nothing was changed")
         self._store = store
         messages = [*store.ready(), *self._delays(), *self._running()]
+        # Each page that is loaded costs a look at the whole queue, so a lookup must not page through it.
+        if query.ids is not None:
+            messages = [message for message in messages if message.id in query.ids]
+        if query.unique_key is not None:
+            messages = [message for message in messages if message.unique_key == query.unique_key]
         self.total = len(messages)
         self._upcoming = iter(sorted(messages, key=lambda message: message.number))
 

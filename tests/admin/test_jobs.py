@@ -140,6 +140,15 @@ async def test_a_list_a_dry_run_and_a_deletion_select_what_the_filter_says(new_b
             assert [job.id for job in await jobs.list()] == [job.id for job in before if job.id not in expected]
 
 
+async def test_a_lookup_examines_no_other_job(new_broker):
+    async with publishing(new_broker()) as app:
+        for name in ("lamp", "sofa"):
+            await app.publish(ORDERS, name, unique_key=name)
+        for select in (Filter(ids=["2"]), Filter(unique_key="sofa")):
+            report = await app.jobs(ORDERS).run_now(select)
+            assert (report.scanned, report.done) == (1, 1)
+
+
 async def test_an_invalid_or_empty_filter_changes_nothing(new_broker):
     async with publishing(new_broker()) as app:
         jobs = app.jobs(ORDERS)
