@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
@@ -18,7 +19,11 @@ from links._waiting import HasWaitingJobs, JobBrowser, JobChange, WaitingJob
 from links.abc import Broker, log, log_fields
 
 _JOBS_AT_ONCE: Final = 200
-"""The size of a batch whose bodies are read into memory."""
+"""The greatest size of a batch whose bodies are read into memory."""
+_JOBS_AT_FIRST: Final = 10
+"""The size of the first such batch, which shows how large the bodies are."""
+_BYTES_AT_ONCE: Final = 8 * 2**20
+"""Later ones are sized so that their bodies come to about this much."""
 _IDS_AT_ONCE: Final = 2000
 """The size of a batch for which the server applies the whole filter."""
 
@@ -203,6 +208,8 @@ class _JobPass(Pass[Any]):
     loaded: Mapping[Any, WaitingJob] = attrs.Factory(dict[Any, WaitingJob])
 
     async def _read(self, wanted: int) -> Sequence[Any] | None:
+        if self.loads:
+            wanted = min(wanted, self._jobs_that_fit())
         passed_over = self.browser.passed_over
         with responding(self.broker):
             ids = await self.browser.find(wanted)
@@ -211,6 +218,13 @@ class _JobPass(Pass[Any]):
                 return ids
             self.loaded = await self.browser.load(ids)
         return [each for each in ids if each in self.loaded]
+
+    def _jobs_that_fit(self) -> int:
+        """Estimate from the latest page how many jobs make up `_BYTES_AT_ONCE`."""
+        if not self.loaded:
+            return _JOBS_AT_FIRST
+        size = sum(len(job.body) for job in self.loaded.values())
+        return math.ceil(len(self.loaded) * _BYTES_AT_ONCE / max(size, 1))
 
     def _selects(self, job_id: Any) -> bool:
         self.report.scanned += 1

@@ -149,6 +149,15 @@ async def test_a_lookup_examines_no_other_job(new_broker):
             assert (report.scanned, report.done) == (1, 1)
 
 
+async def test_large_bodies_are_read_a_few_at_a_time(monkeypatch):
+    monkeypatch.setattr("actors.admin.jobs._BYTES_AT_ONCE", 100)
+    reports = []
+    async with publishing(MemoryBroker()) as app:
+        await app.publish_many(ORDERS, ["large" * 100] * 5 + ["small"] * 4)
+        await app.jobs(ORDERS).scan(lambda _: None, progress=reports.append)
+    assert [report.scanned for report in reports] == [0, 3, 4, 5, 6, 9]
+
+
 async def test_an_invalid_or_empty_filter_changes_nothing(new_broker):
     async with publishing(new_broker()) as app:
         jobs = app.jobs(ORDERS)
