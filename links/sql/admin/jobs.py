@@ -260,8 +260,12 @@ class TableJobs(JobBrowser):
         due = reads.retry_after
         if due is None or table.retry_after not in reads.order or table.ordered or table.fifo:
             return None
-        query = f"SELECT {due.time.exact(f'MIN({due.ref})')} FROM {reads.schema.sql} AS j WHERE {reads.claimable}"
-        [(stored,)] = await self._select(session, query)
+        # For MIN, MySQL and MariaDB would read every ready row.
+        ready = f"FROM {reads.schema.sql} AS j WHERE {reads.claimable} AND {due.ref} IS NOT NULL"
+        rows = await self._select(session, f"SELECT {due.time.exact(due.ref)} {ready} ORDER BY {due.ref} LIMIT 1")
+        if not rows:
+            return None
+        [(stored,)] = rows
         oldest = due.time.moment(stored)
         if oldest is None or oldest < _EARLIEST_REAL_TIME:
             return None
