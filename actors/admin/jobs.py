@@ -87,7 +87,8 @@ class Jobs:
         """End the delay of the selected jobs, without changing their attempts. Running jobs are left as they are.
 
         In a table that is consumed in the order of its due times, the jobs also go before the other ready ones of their
-        priority. In an ordered or FIFO table and in memory, they still wait for the jobs before them.
+        priority. In an ordered or FIFO table and in memory, they do not overtake the backlog. A key keeps its order,
+        but in a FIFO table they can overtake jobs that are still delayed, as a newly published job would.
 
         Args:
             select: Which jobs. `Filter()` selects all.

@@ -104,8 +104,8 @@ def show(terminal: Terminal, application: Application, *, job_id: str, **options
 def run_now(terminal: Terminal, application: Application, **options: Any) -> int:
     """End the delay of jobs, and put them before the backlog.
 
-    They keep their attempts, their priorities and the order of their keys. Without a filter, this asks first, and
-    needs --yes if there is no terminal.
+    They keep their attempts and priorities. In an ordered or FIFO table, they wait for their turn. Without a filter,
+    this asks first, and needs --yes if there is no terminal.
     """
     subscription = choose(subscriptions_of(application), options["name"])
     if filter_of(options) == Filter() and not (options["yes"] or options["dry_run"]):
