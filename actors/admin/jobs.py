@@ -39,6 +39,9 @@ class Jobs:
     call may be left out. A filter with `ids` or `unique_key` is an indexed lookup, and so is one with `key` in an
     ordered table. Any other reads through the table in short statements.
 
+    A running schedule publishes its next tick again if that is missing. So deleting the tick does not skip it, and
+    running it now makes an extra run, unless the table keeps its finished rows.
+
     Every method raises `ValueError` for a filter that cannot apply to the queue, and for a queue on AMQP or Pub/Sub.
     Nothing is changed then. It raises `LinkError` if the database fails. The methods work under trio and under asyncio.
     Under asyncio, `visit` and `progress` are called in another thread.

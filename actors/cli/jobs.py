@@ -9,10 +9,12 @@ from typing import Any, Final
 import click
 
 from actors.admin import Filter, Jobs, WaitingJob
-from actors.cli.application import Application, subscriptions_of, with_application
+from actors.admin._ticks import place_of, tick_queues
+from actors.cli.application import Application, inventory_of, subscriptions_of, with_application
 from actors.cli.browsing import Action, Browsing, View, body_cell, cause_cell, choose, list_each, run_pass, time_cell
 from actors.cli.filters import CHANGES, FILTERS, LISTING, SUBSCRIPTION, YES, filter_of, with_options
 from actors.cli.terminal import USAGE, Terminal
+from actors.subscription import AnySubscription
 from links._waiting import JOB_STATES
 
 _FILTERS = (
@@ -48,6 +50,18 @@ def _fields(job: WaitingJob) -> Sequence[tuple[str, object]]:
 
 
 _VIEW: Final = View("job", ("ID", "State", "Attempt", "Due (UTC)", "Latest failure", "Body"), _row, _fields)
+
+
+def _warn_of_schedule(terminal: Terminal, application: Application, subscription: AnySubscription) -> None:
+    """Warn if a schedule publishes to the subscription's queue, because it restores a tick that is gone."""
+    own_places = [place_of(queue) for _, queue in tick_queues([subscription])]
+    for name, queue in tick_queues(inventory_of(application).schedules):
+        if place_of(queue) in own_places:
+            terminal.note(
+                "warning",
+                f"schedule {name!r} publishes its next tick again if that is deleted or has run early, so the tick "
+                "still runs at its time; to prevent that, first deploy without the schedule",
+            )
 
 
 @click.group()
@@ -108,6 +122,7 @@ def run_now(terminal: Terminal, application: Application, **options: Any) -> int
     this asks first, and needs --yes if there is no terminal.
     """
     subscription = choose(subscriptions_of(application), options["name"])
+    _warn_of_schedule(terminal, application, subscription)
     if filter_of(options) == Filter() and not (options["yes"] or options["dry_run"]):
         which = f"the first {options['limit']}" if options["limit"] else "ALL"
         terminal.confirm(f"Run {which} jobs of {subscription.name!r} now, even those that are scheduled for later?")
@@ -128,6 +143,7 @@ def delete(terminal: Terminal, application: Application, *, running: bool, **opt
     select = filter_of(options)
     if select.state == "running" and not running:
         raise click.UsageError("running jobs are deleted only with --running; nothing was deleted")
+    _warn_of_schedule(terminal, application, subscription)
     if not (options["yes"] or options["dry_run"]):
         rehearsal = partial(method, select, limit=options["limit"], rate=options["rate"], dry_run=True)
         report = run_pass(terminal, "Counting", rehearsal)

@@ -76,6 +76,13 @@ def test_a_cause_is_not_shown_after_an_attempt_that_left_no_record():
     assert (report["done"], report["undecided"]) == (1, 1)
 
 
+@pytest.mark.parametrize("command", ["delete", "run-now"])
+def test_a_change_warns_that_a_schedule_restores_its_tick(tmp_path, command):
+    (tmp_path / "shop.py").write_text(SHOP + "app.schedule(ORDERS, 3600, 'restock')")
+    assert "publishes its next tick again" in call(f"jobs {command} shop:app -s orders --yes").stderr
+    assert call(f"jobs {command} shop:app -s mail --yes").stderr == ""
+
+
 def test_summaries():
     def groups(line):
         return [(each["count"], each["state"], each["reason"]) for each in objects(f"{line} -s orders --summary")]
