@@ -117,7 +117,9 @@ class Pass(ABC, Generic[T]):
         self._notify()
         try:
             await self._read_and_apply(apply, rate)
-        except (trio.Cancelled, LinkError):
+        except (trio.Cancelled, LinkError) as error:
+            if isinstance(error, LinkError) and self.report.done:  # Its text may say that nothing was changed.
+                error.add_note(f"This concerns only the last batch. The call has changed {self.report.done} messages.")
             self._notify()
             raise
         reasons = [self.stopped, self.report.incomplete, *self._gaps()]

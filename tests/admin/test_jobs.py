@@ -11,6 +11,7 @@ import trio
 
 from actors import App, Job
 from actors.admin import Filter
+from links.errors import OperationFailed
 from links.memory import MemoryBroker
 from links.memory.jobs import MemoryJobs
 from links.memory.log import replay
@@ -244,6 +245,20 @@ async def test_a_cancelled_deletion_reports_exactly_what_it_did(new_broker):
             left -= reports[-1].done
             assert reports[-1].incomplete is None
         assert 0 < left == len(await messages(jobs))
+
+
+async def test_an_error_says_what_earlier_batches_have_changed(monkeypatch):
+    async def fail(*_, **__):
+        raise OperationFailed("the database is locked; nothing was changed")
+
+    def progress(report):
+        if report.done:
+            monkeypatch.setattr(MemoryJobs, "change", fail)
+
+    async with publishing(MemoryBroker()) as app:
+        await app.publish_many(ORDERS, ["junk"] * 5)
+        with pytest.raises(OperationFailed, match="has changed 3 messages"):
+            await app.jobs(ORDERS).delete(Filter(), progress=progress)
 
 
 async def test_a_cancelled_deletion_ends_and_says_so_if_the_server_does_not_answer(autojump_clock, monkeypatch):
