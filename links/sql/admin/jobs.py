@@ -125,10 +125,10 @@ class TableJobs(JobBrowser):
         """Return the ids in the next stretch that meet the query, the stretch's number of rows, and its last id."""
         column = self._reads.id
         schema = self._reads.schema
-        scope = self._conditions.scope
+        rows = self._from_scope
         if self.total > _STRETCH:  # Through another index, each stretch would read and sort the whole group.
-            scope = schema.beside_key_range(scope)
-        rows = f"FROM {schema.sql} AS j WHERE {scope} AND {column.ref} <= {column.bound('end')}"
+            rows = f"FROM {schema.by_key(column.name)} WHERE {schema.beside_key_range(self._conditions.scope)}"
+        rows += f" AND {column.ref} <= {column.bound('end')}"
         if self._position is not None:
             rows += f" AND {column.ref} > {column.bound('position')}"
         select = partial(self._select, session, position=self._position)
