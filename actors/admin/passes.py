@@ -212,7 +212,7 @@ async def _time_to_finish() -> AsyncGenerator[None, None]:
     """Let a block that has begun go on for `_TIME_TO_FINISH` after a cancellation, which is then raised."""
     scope = trio.CancelScope(shield=True)
 
-    async def limit_when_cancelled(task_status: trio.TaskStatus[None]) -> None:
+    async def limit_when_cancelled(task_status: trio.TaskStatus[None]) -> None:  # noqa: ASYNC114 -- started below
         task_status.started()
         try:
             await trio.sleep_forever()

@@ -36,8 +36,6 @@ from links.sql.model.session import Failure, NoRowsAffected, Session, StatementF
 from links.sql.model.statements import Statements, all_of
 from settlement.policy import Policy
 
-# ruff: noqa: S608 -- identifiers are quoted, values are bound
-
 _STRETCH: Final = 10_000
 """The most rows that one statement examines."""
 _EARLIEST_REAL_TIME: Final = datetime(2000, 1, 1, tzinfo=UTC)
