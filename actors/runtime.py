@@ -224,6 +224,10 @@ class Runtime:
         """Start no more handlers until `resume`. Running handlers finish, and their outcomes are applied.
 
         Prefetched deliveries then return to the broker or, where that would use up an attempt or lose them, are kept.
+        They are kept on Pub/Sub and AMQP topics, for example. If other processes must take them before a long handler
+        ends, drain instead. The subscription stays attached to a queue that would expire, unless a RabbitMQ policy or a
+        missing permission on Artemis hides that setting. Such a queue can lose its messages during a pause.
+
         Returns at once. It is safe to call this repeatedly, before `run`, and from any thread.
 
         Args:

@@ -30,7 +30,8 @@ class Backoff:
         initial: The delay after the first attempt, in seconds or as a `timedelta`; 5 seconds by default.
         factor: The growth per attempt, at least 1; 2 by default.
         maximum: The longest delay, at least `initial`; 10 minutes by default.
-        jitter: The largest fraction that is taken off a delay, from 0 to 1; 0.5 by default.
+        jitter: The largest fraction that is taken off a delay, from 0 to 1; 0.5 by default. It keeps messages that
+            failed together from returning together.
     """
 
     initial: float = attrs.field(default=5.0, converter=as_seconds)

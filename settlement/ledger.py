@@ -153,6 +153,7 @@ class Ledger:
     """Counters that account for every delivery and every retry copy of one subscription.
 
     `Runtime.ledger` returns a snapshot. A message that is delivered three times counts as three deliveries.
+    `received` equals the sum of the counters from `acked` to `in_flight`.
 
     Attributes:
         received: Deliveries received from the link.

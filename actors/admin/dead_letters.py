@@ -43,6 +43,9 @@ class DeadLetters:
     the message. The latest failure decides. A queue in which a message only expired or overflowed is its origin only if
     the message has not failed anywhere. A row that `dead_at` marks always belongs to its own queue.
 
+    Messages that another consumer holds are not seen. A malformed AMQP message can be listed and deleted, but not
+    replayed. Rows are not deleted from a table to which a cascading foreign key refers.
+
     Args:
         subscription: The subscription whose policy names the destination, and to whose source a replay goes.
         source: Where to read the dead letters if the policy does not tell, for example behind an exchange.
@@ -141,6 +144,7 @@ class DeadLetters:
         """Return dead letters to the subscription's source, at attempt 1 and without their failure records.
 
         It stops if a bounded queue stays full. Once a message fails, the later ones with its key are left as well.
+        A message that becomes a dead letter again during the call is not replayed twice.
 
         The headers that the library or the broker's moves added are removed. If none remain in a row, its `headers`
         column becomes NULL, or `{}` if it is NOT NULL or has a default. Where the broker reports no depth, the header

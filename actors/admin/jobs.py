@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
@@ -18,7 +19,11 @@ from links._waiting import HasWaitingJobs, JobBrowser, JobChange, WaitingJob
 from links.abc import Broker, log, log_fields
 
 _JOBS_AT_ONCE: Final = 200
-"""The size of a batch whose bodies are read into memory."""
+"""The greatest size of a batch whose bodies are read into memory."""
+_JOBS_AT_FIRST: Final = 10
+"""The size of the first such batch, which shows how large the bodies are."""
+_BYTES_AT_ONCE: Final = 8 * 2**20
+"""Later ones are sized so that their bodies come to about this much."""
 _IDS_AT_ONCE: Final = 2000
 """The size of a batch for which the server applies the whole filter."""
 
@@ -33,6 +38,9 @@ class Jobs:
     Workers may be consuming the queue. Jobs are read in the order of their ids, and those that are published during a
     call may be left out. A filter with `ids` or `unique_key` is an indexed lookup, and so is one with `key` in an
     ordered table. Any other reads through the table in short statements.
+
+    A running schedule publishes its next tick again if that is missing. So deleting the tick does not skip it, and
+    running it now makes an extra run, unless the table keeps its finished rows.
 
     Every method raises `ValueError` for a filter that cannot apply to the queue, and for a queue on AMQP or Pub/Sub.
     Nothing is changed then. It raises `LinkError` if the database fails. The methods work under trio and under asyncio.
@@ -82,7 +90,8 @@ class Jobs:
         """End the delay of the selected jobs, without changing their attempts. Running jobs are left as they are.
 
         In a table that is consumed in the order of its due times, the jobs also go before the other ready ones of their
-        priority. In an ordered or FIFO table and in memory, they still wait for the jobs before them.
+        priority. In an ordered or FIFO table and in memory, they do not overtake the backlog. A key keeps its order,
+        but in a FIFO table they can overtake jobs that are still delayed, as a newly published job would.
 
         Args:
             select: Which jobs. `Filter()` selects all.
@@ -203,6 +212,8 @@ class _JobPass(Pass[Any]):
     loaded: Mapping[Any, WaitingJob] = attrs.Factory(dict[Any, WaitingJob])
 
     async def _read(self, wanted: int) -> Sequence[Any] | None:
+        if self.loads:
+            wanted = min(wanted, self._jobs_that_fit())
         passed_over = self.browser.passed_over
         with responding(self.broker):
             ids = await self.browser.find(wanted)
@@ -211,6 +222,13 @@ class _JobPass(Pass[Any]):
                 return ids
             self.loaded = await self.browser.load(ids)
         return [each for each in ids if each in self.loaded]
+
+    def _jobs_that_fit(self) -> int:
+        """Estimate from the latest page how many jobs make up `_BYTES_AT_ONCE`."""
+        if not self.loaded:
+            return _JOBS_AT_FIRST
+        size = sum(len(job.body) for job in self.loaded.values())
+        return math.ceil(len(self.loaded) * _BYTES_AT_ONCE / max(size, 1))
 
     def _selects(self, job_id: Any) -> bool:
         self.report.scanned += 1

@@ -117,7 +117,9 @@ class Pass(ABC, Generic[T]):
         self._notify()
         try:
             await self._read_and_apply(apply, rate)
-        except (trio.Cancelled, LinkError):
+        except (trio.Cancelled, LinkError) as error:
+            if isinstance(error, LinkError) and self.report.done:  # Its text may say that nothing was changed.
+                error.add_note(f"This concerns only the last batch. The call has changed {self.report.done} messages.")
             self._notify()
             raise
         reasons = [self.stopped, self.report.incomplete, *self._gaps()]
@@ -210,7 +212,7 @@ async def _time_to_finish() -> AsyncGenerator[None, None]:
     """Let a block that has begun go on for `_TIME_TO_FINISH` after a cancellation, which is then raised."""
     scope = trio.CancelScope(shield=True)
 
-    async def limit_when_cancelled(task_status: trio.TaskStatus[None]) -> None:  # noqa: ASYNC114 -- started only below
+    async def limit_when_cancelled(task_status: trio.TaskStatus[None]) -> None:  # noqa: ASYNC114 -- started below
         task_status.started()
         try:
             await trio.sleep_forever()

@@ -39,6 +39,9 @@ def command() -> None:
     MODULE:APP names an App, a subscription, a list of them, a Runtime, or a function that returns one of these.
 
     Exit codes: 0 success, 1 failed or not found, 2 wrong usage, 3 broker error, 4 incomplete, 128+N signal N.
+
+    With --json, some values also appear under an older key: "dead-lettered" and "in flight" in run, "table" in create,
+    "text" in check, and "dead" in stats.
     """
 
 

@@ -95,7 +95,7 @@ class Metrics(Instrument, Collector):
       A job of the app that this process does not consume has only these series.
 
     A scrape only reads the latest count. Counts become less frequent while they are slow or fail, which does not affect
-    health.
+    health. A figure that cannot be counted has no series, and is never shown as 0.
 
     Args:
         registry: Where to register. Defaults to prometheus-client's global registry.

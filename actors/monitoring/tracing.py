@@ -74,6 +74,9 @@ class Tracing(Instrument):
     `trio_settlement.subscription`, `trio_settlement.attempt` and `trio_settlement.outcome`, which is what the handler
     returned, or `Cancelled`. On Pub/Sub, spans also name the ordering key and the subscription.
 
+    A span is marked as failed if its call raises, exceeds `within`, returns something that is no outcome or cannot
+    commit. An undecodable message has no span.
+
     A failed call's `error.type` is that of the exception that the policy gets, such as `trio.TooSlowError` for a time
     limit. A call that is cancelled by a drain or a lost lease has not failed.
 

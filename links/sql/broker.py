@@ -91,7 +91,8 @@ class SqlBroker(Broker):
             demand. SQLite always uses one. Queues, their handler transactions and publishers have others.
         end_sessions: Whether to end the server's session of a lost connection, so that its locks are freed. With False,
             the broker never sends `pg_terminate_backend` or a `KILL` that ends a connection, and such locks stay until
-            the server notices. It still cancels its own running statements. This has no effect on SQLite.
+            the server notices. It still cancels its own running statements, with a cancel request or `KILL QUERY`.
+            This has no effect on SQLite.
 
     Raises:
         ValueError: An argument is invalid, or the database does not support an option.

@@ -11,6 +11,7 @@ import trio
 
 from actors import App, Job
 from actors.admin import Filter
+from links.errors import OperationFailed
 from links.memory import MemoryBroker
 from links.memory.jobs import MemoryJobs
 from links.memory.log import replay
@@ -140,6 +141,24 @@ async def test_a_list_a_dry_run_and_a_deletion_select_what_the_filter_says(new_b
             assert [job.id for job in await jobs.list()] == [job.id for job in before if job.id not in expected]
 
 
+async def test_a_lookup_examines_no_other_job(new_broker):
+    async with publishing(new_broker()) as app:
+        for name in ("lamp", "sofa"):
+            await app.publish(ORDERS, name, unique_key=name)
+        for select in (Filter(ids=["2"]), Filter(unique_key="sofa")):
+            report = await app.jobs(ORDERS).run_now(select)
+            assert (report.scanned, report.done) == (1, 1)
+
+
+async def test_large_bodies_are_read_a_few_at_a_time(monkeypatch):
+    monkeypatch.setattr("actors.admin.jobs._BYTES_AT_ONCE", 100)
+    reports = []
+    async with publishing(MemoryBroker()) as app:
+        await app.publish_many(ORDERS, ["large" * 100] * 5 + ["small"] * 4)
+        await app.jobs(ORDERS).scan(lambda _: None, progress=reports.append)
+    assert [report.scanned for report in reports] == [0, 3, 4, 5, 6, 9]
+
+
 async def test_an_invalid_or_empty_filter_changes_nothing(new_broker):
     async with publishing(new_broker()) as app:
         jobs = app.jobs(ORDERS)
@@ -226,6 +245,20 @@ async def test_a_cancelled_deletion_reports_exactly_what_it_did(new_broker):
             left -= reports[-1].done
             assert reports[-1].incomplete is None
         assert 0 < left == len(await messages(jobs))
+
+
+async def test_an_error_says_what_earlier_batches_have_changed(monkeypatch):
+    async def fail(*_, **__):
+        raise OperationFailed("the database is locked; nothing was changed")
+
+    def progress(report):
+        if report.done:
+            monkeypatch.setattr(MemoryJobs, "change", fail)
+
+    async with publishing(MemoryBroker()) as app:
+        await app.publish_many(ORDERS, ["junk"] * 5)
+        with pytest.raises(OperationFailed, match="has changed 3 messages"):
+            await app.jobs(ORDERS).delete(Filter(), progress=progress)
 
 
 async def test_a_cancelled_deletion_ends_and_says_so_if_the_server_does_not_answer(autojump_clock, monkeypatch):

@@ -36,8 +36,6 @@ from links.sql.model.session import Failure, NoRowsAffected, Session, StatementF
 from links.sql.model.statements import Statements, all_of
 from settlement.policy import Policy
 
-# ruff: noqa: S608 -- identifiers are quoted, values are bound
-
 _STRETCH: Final = 10_000
 """The most rows that one statement examines."""
 _EARLIEST_REAL_TIME: Final = datetime(2000, 1, 1, tzinfo=UTC)
@@ -124,7 +122,11 @@ class TableJobs(JobBrowser):
     async def _next_stretch(self, session: Session) -> tuple[list[Any], int, Any]:
         """Return the ids in the next stretch that meet the query, the stretch's number of rows, and its last id."""
         column = self._reads.id
-        rows = f"{self._from_scope} AND {column.ref} <= {column.bound('end')}"
+        schema = self._reads.schema
+        rows = self._from_scope
+        if self.total > _STRETCH:  # Through another index, each stretch would read and sort the whole group.
+            rows = f"FROM {schema.by_key(column.name)} WHERE {schema.beside_key_range(self._conditions.scope)}"
+        rows += f" AND {column.ref} <= {column.bound('end')}"
         if self._position is not None:
             rows += f" AND {column.ref} > {column.bound('position')}"
         select = partial(self._select, session, position=self._position)
@@ -256,8 +258,12 @@ class TableJobs(JobBrowser):
         due = reads.retry_after
         if due is None or table.retry_after not in reads.order or table.ordered or table.fifo:
             return None
-        query = f"SELECT {due.time.exact(f'MIN({due.ref})')} FROM {reads.schema.sql} AS j WHERE {reads.claimable}"
-        [(stored,)] = await self._select(session, query)
+        # For MIN, MySQL and MariaDB would read every ready row.
+        ready = f"FROM {reads.schema.sql} AS j WHERE {reads.claimable} AND {due.ref} IS NOT NULL"
+        rows = await self._select(session, f"SELECT {due.time.exact(due.ref)} {ready} ORDER BY {due.ref} LIMIT 1")
+        if not rows:
+            return None
+        [(stored,)] = rows
         oldest = due.time.moment(stored)
         if oldest is None or oldest < _EARLIEST_REAL_TIME:
             return None
