@@ -9,7 +9,7 @@ import attrs
 import pytest
 
 from actors import Subscription, open_runtime
-from actors.admin import DeadLetters, Filter, depth
+from actors.admin import DeadLetters, Filter, Jobs, depth
 from links.memory import MemoryBroker
 from links.sql import Inbox, InboxTable, SqlBroker, Table, transaction
 from settlement import Ack, Backoff, DeadLetter, Policy
@@ -41,6 +41,7 @@ async def consume(broker):
 
 async def read(broker):
     assert (await depth(broker.queue(ORDERS))).ready == 2
+    assert len(await Jobs(subscribe(broker)).list()) == 2
     assert [each.body for each in await DeadLetters(subscribe(broker)).list()] == [b"c"]
 
 
@@ -50,6 +51,12 @@ async def replay(broker):
 
 async def delete(broker):
     assert (await DeadLetters(subscribe(broker)).delete(Filter())).done == 1
+
+
+async def hasten_and_delete(broker):
+    jobs = Jobs(subscribe(broker))
+    assert (await jobs.run_now(Filter())).done == 2
+    assert (await jobs.delete(Filter())).done == 2
 
 
 async def replace_and_cancel(broker):
@@ -72,6 +79,7 @@ TASKS = {
     "Publish": publish,
     "Consume": consume,
     "Count and list": read,
+    "Hasten and delete jobs": hasten_and_delete,
     "Replay dead letters": replay,
     "Delete dead letters": delete,
 }
@@ -149,3 +157,19 @@ async def test_the_stated_privileges_are_enough_for_an_inbox(dialect, tmp_path, 
         async with open_runtime(Subscription(memory.queue("q"), tracked, policy=POLICY)) as runtime:
             await runtime.wait_for("q", acked=2, within=30)
             assert await broker.purge(seen, older_than=0) == 1
+
+
+@pytest.mark.parametrize("dialect", BOTH[1:])
+async def test_the_stated_privileges_are_enough_for_pauses(dialect, tmp_path, request):
+    tables = made(dialect, tmp_path, request)
+    owner = tables.broker()
+    await owner.create(owner.pauses())
+    workers, operators = re.search(r"A pause table needs (.*?)workers(.*?)\.", PAGE.text, re.DOTALL).groups()
+
+    def grants(text):
+        return [(each, "paused_jobs") for each in re.findall(r"[A-Z]{6}", text)]
+
+    with user(tables, grants(workers)) as worker, user(tables, grants(workers + operators)) as operator:
+        assert await SqlBroker(operator).pauses().pause("orders")
+        assert "orders" in await SqlBroker(worker).pauses().paused()
+        assert await SqlBroker(operator).pauses().resume("orders")

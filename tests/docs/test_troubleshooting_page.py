@@ -60,6 +60,7 @@ def test_every_state_is_explained():
     ("heading", "message", "fault"),
     [
         ("A handler hangs", "hang", "SELECT 1"),
+        ("CallStuck", "hang", "SELECT 1"),
         ("Triggers", "ack", REFUSE.format("UPDATE ON orders")),
         ("Triggers", "ack", REFUSE.format("DELETE ON orders")),
         ("Dead letters that are refused", "dead", REFUSE.format("INSERT ON dead_orders")),

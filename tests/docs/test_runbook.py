@@ -1,0 +1,201 @@
+"""The commands of docs/troubleshooting.md and docs/waiting-jobs.md do what the pages say, in staged incidents."""
+
+import re
+import sys
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+import trio
+
+from actors import App, Job
+from actors.admin import Filter
+from links.memory import MemoryBroker
+from tests.docs.processes import running, wait_until
+from tests.support.command import call, objects, sql
+from tests.support.manual_pages import Page
+
+pytestmark = pytest.mark.sqlite
+
+RUNBOOK = Page("troubleshooting")
+WAITING = Page("waiting-jobs")
+SHOP = """
+import trio
+from actors import App, Job
+from links.sql import SqlBroker
+from settlement import RetryAfter
+
+broker = SqlBroker("sqlite:///shop.db")
+app = App(broker, pauses=broker.pauses())
+ORDERS = Job("orders", dict, unique_key=True)
+app.schedule(Job("reports", str, unique_key=True), "0 3 1 1 *", "sales")
+
+@app.handle(ORDERS, max_attempts=2, on_error=RetryAfter(3600))
+async def ship(delivery):
+    if delivery.message["item"] == "hang":
+        print("hanging", flush=True)
+        await trio.sleep_forever()
+"""
+
+
+@pytest.fixture(autouse=True)
+def shop(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "shop.py").write_text(SHOP)
+    call("create shop:app")
+    yield
+    sys.modules.pop("shop", None)
+
+
+def work(*messages, **counts):
+    """Publish orders, and run a worker until its ledger has these counts, if any are given."""
+    names = {"__name__": "shop"}
+    exec(SHOP, names)  # noqa: S102 -- a constant
+
+    async def run():
+        async with names["app"].open(consume=bool(counts)) as runtime:
+            for message in messages:
+                await names["app"].publish(names["ORDERS"], message)
+            if counts:
+                await runtime.wait_for("orders", within=30, **counts)
+
+    trio.run(run)
+
+
+def commands(heading):
+    text = RUNBOOK.text + WAITING.text
+    section = text.partition(f"# {heading}\n")[2].partition("\n#")[0]
+    return re.findall(r"(?m)^trio-settlement (.*)", section)
+
+
+def orders(field):
+    return [job[field] for job in objects("jobs list shop:app -s orders")]
+
+
+def make_two_dead_letters():
+    work({"customer": 1}, {"customer": 2}, delayed=2)
+    call("jobs run-now shop:app -s orders --yes")
+    work(dead_lettered=2)
+
+
+def test_the_runbook_opens_with_every_alert():
+    first_section = RUNBOOK.text.split("\n## ")[1]
+    assert re.findall(r"### (.*)", first_section) == re.findall(r"- alert: (\w+)", Page("monitoring").text)
+
+
+def test_every_section_with_commands_is_tried_here():
+    headings = re.findall(r"(?m)^#+ (.*)", RUNBOOK.text + WAITING.text)
+    tried = re.findall(r'commands\("([\w ]+)"\)', Path(__file__).read_text())
+    assert set(filter(commands, headings)) == set(tried)
+
+
+def test_an_unusable_queue():
+    [check] = commands("NotConsuming")
+    call(check)
+    sql("DROP TABLE orders")
+    assert "orders: error" in call(check, 1).stdout
+
+
+def test_a_bad_deploy():
+    summary, pause, resume, run_now = commands("HandlersFailing")
+    work({"customer": 1}, {"customer": 2}, delayed=2)
+    assert re.search(r"2 +retrying .*KeyError", call(summary).stdout)
+    call(pause)
+    assert "paused since" in call("stats shop:app").stdout
+    assert commands("LeftPaused") == [resume]
+    call(resume)
+    assert "paused" not in call("stats shop:app").stdout
+    call(run_now)
+    assert orders("state") == ["ready", "ready"]
+
+
+def test_replaying_the_dead_letters_of_one_cause():
+    summary, replay = commands("MessagesGivenUp")
+    make_two_dead_letters()
+    assert re.search(r"2 .*KeyError", call(summary).stdout)
+    call(replay)
+    assert orders("attempt") == [1, 1]
+
+
+def test_retention_deletes_only_old_dead_letters():
+    [delete] = commands("DeadLettersGrowing")
+    make_two_dead_letters()
+    long_ago = "2020-01-01T00:00:00+00:00"
+    sql("UPDATE dead_orders SET headers = json_set(headers, '$.x-failure-time', ?) WHERE id = 1", long_ago)
+    call(delete)
+    assert sql("SELECT id FROM dead_orders") == [(2,)]
+    sql("UPDATE dead_orders SET headers = NULL")
+    call(delete, 4)
+    assert sql("SELECT id FROM dead_orders") == [(2,)]
+
+
+@pytest.mark.servers
+def test_restarting_its_worker_returns_a_stuck_job(tmp_path):
+    [list_running] = commands("CallStuck")
+    work({"item": "hang"})
+    with running(tmp_path, "-m", "actors.cli", "run", "shop:app", "--grace", "0") as worker:
+        wait_until(lambda: objects(list_running), worker)
+        assert "hanging\n" in worker.stdout
+        call("jobs run-now shop:app -s orders --id 1", 4)
+        call("jobs delete shop:app -s orders --id 1 --yes", 4)
+        worker.terminate()
+        assert worker.wait(30) == 0
+    assert orders("state") == ["ready"]
+    assert orders("attempt") == [1]
+
+
+def test_a_runaway_producer():
+    _, list_ready = commands("Backlog")
+    rehearse, delete = commands("Deleting jobs")
+    work({"item": "junk"}, {"item": "lamp"}, {"item": "junk"})
+    call(rehearse)
+    assert call(list_ready).stdout.count("junk") == 2
+    call(delete)
+    assert orders("body") == ['{"item":"lamp"}']
+
+
+def test_a_scheduled_job_without_a_consumer():
+    stats, _ = commands("Backlog")
+    [list_all] = commands("TicksSkipped")
+    sql("INSERT INTO reports (body) VALUES (?)", b'"sales"')
+    assert re.search(r"reports +1 .*no handler here", call(stats).stdout)
+    assert "sales" in call(list_all).stdout
+
+
+def test_one_customers_retrying_job():
+    find, show, run_now = commands("Waiting jobs")
+    sql("INSERT INTO orders (id, body) VALUES (36, ?)", b'{"customer":421,"count":1}')
+    work({"customer": 42, "count": 1}, delayed=2)
+    assert [job["id"] for job in objects(find)] == ["37"]
+    assert len(objects(find.replace("42,", "42"))) == 2
+    call(run_now)
+    assert orders("state") == ["retrying", "ready"]
+    assert "KeyError" in call(show).stdout
+
+
+def test_the_function_that_hastens_a_job():
+    work({"customer": 42}, delayed=1)
+    sql("UPDATE orders SET unique_key = 'order-7'")
+    hasten = WAITING.load()["hasten"]
+    assert not trio.run(hasten, "order-8")
+    assert trio.run(hasten, "order-7")
+    assert orders("state") == ["ready"]
+
+
+@pytest.mark.parametrize(("method", "runs"), [("run_now", 2), ("delete", 1)])
+async def test_a_tick_that_leaves_the_queue_early_returns(method, runs, autojump_clock):
+    broker = MemoryBroker()
+    broker.set_time(datetime(2027, 1, 1, 2, tzinfo=UTC))
+    job = Job("reports", str, unique_key=True)
+    app = App(broker)
+    app.schedule(job, "0 3 * * *", "sales")
+
+    @app.handle(job)
+    async def report(_delivery): ...
+
+    async with app.open() as runtime:
+        await trio.sleep(59 * 60)
+        assert (await getattr(app.jobs(job), method)(Filter())).done == 1
+        await trio.sleep(2 * 60)
+        assert runtime.ledger("reports").acked == runs
