@@ -119,8 +119,12 @@ def with_application(function: Callable[..., int]) -> Callable[..., None]:
         terminal = Terminal(as_json=as_json, debug=debug, log_level=log_level)
         consumes = function.__name__ == "run"
         with terminal.reporting():
-            with nullcontext() if consumes else redirect_stdout(sys.stderr):  # keep results parsable
-                application = _application(reference)
+            try:
+                with nullcontext() if consumes else redirect_stdout(sys.stderr):  # keep results parsable
+                    application = _application(reference)
+            except KeyboardInterrupt:
+                terminal.note("warning", "stopped while importing the application, before anything was changed")
+                raise
             with terminal.showing_log(exclusive=not consumes):
                 sys.exit(function(terminal, application, **options))
 

@@ -38,12 +38,14 @@ class View(NamedTuple):
         headings: The headings of a list.
         row: Returns a message's cells in a list.
         fields: Returns the labels and values that `show` writes above the headers and the body.
+        skip_level: The level at which a message that could not be changed is reported.
     """
 
     noun: str
     headings: Sequence[str]
     row: Callable[[Any], Sequence[object]]
     fields: Callable[[Any], Sequence[tuple[str, object]]]
+    skip_level: str = "error"
 
 
 class Action(NamedTuple):
@@ -145,9 +147,13 @@ class Browsing:
         title = "Reading" if options["dry_run"] else action.verb.capitalize()
         try:
             report = run_pass(self.terminal, title, operation, remember)
-        except BaseException:
+        except BaseException as error:
+            if latest is None and not isinstance(error, Exception):
+                self.terminal.note("warning", "stopped before anything was changed")
             if latest is not None:
                 stopped = f"stopped after {latest.done} {self.view.noun}s; run the command again to continue"
+                if options["limit"] and latest.done:
+                    stopped += ", with a --limit that is lower by that number"
                 latest.incomplete = "; ".join(filter(None, (latest.incomplete, stopped)))
                 self._write_counts(latest, action)
                 self._conclude(latest)
@@ -178,9 +184,11 @@ class Browsing:
         terminal = self.terminal
         errors = report.errors if terminal.as_json else report.errors[:_SHOWN_ERRORS]
         for error in errors:
-            terminal.note("error", f"skipped {error}")
+            terminal.note(self.view.skip_level, f"skipped {error}")
         if len(errors) < len(report.errors):
-            terminal.note("error", f"skipped {report.failed - len(errors)} more; --json shows the first 100")
+            terminal.note(
+                self.view.skip_level, f"skipped {report.failed - len(errors)} more; --json shows the first 100"
+            )
         if report.foreign:
             terminal.note("info", f"left out {report.foreign} from other queues; --any-origin includes them")
         if report.total is None and not report.scanned:

@@ -49,7 +49,8 @@ def _fields(job: WaitingJob) -> Sequence[tuple[str, object]]:
     return fields
 
 
-_VIEW: Final = View("job", ("ID", "State", "Attempt", "Due (UTC)", "Latest failure", "Body"), _row, _fields)
+_HEADINGS: Final = ("ID", "State", "Attempt", "Due (UTC)", "Latest failure", "Body")
+_VIEW: Final = View("job", _HEADINGS, _row, _fields, skip_level="warning")  # Workers routinely get to some jobs first.
 
 
 def _warn_of_schedule(terminal: Terminal, application: Application, subscription: AnySubscription) -> None:

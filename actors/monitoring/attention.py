@@ -161,7 +161,7 @@ def _backlog(job: JobFacts) -> Concern | None:
         evidence += " The job is paused."
     if not job.listable:
         return Concern("backlog", [job.name], summary, evidence, "Count it again:", "trio-settlement stats APP")
-    command = _command("jobs list", job, "--summary")
+    command = _command("jobs list", job, "--state", "ready")
     return Concern("backlog", [job.name], summary, evidence, "See what is waiting:", command)
 
 

@@ -234,7 +234,7 @@ class LedgerRecorder:
         del self._reporters[operation], self._logged_causes[operation], self.degraded[operation]
         text = "%s: the problem reported as '%s' is over"
         if abandoned:
-            text = "%s: the problem reported as '%s' is not holding up any work now, but its cause may remain"
+            text = "%s: the problem reported as '%s' is no longer being checked, but its cause may remain"
         log.warning(text, self.subscription, operation, extra=log_fields(self.subscription))
         if self._dispatch:
             self._dispatch(Recovered(self.subscription, abandoned))

@@ -133,6 +133,17 @@ def test_mistakes_change_nothing():
     assert sql("SELECT * FROM orders") == before
 
 
+def test_an_early_interrupt_says_that_nothing_was_changed(tmp_path, monkeypatch):
+    async def interrupt(*_):
+        signal.raise_signal(signal.SIGINT)
+        await trio.sleep_forever()
+
+    monkeypatch.setattr("links.sql.admin.queue_admin.TableAdmin.browse_jobs", interrupt)
+    (tmp_path / "slow_shop.py").write_text("raise KeyboardInterrupt")
+    for module in ("shop", "slow_shop"):
+        assert "before anything was changed" in call(f"jobs delete {module}:app -s mail --yes", 130).stderr
+
+
 @pytest.mark.parametrize(("group", "table"), [("jobs", "mail"), ("dead", "dead_mail")])
 async def test_an_interrupted_deletion_reports_exactly_what_it_did(group, table):
     def count():

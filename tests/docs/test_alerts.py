@@ -138,8 +138,9 @@ def test_a_database_outage_is_one_alert(tmp_path):
         assert_alerts(tmp_path, [[before] * 10 + scrapes] * WORKERS, "NotConsuming")
 
 
-def test_a_worker_that_stays_down_is_noticed(healthy, tmp_path):
-    assert_alerts(tmp_path, [[healthy] * 10, [healthy] + [None] * 9], "NotConsuming")
+def test_a_worker_that_stays_down_is_noticed_and_hides_no_failures(healthy, tmp_path):
+    failing = [changed(healthy, dict.fromkeys(FAILED_CALLS, minute)) for minute in range(6)]
+    assert_alerts(tmp_path, [[healthy] * 6 + failing, [healthy] + [None] * 11], "NotConsuming", "HandlersFailing")
 
 
 def test_workers_that_are_no_longer_scraped_are_noticed(healthy, tmp_path):

@@ -11,6 +11,7 @@ import trio
 from actors import App, Job
 from actors.admin import Filter
 from links.memory import MemoryBroker
+from links.sql import SqlBroker
 from tests.docs.processes import running, wait_until
 from tests.support.command import call, objects, sql
 from tests.support.manual_pages import Page
@@ -98,16 +99,38 @@ def test_an_unusable_queue():
 
 
 def test_a_bad_deploy():
-    summary, pause, resume, run_now = commands("HandlersFailing")
+    summary, pause, replay, resume, run_now = commands("HandlersFailing")
     work({"customer": 1}, {"customer": 2}, delayed=2)
     assert re.search(r"2 +retrying .*KeyError", call(summary).stdout)
     call(pause)
     assert "paused since" in call("stats shop:app").stdout
     assert commands("LeftPaused") == [resume]
+    call(replay)
     call(resume)
     assert "paused" not in call("stats shop:app").stdout
     call(run_now)
     assert orders("state") == ["ready", "ready"]
+
+
+async def test_a_dead_letter_that_is_replayed_before_resuming_keeps_its_place_in_its_key():
+    job = Job("entries", int, ordered=True)
+    app = App(SqlBroker("sqlite:///shop.db"))
+    calls = []
+
+    @app.handle(job, max_attempts=1)
+    async def book(delivery):
+        calls.append(delivery.message)
+        if len(calls) == 1:
+            runtime.pause()
+            raise KeyError
+
+    async with app.open(create=True) as runtime:
+        await app.publish_many(job, [1, 2, 3], key=lambda _: "account")
+        await runtime.wait_until(lambda: runtime.statistics()["entries"].state.value == "paused")
+        await app.dead_letters(job).replay()
+        runtime.resume()
+        await runtime.wait_for("entries", acked=3)
+    assert calls == [1, 1, 2, 3]
 
 
 def test_replaying_the_dead_letters_of_one_cause():

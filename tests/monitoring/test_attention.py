@@ -93,7 +93,7 @@ def test_the_most_urgent_comes_first_and_a_name_is_one_argument_of_its_command()
     assert [shlex.split(each.command) for each in needing_attention([troubled(name=name)], [])] == [
         ["trio-settlement", "jobs", "list", "APP", "-s", name, "--summary"],
         ["trio-settlement", "jobs", "list", "APP", "-s", name, "--state", "running"],
-        ["trio-settlement", "jobs", "list", "APP", "-s", name, "--summary"],
+        ["trio-settlement", "jobs", "list", "APP", "-s", name, "--state", "ready"],
         ["trio-settlement", "dead", "list", "APP", "-s", name, "--summary"],
         ["trio-settlement", "resume", "APP", "-s", name],
     ]
