@@ -72,17 +72,24 @@ class DeadLetterPass(Pass[Received[Any]]):
         return gaps
 
     def _selects(self, received: Received[Any]) -> bool:
-        delivery, headers = received.delivery, dict(received.delivery.headers)
+        delivery = received.delivery
+        headers = dict(delivery.headers)
         if headers.get(REPLAY_HEADER) == self.mark:
             return False
         if self.unmarked and hash(delivery.body) in self.unmarked:
             self.report.incomplete = "skipped messages with the same body as one that was replayed; run it again"
             return False
         self.report.scanned += 1
-        origin, failure = self.dead.origin(delivery), FailureRecord.from_headers(headers)
-        problem = None if received.unreadable is None else str(received.unreadable)
-        identity, time = self.dead.identify(delivery), self.dead.failed_at(received)
-        message = DeadMessage(identity, delivery.body, headers, delivery.key, failure, origin, problem, time)
+        message = DeadMessage(
+            id=self.dead.identify(delivery),
+            body=delivery.body,
+            headers=headers,
+            key=delivery.key,
+            failure=FailureRecord.from_headers(headers),
+            origin=self.dead.origin(delivery),
+            unreadable=None if received.unreadable is None else str(received.unreadable),
+            failed_at=self.dead.failed_at(received),
+        )
         foreign = not self.select.any_origin and self._is_foreign(message)
         if not self.select.matches(message):
             if not foreign and self.select.undecided(message):
@@ -97,7 +104,8 @@ class DeadLetterPass(Pass[Received[Any]]):
 
     def _is_foreign(self, message: DeadMessage) -> bool:
         """Return whether a message is recorded as another queue's. Warn once if others have no record."""
-        origin, failure = message.origin, message.failure
+        origin = message.origin
+        failure = message.failure
         place = failure.place if failure and failure.source == origin else ""
         if origin is not None and self.target.is_named(origin) and (not place or self.target.is_named(place)):
             return False
@@ -137,7 +145,8 @@ class DeadLetterPass(Pass[Received[Any]]):
                 room = await self.target.room(batch)
             if room:
                 await self._republish(publisher, batch[:room])
-                batch, deadline = batch[room:], trio.current_time() + patience
+                batch = batch[room:]
+                deadline = trio.current_time() + patience
             elif trio.current_time() < deadline:
                 await trio.sleep(_ROOM_INTERVAL)
             else:
