@@ -179,6 +179,10 @@ class TrioConnection(AsyncConnection[TupleRow]):
                 return await driver.finish()
             except trio.Cancelled:
                 await self._stop_statement(driver)  # noqa: ASYNC102 -- shielded, with a deadline
+                if self.closed:
+                    # psycopg's clean-up of a pipeline fails now, and the garbage collector would print that error.
+                    with contextlib.suppress(errors.Error):
+                        gen.close()
                 raise
             finally:
                 self.lock.waits = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import random
 import socket
 from collections.abc import AsyncGenerator
@@ -287,6 +288,24 @@ async def test_a_cancelled_pipeline_stops_on_the_server(database: str) -> None:
             nursery.cancel_scope.cancel()
         await until_running(0)
         assert connection.closed
+
+
+@pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
+async def test_a_pipeline_that_is_cancelled_as_it_ends_leaves_no_error_to_the_garbage_collector(database, monkeypatch):
+    monkeypatch.setattr("links.sql.postgres.trio_connection._MAX_BUSY", -1)  # Yield at each step, as a slow task does.
+
+    async def cancel_after(steps: int, scope: trio.CancelScope) -> None:
+        for _ in range(steps):
+            await trio.lowlevel.checkpoint()
+        scope.cancel()
+
+    for steps in range(10):
+        async with opened(database) as connection:
+            async with trio.open_nursery() as nursery, connection.pipeline():
+                await connection.execute(b"SELECT pg_sleep(20)")
+                nursery.start_soon(cancel_after, steps, nursery.cancel_scope)
+            assert nursery.cancel_scope.cancelled_caught
+    gc.collect()
 
 
 async def test_fifty_tasks_share_a_connection(database: str) -> None:
