@@ -57,7 +57,7 @@ RATIOS: Final = {
     "postgres-batch-100-pgqueuer": 2,
     "postgres-single-100-pgqueuer": 1.2,
     "postgres-latency-failures-causes": 0.9,
-    "postgres-latency-(pgqueuer|failures.*)": 2,
+    "postgres-latency-(pgqueuer|failures|failures-one-connection)": 2,
     "postgres-inbox": 0.7,
     "postgres-transaction": 0.85,
     "postgres-(inbox|transaction)-batch": 4,
