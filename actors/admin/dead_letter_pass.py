@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import uuid
 from collections import defaultdict
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -144,7 +144,8 @@ class DeadLetterPass(Pass[Received[Any]]):
             with responding(publisher.broker):
                 room = await self.target.room(batch)
             if room:
-                await self._republish(publisher, batch[:room])
+                with self._reporting_interruption(batch[:room]):
+                    await self._republish(publisher, batch[:room])
                 batch = batch[room:]
                 deadline = trio.current_time() + patience
             elif trio.current_time() < deadline:
@@ -154,6 +155,19 @@ class DeadLetterPass(Pass[Received[Any]]):
                     f"stopped because {self.target.name!r} is bounded and may have no room, so the broker could "
                     "discard messages; the rest are still dead letters, so run it again when the queue is empty"
                 )
+
+    @contextmanager
+    def _reporting_interruption(self, batch: _Batch) -> Generator[None]:
+        """If the block is cancelled or fails, report how many of `batch` may have been copied but not removed."""
+        report = self.report
+        counted_at_end = report.done + report.failed + len(batch)
+        try:
+            yield
+        except BaseException:  # A nursery raises a cancellation in an exception group.
+            uncounted = counted_at_end - report.done - report.failed
+            if uncounted:
+                report.incomplete = f"a further {uncounted} may be both in the queue and among the dead letters"
+            raise
 
     async def _republish(self, publisher: Publisher, batch: _Batch) -> None:
         """Publish concurrently, but in order for each key. Then remove the originals whose copies were confirmed."""

@@ -117,7 +117,7 @@ class Pass(ABC, Generic[T]):
         self._notify()
         try:
             await self._read_and_apply(apply, rate)
-        except (trio.Cancelled, LinkError) as error:
+        except (trio.Cancelled, LinkError, BaseExceptionGroup) as error:  # A nursery wraps a cancellation in a group.
             if isinstance(error, LinkError) and self.report.done:  # Its text may say that nothing was changed.
                 error.add_note(f"This concerns only the last batch. The call has changed {self.report.done} messages.")
             self._notify()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from datetime import datetime
 from typing import Any, Final
 
@@ -77,6 +77,8 @@ class Filter:
     state: JobState | None = None
 
     def __attrs_post_init__(self) -> None:
+        if isinstance(self.ids, Iterator):  # The check below would use it up.
+            object.__setattr__(self, "ids", frozenset(self.ids))
         if isinstance(self.ids, str) or not all(isinstance(each, str) for each in self.ids or ()):
             raise ValueError(f"ids must be a collection of strings, such as ['12'], not {self.ids!r}")
         for time in (self.since, self.before):

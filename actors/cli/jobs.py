@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
@@ -65,12 +66,26 @@ def _warn_of_schedule(terminal: Terminal, application: Application, subscription
             )
 
 
+class _StrictCommand(click.Command):
+    """Refuses an option that has one value but is given twice. click would silently use the last value."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        _, _, given = self.make_parser(ctx).parse_args(list(args))
+        for option, count in Counter(given).items():
+            if count > 1 and isinstance(option, click.Option) and not (option.multiple or option.is_flag):
+                raise click.UsageError(f"{option.opts[-1]} can be given only once; run one command for each value", ctx)
+        return super().parse_args(ctx, args)
+
+
 @click.group()
 def jobs() -> None:
     """List, show, hasten and delete the waiting jobs of queue tables.
 
     Without a terminal, delete needs --yes, and so does run-now without a filter.
     """
+
+
+jobs.command_class = _StrictCommand
 
 
 @jobs.command("list")

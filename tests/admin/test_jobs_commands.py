@@ -158,3 +158,11 @@ async def test_an_interrupted_deletion_reports_exactly_what_it_did(group, table)
         assert process.wait() == 130
     assert report["done"] == before - count()
     assert "run the command again" in report["incomplete"]
+
+
+@pytest.mark.parametrize(
+    "options", ["-s mail", "--state ready --state retrying", "--unique-key a --unique-key order-7"]
+)
+def test_an_option_with_one_value_cannot_be_repeated(options):
+    assert "only once" in call(f"jobs delete shop:app --yes {options} -s orders", 2).output
+    assert sql("SELECT count(*) FROM orders") == [(3,)]

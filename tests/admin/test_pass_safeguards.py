@@ -76,3 +76,20 @@ async def test_a_cancelled_pass_releases_its_messages_before_it_disconnects(auto
     with trio.CancelScope() as scope:
         await DeadLetters(subscribe(broker.queue("jobs"), "dead")).scan(lambda _: scope.cancel())
     assert (scope.cancelled_caught, states, broker.is_open) == (True, [ConnectionState.UP], False)
+
+
+async def test_an_interrupted_replay_reports_the_messages_that_may_be_in_both_queues(autojump_clock):
+    broker = MemoryBroker()
+    broker.fill("dead", [OutgoingMessage(body, key="k") for body in (b"1", b"2", b"3")])
+    broker.slow_publishes("jobs", 10)
+    reports = []
+    with trio.move_on_after(15):
+        await DeadLetters(subscribe(broker.queue("jobs"), "dead")).replay(progress=reports.append)
+
+    assert broker.ready("jobs")
+    assert len(broker.ready("dead")) == 3
+    assert "a further 3 may be both in the queue and among the dead letters" in reports[-1].incomplete
+
+
+def test_the_ids_of_a_filter_may_come_from_a_generator():
+    assert Filter(ids=(str(number) for number in (1, 2))).ids == {"1", "2"}
