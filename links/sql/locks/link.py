@@ -10,7 +10,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, Protocol, TypeVar, cast
 
 import trio
 
@@ -44,7 +44,7 @@ from links.sql.consuming.handler_transactions import (
     verdict_for,
 )
 from links.sql.consuming.link import LinkContext, SqlLink
-from links.sql.consuming.set_aside import Step
+from links.sql.consuming.set_aside import SetAside, Step
 from links.sql.consuming.settle_deadline import SettleDeadline
 from links.sql.consuming.verdicts import RESULT_UNKNOWN, lock_lost
 from links.sql.locks.holder import CONNECTION_CLOSED, LockHolder
@@ -70,10 +70,55 @@ _LARGE_CLAIMS: Final = 3
 """How many claims of large rows run at once. A driver holds several copies of a row while it reads it."""
 
 
+class SlotOwner(Protocol):
+    """What a `Slot` needs from the `LockLink` that runs it."""
+
+    context: LinkContext
+    aside: SetAside
+    close_timeout: float
+    size: int
+
+    async def until_turn(self, slot: Slot) -> ClaimRequest:
+        """Wait until this slot should claim. Call `end_turn` afterwards. Cancellation: no effect."""
+        ...
+
+    def end_turn(self, slot: Slot) -> None:
+        """Note that a slot's claim has returned."""
+        ...
+
+    def next_request(self, slot: Slot) -> ClaimRequest | None:
+        """Return the request for a claim that directly follows a settlement, or None if there should be none."""
+        ...
+
+    def claimed(self, slot: Slot, request: ClaimRequest, result: ClaimResult) -> dict[Received[Any], ClaimedRow]:
+        """Turn a slot's new rows into deliveries, and let the next slot claim."""
+        ...
+
+    def ended(self, received: Received[Any]) -> None:
+        """Note that a row's lock has been released, which may free other rows with the same key."""
+        ...
+
+    def lose(self, deliveries: Sequence[Received[Any]], reason: str) -> None:
+        """Report locks that ended unexpectedly, except for the rows that nobody has received yet."""
+        ...
+
+    def set_aside(self, row_id: Any, cause: Exception, *, transient: bool) -> None:
+        """Skip a row for a while, because its settlement failed and it is claimable again."""
+        ...
+
+    def fail(self, error: LinkError) -> None:
+        """Make `receive` raise."""
+        ...
+
+    def report(self, problem: LinkError | None, started: float) -> None:
+        """Note the result of a claim. If none works and no row is held, the link fails, so that it is restarted."""
+        ...
+
+
 class Slot:
     """A task that claims rows with one `LockHolder`, and serves requests for them. It is their `TransactionOwner`."""
 
-    def __init__(self, link: LockLink[Any], holder: LockHolder) -> None:
+    def __init__(self, link: SlotOwner, holder: LockHolder) -> None:
         self._link, self.holder = link, holder
         self.claim = object()
         """Identifies the claim whose rows it holds."""
