@@ -4,7 +4,7 @@ Each subscription is served by four supervised actors: the link actor, the lease
 dead-letter publisher. docs/architecture.md shows how they fit together.
 """
 
-from actors._app.app import App
+from actors.app.app import App
 from actors.errors import HandlerFailed, LinkGaveUp, ObserverFailed
 from actors.reporting.health import Health, Problem, Statistics
 from actors.runtime import Instrument, Runtime, open_runtime
@@ -14,7 +14,7 @@ from actors.subscription import BatchSubscription, Subscription
 from actors.supervision.connection import connected
 from actors.threads import in_thread
 from actors.typed_json import from_json, to_json
-from links._job import Job
+from links.job import Job
 
 __all__ = [
     "App",

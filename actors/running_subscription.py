@@ -40,9 +40,9 @@ from actors.supervision.restart_policy import RestartLimits
 from actors.supervision.startup import StartUp
 from actors.supervision.supervisor import Supervisor, unless_broken
 from actors.supervision.throttle import Throttle
-from links._runtime import LINK, PROBLEMS, connection_of, resources_of
 from links.abc import Broker, ConnectionState, Publisher, in_background, log, log_fields
 from links.errors import ConnectionBroken, LinkError, LinkRefused
+from links.runtime import LINK, PROBLEMS, connection_of, resources_of
 from settlement.ledger import Ledger
 
 __all__ = ["RunningSubscription"]

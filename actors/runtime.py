@@ -14,9 +14,9 @@ from typing import Any, TypeVar, cast
 
 import trio
 
-from actors._event_loops import RUN_IN_ASYNCIO, needs_asyncio
-from actors._middleware import with_middleware
+from actors.event_loops import RUN_IN_ASYNCIO, needs_asyncio
 from actors.events import DrainStarted, EventDispatcher, Observer
+from actors.middleware import with_middleware
 from actors.reporting.blocking import BlockingWatch
 from actors.reporting.health import Health, Problem, Statistics
 from actors.reporting.waiting import wait_for, wait_until
@@ -31,9 +31,9 @@ from actors.supervision.scheduler import RunningSchedule, Scheduler, schedulers_
 from actors.supervision.startup import StartUp
 from actors.supervision.stored_delay_relay import StoredDelayRelay, relay_subscriptions
 from actors.supervision.supervisor import Supervisor
-from links._runtime import OPEN_BROKER, CleanupLimit, Role, connection_of, current_loop, resources_of, with_resources
 from links.abc import Broker, ConnectionState, Publisher, log, require_trio
 from links.errors import LinkError
+from links.runtime import OPEN_BROKER, CleanupLimit, Role, connection_of, current_loop, resources_of, with_resources
 from settlement.aliases import keyword_aliases
 from settlement.delivery import NO_HEADERS
 from settlement.groups import alone, leaves, raise_bare

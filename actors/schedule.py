@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Any, Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
-from actors._cron import Cron
+from actors.cron import Cron
 from actors.subscription import is_async
 from links.abc import Publisher, SchedulingPublisher
 from settlement.callables import argument_problem

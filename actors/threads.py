@@ -9,7 +9,7 @@ from typing import TypeVar
 import trio
 
 from actors.reporting.calls import keep_context
-from links._runtime import trio_function
+from links.runtime import trio_function
 from settlement.callables import sync_call_problem
 
 __all__ = ["in_thread"]

@@ -1,5 +1,5 @@
 """Typed JSON messages."""
 
-from links._typed_json import from_json, to_json
+from links.typed_json import from_json, to_json
 
 __all__ = ["from_json", "to_json"]

@@ -34,11 +34,11 @@ from typing import Any, Generic, NoReturn, TypeAlias, TypeVar
 import attrs
 import trio
 
-from links._publishing import Confirmation, publish_in_rounds
-from links._replacing import check_not_replaced
 from links.background import in_background
 from links.errors import NotConnected, RolledBack, SettlementError
 from links.logs import log, log_fields
+from links.publishing import Confirmation, publish_in_rounds
+from links.replacing import check_not_replaced
 from links.sharing import ConnectionState, SharedConnection
 from settlement.aliases import AttributeAlias, InheritsKeywordAliases, ShadowableAlias, keyword_aliases, link_overrides
 from settlement.attempts import REPLAY_HEADER, RETRY_HEADER

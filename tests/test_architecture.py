@@ -12,25 +12,25 @@ from tests.support.source_code import PATHS, for_each, imports_and_docstrings, n
 
 pytestmark = pytest.mark.slow
 
-SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors", "links._job", "links._runtime", "links._waiting"}
+SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors", "links.job", "links.runtime", "links.waiting"}
 ALLOWED_IMPORTS: dict[str, set[str]] = {
     "actors.portal.asyncio_portal": SHARED | {"actors", "asyncio"},
     "actors.portal.handler_tasks": SHARED | {"actors", "asyncio"},
-    "actors._cron": {"links.extras", "cronsim"},
-    "actors.typed_json": {"links._typed_json"},
-    "links._typed_json": {"links.extras", "msgspec"},
-    "links._runtime": {
+    "actors.cron": {"links.extras", "cronsim"},
+    "actors.typed_json": {"links.typed_json"},
+    "links.typed_json": {"links.extras", "msgspec"},
+    "links.runtime": {
         "settlement",
         "links.abc",
         "links.cleanup",
         "links.sharing",
-        "links._either_loop",
-        "links._replacing",
+        "links.either_loop",
+        "links.replacing",
     },
-    "links._either_loop": {"trio", "links.abc", "links.errors"},
-    "links._replacing": {"attrs"},
-    "links._waiting": {"attrs", "settlement"},
-    "links._job": {"links._typed_json", "links.abc"},
+    "links.either_loop": {"trio", "links.abc", "links.errors"},
+    "links.replacing": {"attrs"},
+    "links.waiting": {"attrs", "settlement"},
+    "links.job": {"links.typed_json", "links.abc"},
     "links.testing.pytest_plugin": {
         "pytest",
         "psycopg",
@@ -48,15 +48,15 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
         "trio",
         "attrs",
         "settlement",
-        "links._publishing",
-        "links._replacing",
+        "links.publishing",
+        "links.replacing",
         "links.errors",
         "links.background",
         "links.logs",
         "links.sharing",
     },
     "links.sharing": {"trio", "attrs", "settlement", "links.errors", "links.cleanup", "links.logs", "links.background"},
-    "links._publishing": {"trio", "settlement", "links.errors"},
+    "links.publishing": {"trio", "settlement", "links.errors"},
     "links.cleanup": {"trio"},
     "links.logs": {"settlement"},
     "links.background": {"trio", "settlement"},
@@ -64,7 +64,7 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     "links.extras": set(),
     "links.memory": SHARED,
     "links.sql": SHARED | {"links.extras", "psycopg", "pymysql"},
-    "links.amqp": SHARED | {"links._publishing", "links.extras", "cproton", "proton"},
+    "links.amqp": SHARED | {"links.publishing", "links.extras", "cproton", "proton"},
     "links.pubsub": SHARED | {"links.extras", "asyncio", "trio_asyncio", "grpc", "google"},
     "links.testing": SHARED | {"actors", "pytest"},
     "links": set(),  # links/__init__.py itself: importing one transport must not bring in another

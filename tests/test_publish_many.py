@@ -31,7 +31,7 @@ def unconfirmed(sent, error):
 
 @pytest.fixture
 def small_rounds(monkeypatch):
-    monkeypatch.setattr("links._publishing._ROUND_MESSAGES", 5)
+    monkeypatch.setattr("links.publishing._ROUND_MESSAGES", 5)
 
 
 @pytest.mark.usefixtures("small_rounds")

@@ -6,6 +6,6 @@ from actors.admin.jobs import Jobs
 from actors.admin.passes import Report
 from actors.admin.queues import depth
 from actors.admin.selection import DeadMessage, Filter
-from links._waiting import WaitingJob
+from links.waiting import WaitingJob
 
 __all__ = ["DeadLetters", "DeadMessage", "Filter", "Finding", "Jobs", "Report", "WaitingJob", "check", "depth"]

@@ -9,18 +9,18 @@ from typing import Final, Literal, Protocol, runtime_checkable
 
 import attrs
 
-from actors.admin._ticks import tick_queues, waiting_ticks
 from actors.admin.diverted_log import diverted_warnings
 from actors.admin.queues import CLOSE_TIMEOUT, reaching, responding
+from actors.admin.ticks import tick_queues, waiting_ticks
 from actors.running_subscription import warn_of_default_drop
 from actors.schedule import Schedule, tick_key
 from actors.session.traits import attach
 from actors.subscription import AnySubscription, BatchSubscription, in_flight_limit
 from actors.supervision.scheduler import RunningSchedule, Scheduler, schedulers_of
 from actors.supervision.stored_delay_relay import relay_subscriptions
-from links._runtime import CHECKING, call_under_trio, resources_of, using
 from links.abc import Broker, Publisher, SchedulingPublisher, Source, log
 from links.errors import LinkBroken, LinkError, LinkRefused
+from links.runtime import CHECKING, call_under_trio, resources_of, using
 from settlement.groups import leaves
 from settlement.outcomes import RetryAfter
 

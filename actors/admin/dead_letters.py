@@ -13,8 +13,8 @@ from actors.admin.passes import Report, check_limits, ignore
 from actors.admin.queues import reaching, responding
 from actors.admin.selection import DeadMessage, Filter, checked_filter
 from actors.subscription import AnySubscription, in_flight_limit
-from links._runtime import on_either_loop
 from links.abc import Broker, QueueAdmin, Source, log, log_fields
+from links.runtime import on_either_loop
 from settlement.outcomes import Duration, seconds
 from settlement.policy import positive
 

@@ -14,9 +14,9 @@ from actors.admin.passes import Pass, Report, check_limits, ignore
 from actors.admin.queues import reaching, responding
 from actors.admin.selection import Filter, checked_filter, needs_whole_job, query_of
 from actors.subscription import AnySubscription
-from links._runtime import on_either_loop
-from links._waiting import HasWaitingJobs, JobBrowser, JobChange, WaitingJob
 from links.abc import Broker, log, log_fields
+from links.runtime import on_either_loop
+from links.waiting import HasWaitingJobs, JobBrowser, JobChange, WaitingJob
 
 _JOBS_AT_ONCE: Final = 200
 """The greatest size of a batch whose bodies are read into memory."""

@@ -10,9 +10,9 @@ import trio
 
 from actors.admin.queues import CLOSE_TIMEOUT, responding
 from actors.session.traits import attach
-from links._runtime import READING_POLICY
 from links.abc import Browser, Depth, Link, QueueAdmin, Received, Settlement, SettlementMode, Source, in_background, log
 from links.errors import LinkBroken, LinkError, OperationFailed
+from links.runtime import READING_POLICY
 from settlement.outcomes import Ack
 
 BATCH: Final = 100

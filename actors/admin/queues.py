@@ -9,9 +9,9 @@ from typing import Any, Final
 
 import trio
 
-from links._runtime import call_under_trio, using
 from links.abc import Broker, Depth, Publisher, Source, require_trio
 from links.errors import LinkBroken
+from links.runtime import call_under_trio, using
 
 CLOSE_TIMEOUT: Final = 30.0
 """Long enough to release a full window of held messages."""

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import attrs
 
-from links._waiting import JOB_STATES, JobQuery, JobState, WaitingJob
+from links.waiting import JOB_STATES, JobQuery, JobState, WaitingJob
 from settlement.delivery import NO_HEADERS
 from settlement.failures import FailureRecord
 

@@ -14,8 +14,8 @@ from typing import Any, Final, TypeAlias, cast
 
 import click
 
-from actors._app.app import App, inventory_of_app, service_of
-from actors._app.inventory import Inventory
+from actors.app.app import App, inventory_of_app, service_of
+from actors.app.inventory import Inventory
 from actors.cli.terminal import Terminal
 from actors.runtime import Runtime
 from actors.schedule import Schedule

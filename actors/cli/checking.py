@@ -10,10 +10,10 @@ import attrs
 import click
 import trio
 
-from actors._app.inventory import Inventory
 from actors.admin import depth
-from actors.admin._ticks import place_of
 from actors.admin.checks import ExtraCheck, check_access, check_all
+from actors.admin.ticks import place_of
+from actors.app.inventory import Inventory
 from actors.cli.application import Application, inventory_of, runtime_of, with_application
 from actors.cli.terminal import FAILED, Terminal
 from links.abc import SchedulingPublisher, log

@@ -7,8 +7,8 @@ from importlib import metadata
 import click
 import trio
 
-from actors.admin._ticks import tick_queues, waiting_ticks
 from actors.admin.queues import reaching, responding
+from actors.admin.ticks import tick_queues, waiting_ticks
 from actors.cli.application import Application, inventory_of, with_application
 from actors.cli.checking import check
 from actors.cli.creating import create

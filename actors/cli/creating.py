@@ -5,8 +5,8 @@ from __future__ import annotations
 import click
 import trio
 
-from actors._app.app import App, everything_of
-from actors.admin._creating import creations_of
+from actors.admin.creating import creations_of
+from actors.app.app import App, everything_of
 from actors.cli.application import Application, runtime_of, with_application
 from actors.cli.terminal import BROKER, INCOMPLETE, Terminal
 from links.abc import Creation

@@ -10,13 +10,13 @@ from typing import Any, Final
 import click
 
 from actors.admin import Filter, Jobs, WaitingJob
-from actors.admin._ticks import place_of, tick_queues
+from actors.admin.ticks import place_of, tick_queues
 from actors.cli.application import Application, inventory_of, subscriptions_of, with_application
 from actors.cli.browsing import Action, Browsing, View, body_cell, cause_cell, choose, list_each, run_pass, time_cell
 from actors.cli.filters import CHANGES, FILTERS, LISTING, SUBSCRIPTION, YES, filter_of, with_options
 from actors.cli.terminal import USAGE, Terminal
 from actors.subscription import AnySubscription
-from links._waiting import JOB_STATES
+from links.waiting import JOB_STATES
 
 _FILTERS = (
     click.option("--state", type=click.Choice(JOB_STATES), help="Only jobs in this state."),

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import click
 import trio
 
-from actors._app.inventory import Inventory
+from actors.app.inventory import Inventory
 from actors.cli.application import Application, inventory_of, with_application
 from actors.cli.terminal import Terminal
 from actors.supervision.pause_follower import PauseTable

@@ -11,9 +11,9 @@ from typing import Any, Final, cast
 import click
 import trio
 
-from actors._app.app import App, service_of
-from actors._app.choice import Choice
-from actors._app.service import Service
+from actors.app.app import App, service_of
+from actors.app.choice import Choice
+from actors.app.service import Service
 from actors.cli.application import Application, runtime_of, with_application
 from actors.cli.signals import escalating
 from actors.cli.terminal import Terminal

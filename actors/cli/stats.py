@@ -12,9 +12,9 @@ import attrs
 import click
 import trio
 
-from actors._app.inventory import Inventory
 from actors.admin import DeadLetters, depth
 from actors.admin.queues import reaching
+from actors.app.inventory import Inventory
 from actors.cli.application import Application, inventory_of, with_application
 from actors.cli.terminal import BROKER, Terminal
 from actors.subscription import AnySubscription

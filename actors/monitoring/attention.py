@@ -13,7 +13,7 @@ from actors.monitoring.history import Reading
 from actors.monitoring.sampler import Sample
 from actors.reporting.health import Problem, Statistics
 from actors.session.progress import OPERATION as PROGRESS
-from links._runtime import LINK
+from links.runtime import LINK
 
 _SHORTEST_PERIOD: Final = 60.0
 _ENOUGH_DELIVERIES: Final = 5

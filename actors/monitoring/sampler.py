@@ -16,8 +16,8 @@ import trio
 from actors.monitoring.pace import TIMEOUT, Pace
 from actors.runtime import Runtime, unconsumed
 from actors.subscription import AnySubscription
-from links._runtime import connection_of
 from links.abc import Broker, ConnectionState, Depth, Publisher, log, log_fields
+from links.runtime import connection_of
 from settlement.outcomes import Duration, seconds
 
 INTERVAL: Final = 15.0

@@ -19,9 +19,9 @@ from actors.reporting.health import Health, Statistics
 from actors.runtime import running_schedules
 from actors.subscription import AnySubscription
 from actors.supervision.scheduler import RunningSchedule
-from links._runtime import connection_of
-from links._waiting import HasWaitingJobs
 from links.abc import ConnectionState
+from links.runtime import connection_of
+from links.waiting import HasWaitingJobs
 from settlement.ledger import Ledger
 
 STARTING = Health("starting", ready=False)

@@ -13,15 +13,15 @@ from weakref import WeakSet
 
 import trio
 
-from actors._event_loops import RUN_IN_ASYNCIO, needing_asyncio
-from actors._exits import IN_ASYNCIO_JOB, raise_as_error
+from actors.event_loops import RUN_IN_ASYNCIO, needing_asyncio
+from actors.exits import IN_ASYNCIO_JOB, raise_as_error
 from actors.portal.base import BasePortal, publish_within
 from actors.portal.handler_tasks import HandlerTasks, NoEventLoop, never_began
 from actors.portal.start_limit import POLL_INTERVAL, StartLimit
 from actors.runtime import Runtime, run_during_block
 from actors.subscription import check_handler
-from links._runtime import trio_function
 from links.abc import Publisher, in_background, log
+from links.runtime import trio_function
 from settlement.delivery import NO_HEADERS
 from settlement.outcomes import Duration
 

@@ -23,9 +23,9 @@ from actors.portal.start_limit import StartLimit
 from actors.runtime import Runtime
 from actors.subscription import AnySubscription
 from actors.supervision.connection import keep_connected
-from links._runtime import SHARED_RUN, connection_of
 from links.abc import Broker, ConnectionState, Publisher, log
 from links.errors import NotConnected
+from links.runtime import SHARED_RUN, connection_of
 from settlement.groups import alone, raise_bare
 from settlement.outcomes import Duration, seconds
 

@@ -17,10 +17,10 @@ from typing import Any, Final, TypeVar, cast
 
 import trio
 
-from actors._event_loops import NeverBegan
+from actors.event_loops import NeverBegan
 from actors.reporting.calls import keep_context
-from links._runtime import PROBLEMS
 from links.abc import log
+from links.runtime import PROBLEMS
 
 __all__ = ["HandlerTasks", "NoEventLoop", "never_began"]
 

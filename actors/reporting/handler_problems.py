@@ -1,4 +1,4 @@
-"""What the library's own code inside a handler, such as an inbox, can report; see `links._runtime.Problems`."""
+"""What the library's own code inside a handler, such as an inbox, can report; see `links.runtime.Problems`."""
 
 from __future__ import annotations
 

@@ -10,14 +10,14 @@ from typing import Any
 
 import attrs
 
-from actors._event_loops import name_remedy
 from actors.errors import HandlerCrashed, HandlerFailed
+from actors.event_loops import name_remedy
 from actors.reporting.calls import CALL_REPORT
 from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder
 from actors.subscription import AnySubscription, OfJob
-from links._runtime import unpublished, with_retry_cause
 from links.abc import Received, log, log_fields
 from links.errors import Unavailable
+from links.runtime import unpublished, with_retry_cause
 from settlement.circuit import Charge
 from settlement.delivery import Delivery
 from settlement.failures import FailureRecord, failure_of, retry_cause

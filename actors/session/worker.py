@@ -17,7 +17,7 @@ from typing import Any, NoReturn, cast
 import attrs
 import trio
 
-from actors._event_loops import NeverBegan, name_remedy
+from actors.event_loops import NeverBegan, name_remedy
 from actors.reporting.calls import CALL_REPORT, CallReport, keep_context
 from actors.reporting.json_log import named_in_log
 from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder

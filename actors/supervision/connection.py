@@ -18,9 +18,9 @@ from actors.supervision.drain import DRAIN_RETRY_DELAY, Drain
 from actors.supervision.restart_policy import RestartLimits
 from actors.supervision.startup import StartUp
 from actors.supervision.supervisor import Supervisor, unless_broken
-from links._runtime import Role, connection_of
 from links.abc import Broker, require_trio
 from links.errors import ConnectionBroken, LinkError, LinkRefused
+from links.runtime import Role, connection_of
 from settlement.aliases import keyword_aliases
 from settlement.groups import alone, raise_bare
 from settlement.outcomes import Duration

@@ -8,9 +8,9 @@ from typing import Final
 import attrs
 import trio
 
-from links._runtime import connection_of
 from links.abc import Broker, ConnectionState, Publisher, log
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, NotConnected, PublishNotAccepted
+from links.runtime import connection_of
 from settlement.delivery import name_of
 from settlement.failures import PLACE_HEADER
 from settlement.plans import Publish

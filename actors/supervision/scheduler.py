@@ -12,7 +12,7 @@ from typing import Final
 
 import trio
 
-from actors._event_loops import name_remedy
+from actors.event_loops import name_remedy
 from actors.schedule import Schedule, ticks_by_name
 from actors.supervision.tick_plans import MOST_COUNTED, TickPlan, TickPlanner, aligned, ticks_between
 from links.abc import SchedulingPublisher, log

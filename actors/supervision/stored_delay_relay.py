@@ -18,8 +18,8 @@ from actors.reporting.recorder import LedgerRecorder
 from actors.subscription import AnySubscription, Subscription
 from actors.supervision.publishing import PUBLISH_FAILED, SLOW, Publishers
 from actors.supervision.restart_policy import backoff
-from links._runtime import connection_of
 from links.abc import Source
+from links.runtime import connection_of
 from settlement.delivery import Delivery, name_of
 from settlement.outcomes import Ack, RetryAfter
 from settlement.policy import Policy

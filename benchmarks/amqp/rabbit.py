@@ -10,14 +10,14 @@ from uuid import uuid4
 import attrs
 import trio
 
-from links.amqp.dial import dial
+from links.amqp.connections.dial import dial
+from links.amqp.connections.urls import login, parse
 from links.amqp.engine.client_connection import ClientConnection
 from links.amqp.engine.engine import Engine
 from links.amqp.engine.events import ACCEPTED, Terminus
 from links.amqp.engine.sender import Sent
 from links.amqp.engine.settings import Settings
-from links.amqp.management import management
-from links.amqp.urls import login, parse
+from links.amqp.vendors.management import management
 from links.amqp.wire.messages import encode
 from settlement import OutgoingMessage
 from tests.servers.rabbitmq import running_server

@@ -11,7 +11,7 @@ from urllib.parse import quote, unquote
 import attrs
 
 from links.amqp.engine.events import Terminus
-from links.amqp.rabbitmq import Peer
+from links.amqp.vendors.rabbitmq import Peer
 from links.errors import LinkRefused
 
 __all__ = ["Address", "Queue", "Raw", "RoutedExchange", "Topic", "is_qualified", "is_text"]

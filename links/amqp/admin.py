@@ -9,18 +9,18 @@ from hashlib import sha256
 from typing import Any, Final
 
 from links.abc import Depth, Publisher, QueueAdmin, Received, log
-from links.amqp._jobs import JobSource
 from links.amqp.addresses import Queue, Raw, Topic, is_qualified
-from links.amqp.advice import CopyNeed
-from links.amqp.artemis import ArtemisQueue, artemis_management
-from links.amqp.base_broker import BaseBroker
-from links.amqp.capacity import ArtemisCapacity, RabbitCapacity
-from links.amqp.deaths import DEATH_RECORDS, Death, death_of
+from links.amqp.connections.base_broker import BaseBroker
+from links.amqp.consuming.advice import CopyNeed
+from links.amqp.consuming.capacity import ArtemisCapacity, RabbitCapacity
 from links.amqp.deliveries import raw_of
-from links.amqp.management import lacks_permission, management
+from links.amqp.jobs import JobSource
 from links.amqp.publisher import AmqpPublisher, Encoded
-from links.amqp.rabbitmq import QueueInfo, releases_freely
 from links.amqp.source import AmqpSource
+from links.amqp.vendors.artemis import ArtemisQueue, artemis_management
+from links.amqp.vendors.deaths import DEATH_RECORDS, Death, death_of
+from links.amqp.vendors.management import lacks_permission, management
+from links.amqp.vendors.rabbitmq import QueueInfo, releases_freely
 from links.amqp.wire.editing import with_entries, without_entries
 from links.amqp.wire.messages import with_properties
 from links.amqp.wire.sections import APPLICATION_PROPERTIES, MESSAGE_ANNOTATIONS, walk, was_acquired

@@ -7,15 +7,15 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from links.abc import Creation, JobQueue, Publisher, QueueAdmin, Source
-from links.amqp._creating import creations
-from links.amqp._jobs import JobPublisher, JobSource
 from links.amqp.addresses import Address, Queue, Raw, Topic
 from links.amqp.admin import AmqpAdmin
-from links.amqp.base_broker import BaseBroker
-from links.amqp.management import Management, management
+from links.amqp.connections.base_broker import BaseBroker
+from links.amqp.creating import creations
+from links.amqp.jobs import JobPublisher, JobSource
 from links.amqp.publisher import AmqpPublisher
-from links.amqp.rabbitmq import Peer
 from links.amqp.source import DEFAULT_DELAYS, AmqpSource
+from links.amqp.vendors.management import Management, management
+from links.amqp.vendors.rabbitmq import Peer
 from settlement.amqp import AT_LEAST_ONCE, Delays, Settle
 from settlement.delays import Hold
 from settlement.policy import Policy

@@ -9,21 +9,21 @@ from typing import Final
 
 import attrs
 
-from links._publishing import Confirmation
 from links.abc import Publisher, log, require_trio
 from links.amqp.addresses import Address, RoutedExchange, Topic, is_qualified
-from links.amqp.base_broker import BaseBroker
-from links.amqp.deaths import with_deaths_inherited
+from links.amqp.connections.base_broker import BaseBroker
 from links.amqp.deliveries import due_at, raw_of
 from links.amqp.engine.events import DELIVERY_TIME, State
 from links.amqp.engine.sender import Sent
 from links.amqp.metadata import Metadata, with_metadata
+from links.amqp.vendors.deaths import with_deaths_inherited
 from links.amqp.wire.directives import without_routing_type
 from links.amqp.wire.editing import with_fields, without_entries
 from links.amqp.wire.messages import copy, encode, with_annotation, with_properties
 from links.amqp.wire.sections import APPLICATION_PROPERTIES, PROPERTIES
 from links.amqp.wire.values import string
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, PublishNotAccepted
+from links.publishing import Confirmation
 from settlement.aliases import keyword_aliases
 from settlement.attempts import header_count
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message, publishable

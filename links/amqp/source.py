@@ -11,12 +11,11 @@ from typing import Any, Final
 import attrs
 import trio
 
-from links._runtime import READING_POLICY
 from links.abc import Broker, Link, Lost, Source, log, log_fields
-from links.amqp._keeping import MAX_KEPT, CopyPublisher, KeptMessages
-from links.amqp._traits import UNKNOWN_ON_ARTEMIS, Traits, artemis_traits, rabbitmq_traits
 from links.amqp.addresses import Address, Queue, Topic, is_qualified
-from links.amqp.advice import (
+from links.amqp.connections.base_broker import BaseBroker
+from links.amqp.connections.connection import ATTACH_TIMEOUT, AmqpConnection
+from links.amqp.consuming.advice import (
     COPIES_IN_MEMORY,
     DROP_REQUEUES,
     SAFE_OVERFLOW,
@@ -30,15 +29,17 @@ from links.amqp.advice import (
     retries,
     startup_warnings,
 )
-from links.amqp.base_broker import BaseBroker
-from links.amqp.connection import ATTACH_TIMEOUT, AmqpConnection
+from links.amqp.consuming.keeping import MAX_KEPT, CopyPublisher, KeptMessages
+from links.amqp.consuming.link import AmqpLink
+from links.amqp.consuming.queue_type_probe import QueueTypeProbe
+from links.amqp.consuming.restrictions import UNKNOWN_ON_ARTEMIS, Traits, artemis_traits, rabbitmq_traits
+from links.amqp.consuming.size_limits import apply_size_limit
+from links.amqp.consuming.stored import StoringPublisher, address_of, check_broker, message_of
 from links.amqp.deliveries import can_be_counted, raw_of
 from links.amqp.engine.handles import Arrival
 from links.amqp.engine.receiver import Receiver
-from links.amqp.link import AmqpLink
 from links.amqp.publisher import AmqpPublisher
-from links.amqp.queue_type_probe import QueueTypeProbe
-from links.amqp.rabbitmq import (
+from links.amqp.vendors.rabbitmq import (
     STREAM_UNSUPPORTED,
     QueueInfo,
     counts,
@@ -46,9 +47,8 @@ from links.amqp.rabbitmq import (
     delivery_limit_warning,
     releases_freely,
 )
-from links.amqp.size_limits import apply_size_limit
-from links.amqp.stored import StoringPublisher, address_of, check_broker, message_of
 from links.errors import LinkBroken, LinkRefused
+from links.runtime import READING_POLICY
 from settlement.amqp import AT_MOST_ONCE, Delays, Facts, Kept, Settle, SettlementAction, decide, keeping, postpone
 from settlement.delays import Copies, Hold, Native, Scheduled, Stored
 from settlement.delivery import Delivery, Destination, publishable

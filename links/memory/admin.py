@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from links._waiting import HasWaitingJobs, JobBrowser, JobChange, JobQuery
 from links.abc import Depth, QueueAdmin, Source
 from links.memory.jobs import MemoryJobs
 from links.memory.store import MemoryStore
+from links.waiting import HasWaitingJobs, JobBrowser, JobChange, JobQuery
 
 
 class MemoryAdmin(QueueAdmin, HasWaitingJobs):

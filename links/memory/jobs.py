@@ -9,7 +9,8 @@ from typing import Any
 
 import trio
 
-from links._waiting import (
+from links.memory.store import MemoryMessage, MemoryStore
+from links.waiting import (
     IS_CONTENDED,
     IS_GONE,
     IS_RUNNING,
@@ -20,7 +21,6 @@ from links._waiting import (
     WaitingJob,
     latest_failure,
 )
-from links.memory.store import MemoryMessage, MemoryStore
 
 
 class MemoryJobs(JobBrowser):

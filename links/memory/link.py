@@ -11,11 +11,11 @@ from typing import NoReturn
 
 import trio
 
-from links._runtime import adapt_lost_callback
 from links.abc import Link, Lost, Received, Settlement, SettlementMode, Verdict
 from links.errors import LeaseLost, LinkError, NotApplied, OperationFailed, SettlementUnknown
 from links.memory.log import Delivered, Settled, SettlementFailed
 from links.memory.store import MemoryMessage, MemoryStore
+from links.runtime import adapt_lost_callback
 from settlement.delivery import new_delivery
 from settlement.ledger import FinalStatus
 from settlement.memory import Accept, PutBack, Reject

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from links.abc import Publisher, QueueAdmin, Received, log
 from links.errors import LinkRefused
-from links.pubsub._jobs import JobSource
 from links.pubsub.base_broker import BaseBroker
 from links.pubsub.codec import ATTEMPT_HEADER
+from links.pubsub.jobs import JobSource
 from links.pubsub.metadata import publish_time
 from links.pubsub.names import resource_name
 from links.pubsub.publisher import PubSubPublisher

@@ -7,10 +7,10 @@ from datetime import timedelta
 from typing import Any
 
 from links.abc import Creation, JobQueue, Publisher, QueueAdmin, Source
-from links.pubsub._creating import creations
-from links.pubsub._jobs import JobSource, SubscriptionPublisher
 from links.pubsub.admin import PubSubAdmin, TopicAdmin
 from links.pubsub.base_broker import BaseBroker
+from links.pubsub.creating import creations
+from links.pubsub.jobs import JobSource, SubscriptionPublisher
 from links.pubsub.names import resource_name
 from links.pubsub.publisher import PubSubPublisher
 from links.pubsub.source import PubSubSource

@@ -14,7 +14,7 @@ import math
 from typing import Final
 
 from links.pubsub.outstanding import Outstanding
-from settlement._prefetch import HORIZON, Pace, is_excessive, wanted
+from settlement.prefetch import HORIZON, Pace, is_excessive, wanted
 
 __all__ = ["FlowControl"]
 

@@ -20,7 +20,6 @@ from typing import Any, Final, NoReturn
 
 import trio
 
-from links._runtime import LINK
 from links.abc import Link, Received, Settlement, Verdict, log, log_fields
 from links.errors import ConnectionBroken, LeaseLost, LinkError, NotApplied, OperationFailed
 from links.pubsub.ack_batcher import AckBatcher
@@ -28,7 +27,8 @@ from links.pubsub.connection import PubSubConnection
 from links.pubsub.flow_control import FlowControl
 from links.pubsub.outstanding import MessageState, Outstanding
 from links.pubsub.reader import Reader
-from settlement._prefetch import HORIZON
+from links.runtime import LINK
+from settlement.prefetch import HORIZON
 from settlement.pubsub import Acknowledge
 
 __all__ = ["PubSubLink"]

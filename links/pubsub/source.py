@@ -30,13 +30,13 @@ from links.pubsub.topology import (
     set_dead_letter_policy,
 )
 from links.pubsub.wire import PROTOCOL_VERSION_1, STREAMING_PULL
-from settlement._prefetch import MAX_PREFETCH
 from settlement.attempts import RETRY_HEADER
 from settlement.delivery import Delivery
 from settlement.groups import alone, raise_bare
 from settlement.outcomes import Duration, seconds
 from settlement.plans import Plan
 from settlement.policy import Ending, Policy, positive
+from settlement.prefetch import MAX_PREFETCH
 from settlement.pubsub import Facts, Verb, check, decide
 
 __all__ = ["PubSubSource"]

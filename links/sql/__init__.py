@@ -16,12 +16,12 @@ To commit application data and an outgoing message together, either `insert` the
 can relay it to another transport) or record it in an `Outbox`.
 """
 
-from links.sql._inbox_table import InboxTable
-from links.sql._pauses import Pauses
 from links.sql.broker import SqlBroker
-from links.sql.inbox import Inbox
+from links.sql.inbox.inbox import Inbox
+from links.sql.inbox_table import InboxTable
 from links.sql.inserting import cancel, insert, insert_many, insert_statement, replace
-from links.sql.outbox import OUTBOX_ID, Outbox, OutboxPublisher
+from links.sql.outbox.outbox import OUTBOX_ID, Outbox, OutboxPublisher
+from links.sql.pauses import Pauses
 from links.sql.publisher import SqlPublisher, forward
 from links.sql.queue import SqlQueue
 from links.sql.table import OutboxTable, Table

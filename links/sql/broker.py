@@ -11,13 +11,10 @@ from typing import Any, TypeVar, overload
 
 import trio
 
-from links._job import Job
-from links._runtime import check_not_replaced, keep_open, on_either_loop, redirected
 from links.abc import Broker, Creation, JobQueue, Publisher, QueueAdmin, Source, require_trio
 from links.errors import LinkRefused
-from links.sql._inbox_table import InboxTable
-from links.sql._jobs import choose_table, dead_letter_group
-from links.sql._pauses import Pauses
+from links.job import Job
+from links.runtime import check_not_replaced, keep_open, on_either_loop, redirected
 from links.sql.admin.create import create_pauses, create_tables
 from links.sql.admin.creations import already_created, creations, pauses_creation
 from links.sql.admin.purge import InboxPurge, Purge
@@ -26,10 +23,13 @@ from links.sql.connections.credentials import fetch_password
 from links.sql.connections.shared import Connections
 from links.sql.consuming.polling import AUTOMATIC
 from links.sql.database import Database
+from links.sql.inbox_table import InboxTable
+from links.sql.jobs import choose_table, dead_letter_group
+from links.sql.pauses import Pauses
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue, options_of
+from links.sql.schemas.job_or_table import table_and_group
 from links.sql.table import OutboxTable, Table
-from links.sql.tables.job_or_table import table_and_group
 from links.sql.transaction import SqlConnection, check_isolation, own_transaction
 from links.sql.urls import Url, dialect_for, url_text
 from settlement.aliases import ShadowableAlias

@@ -10,9 +10,9 @@ from typing import Any, TypeAlias, TypeVar
 
 import trio
 
-from links._runtime import CHECKING, PROBLEMS, Problems, connection_of
 from links.abc import Broker, ConnectionState, log
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, OperationFailed
+from links.runtime import CHECKING, PROBLEMS, Problems, connection_of
 from links.sql.connections.shared import Connections
 from links.sql.connections.submissions import Call, Submission
 from links.sql.connections.transaction_pool import TransactionPool, self_deadlock
@@ -25,8 +25,8 @@ from links.sql.model.lock_waits import LockWaits
 from links.sql.model.operation import Lane, Operation
 from links.sql.model.session import Disconnected, Session, SessionError, is_contention, is_passing
 from links.sql.model.timing import TIMING, backoff, jitter
+from links.sql.schemas.prepared import retrying
 from links.sql.table import Table
-from links.sql.tables.prepared import retrying
 from links.sql.writing.long_waits import LongWaits
 from links.sql.writing.publish import TableWriter
 from settlement.sql import Lease

@@ -13,7 +13,7 @@ from links.sql.leases.store import LeaseStore
 from links.sql.locks.advisory_locks import AdvisoryStore
 from links.sql.locks.row_locks import RowLockStore
 from links.sql.model.statements import QueueSpec
-from links.sql.tables.catalog import Catalog
+from links.sql.schemas.catalog import Catalog
 from links.sql.writing.inserter import Inserter
 
 Store: TypeAlias = LeaseStore[Any, Any] | RowLockStore[Any, Any] | AdvisoryStore[Any, Any]

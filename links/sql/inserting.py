@@ -6,23 +6,20 @@ A message's columns are derived from the `Table` definition alone.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Coroutine, Iterable, Mapping
 from datetime import datetime
-from functools import partial
-from importlib import import_module
-from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypedDict, TypeVar, Unpack, overload
+from typing import Any, Literal, NamedTuple, TypeAlias, TypedDict, TypeVar, Unpack, overload
 
 import attrs
 
-from links._job import Job
-from links._runtime import check_not_in_memory
 from links.errors import TransactionUsageError
-from links.sql._connection_types import Awaited, Blocking
-from links.sql.connections.runner import BlockScoped, HandlerConnection
+from links.job import Job
+from links.runtime import check_not_in_memory
+from links.sql.connection_types import Awaited, Blocking
+from links.sql.frameworks import Call, Target, commits_at_once
 from links.sql.model.codec import dump_headers, load_row, name_of
-from links.sql.model.session import Parameters, ProxyConnection, Result, Session, result_of
-from links.sql.table import InboxColumns, Table, dialect_module, only_payloads_differ, split_name
-from links.sql.tables.job_or_table import table_and_group
+from links.sql.schemas.job_or_table import table_and_group
+from links.sql.table import InboxColumns, Table, dialect_module, only_payloads_differ
 from links.sql.transaction import SqlConnection
 from links.sql.writing.explicit_ids import review_insert
 from links.sql.writing.inbox_ids import MessageId, Unstorable, as_text, text_problem
@@ -35,9 +32,6 @@ from settlement.outcomes import Duration, due_time
 T = TypeVar("T")
 Message: TypeAlias = bytes | str | Mapping[str, Any]
 """The payload or, in row mode, the values of the columns."""
-_DIALECTS: Final = {"psycopg": "postgresql", "pymysql": "mysql", "sqlite3": "sqlite"}
-_MAX_CACHED_VALUES: Final = 50
-"""SQLAlchemy keeps hundreds of compiled statements of any size, and `insert_many` can make one for each length."""
 
 
 def application_row(
@@ -113,83 +107,10 @@ def _message(table: Table[Any], body: object) -> dict[str, Any]:
     return dict(given)
 
 
-class _Target(NamedTuple):
-    """Where a call's statements run.
-
-    Attributes:
-        dialect: The name of the database's dialect.
-        connection: A driver's connection, or a `ProxyConnection`.
-        table: The table's name on that connection.
-    """
-
-    dialect: str
-    connection: Any
-    table: str
-
-
-class _Call(NamedTuple):
-    """Work for the application's connection.
-
-    Attributes:
-        table: The name of the table that it writes.
-        work: Does it. Its result is awaitable if the connection has an async driver.
-        advice: What to do if the driver is not supported.
-        driver: The only supported driver, if there is just one.
-    """
-
-    table: str
-    work: Callable[[_Target], Any]
-    advice: str
-    driver: str | None = None
-
-    def on(self, connection: Any) -> Any:
-        """Do the work on any supported connection, or raise `TypeError`. The result is awaitable if that is async."""
-        kind = connection.__class__
-        packages = {base.__module__.partition(".")[0] for base in kind.__mro__}
-        dialect = next((_DIALECTS[each] for each in packages if each in _DIALECTS), None)
-        if isinstance(connection, HandlerConnection):
-            dialect = _DIALECTS[connection.driver]
-        elif "django" in packages and hasattr(connection, "vendor"):
-            lasting = connection.ops.connection  # the object behind Django's proxy outlives reconnections
-            dialect, connection = (
-                connection.vendor,
-                ProxyConnection(connection, partial(_run_in_django, connection), lasting),
-            )
-        elif "sqlalchemy" in packages and hasattr(connection, "begin_nested"):  # an engine has no transaction
-            return self._on_sqlalchemy(connection() if callable(connection) else connection)  # a scoped session
-        supported = self._supported(kind, dialect)
-
-        def work(opened: Any = connection) -> Any:
-            return self.work(_Target(supported, opened, self.table))
-
-        if isinstance(connection, HandlerConnection):
-            return connection.expect_await(partial(connection.with_cursor, work))
-        return connection.expect_await(work) if isinstance(connection, BlockScoped) else work()
-
-    def _supported(self, kind: type, dialect: str | None) -> str:
-        dialect = "mysql" if dialect == "mariadb" else dialect
-        if dialect is None or dialect not in ([_DIALECTS[self.driver]] if self.driver else _DIALECTS.values()):
-            raise TypeError(
-                f"connection must be a {self.driver or 'psycopg, PyMySQL or sqlite3'} connection, not "
-                f"{kind.__module__}.{kind.__qualname__}; a SQLAlchemy session or connection, or Django's connection, "
-                f"to such a database also works. For other drivers, use {self.advice}"
-            )
-        return dialect
-
-    def _on_sqlalchemy(self, target: Any) -> Any:
-        """Execute through SQLAlchemy, which would not commit a transaction that began on the driver's connection."""
-        if hasattr(target, "run_sync"):
-            return target.run_sync(self._on_sqlalchemy)
-        connection = target if hasattr(target, "dialect") else _connection_for(target, self.table)
-        dialect = self._supported(target.__class__, connection.dialect.name)
-        proxy = ProxyConnection(connection, partial(_run_in_sqlalchemy, connection), connection.engine.pool)
-        return self.work(_Target(dialect, proxy, _translated(connection, self.table)))
-
-
 def insert_row(connection: Any, row: ApplicationRow, required: Inserter | None = None) -> Any:
     """Run `Inserter.apply` on any supported connection. Raises `TypeError` unless it suits `required`."""
 
-    def work(target: _Target) -> Any:
+    def work(target: Target) -> Any:
         inserter: Inserter = dialect_module(target.dialect, "inserting").INSERTER
         table = row.table if target.table == row.table.name else row.table.renamed(target.table)
         return inserter.apply(target.connection, row._replace(table=table))
@@ -197,7 +118,7 @@ def insert_row(connection: Any, row: ApplicationRow, required: Inserter | None =
     advice = "record_statement(…)" if required else "insert_statement(…)"
     if row.keyed not in (None, KeyAction.KEEP):  # no single statement replaces or cancels a message
         advice = "SQLAlchemy"
-    return _Call(row.table.name, work, advice, required.driver if required else None).on(connection)
+    return Call(row.table.name, work, advice, required.driver if required else None).on(connection)
 
 
 def insert_record(connection: Any, table: InboxColumns, consumer: str, message_id: MessageId) -> Any:
@@ -212,9 +133,9 @@ def insert_record(connection: Any, table: InboxColumns, consumer: str, message_i
         advice = "pass a short text, UTF-8 bytes, an integer or a UUID that identifies the message"
         raise ValueError(not_recorded(table, f"the id cannot be stored: {error}; {advice}")) from None
 
-    def work(target: _Target) -> Any:
+    def work(target: Target) -> Any:
         recorder: type[Recorder] = dialect_module(target.dialect, "inserting").RECORDER
-        if _commits_at_once(target.connection, recorder):
+        if commits_at_once(target.connection, recorder):
             problem = (
                 "the connection is in autocommit mode and outside a transaction, so a failure after the record would "
                 "lose the message; call record(…) in the transaction of your writes, such as Django's atomic()"
@@ -223,88 +144,8 @@ def insert_record(connection: Any, table: InboxColumns, consumer: str, message_i
         found = table if target.table == table.name else attrs.evolve(table, name=target.table)
         return recorder(target.connection).apply(found, *texts)
 
-    result = _Call(table.name, work, "SQLAlchemy").on(connection)
+    result = Call(table.name, work, "SQLAlchemy").on(connection)
     return result if isinstance(result, bool) else PendingRecord(table, result)
-
-
-def _commits_at_once(connection: Any, recorder: type[Recorder]) -> bool:
-    """Return whether a write would certainly commit at once."""
-    if not isinstance(connection, ProxyConnection):
-        return not isinstance(connection, BlockScoped) and recorder.commits_at_once(connection)
-    proxied: Any = connection.connection
-    if isinstance(proxied, Session):
-        return False
-    if hasattr(proxied, "vendor"):
-        return bool(proxied.get_autocommit())
-    if not proxied.in_transaction():
-        proxied.begin()  # as SQLAlchemy's first statement would; a listener may then send BEGIN
-    driver = proxied.connection.driver_connection
-    if proxied.dialect.driver == "asyncpg":  # it has no such mode, so SQLAlchemy keeps the setting
-        return bool(proxied.connection.autocommit and not driver.is_in_transaction())
-    return recorder.commits_at_once(driver)
-
-
-def _run_in_django(connection: Any, sql: str, values: Parameters) -> Result:
-    with connection.cursor() as cursor:  # Django applies % formatting on SQLite too, and leaves :name alone
-        cursor.execute(sql.replace("%", "%%") if connection.vendor == "sqlite" else sql, values)
-        return result_of(cursor)._replace(columns=[column[0] for column in cursor.description or ()])
-
-
-def _run_in_sqlalchemy(connection: Any, sql: str, values: Parameters) -> Result:
-    if (dialect := connection.dialect.name) == "sqlite":
-        result = connection.exec_driver_sql(sql, values)
-    else:
-        named = sql.replace(":", "\\:") % {name: f":{name}" for name in values}
-        options = {"compiled_cache": None} if len(values) > _MAX_CACHED_VALUES else {}
-        result = connection.execute(import_module("sqlalchemy").text(named), values, execution_options=options)
-    if result.returns_rows:
-        return Result(rows := result.all(), len(rows), [*result.keys()])
-    return Result((), result.rowcount, (), None if dialect == "postgresql" else result.lastrowid)
-
-
-def _connection_for(session: Any, table: str) -> Any:
-    """Return a session's connection to the database that it binds the table to, or else to its default or only one."""
-    binds: Mapping[Any, Any] = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})  # before 2.1
-    found = {
-        session.get_bind(each) if isinstance(each, type) else session.get_bind(clause=each)
-        for key in binds
-        for each in _with_subclasses(key)
-        if getattr(getattr(each, "__table__", each), "fullname", None) == table
-    }
-    if len(found) != 1:
-        try:
-            return session.connection()
-        except import_module("sqlalchemy.exc").UnboundExecutionError:
-            if not binds:
-                raise
-        found = {*binds.values()}
-    if len(found) != 1:
-        raise ValueError(
-            f"the session's binds do not tell which database has table {table!r}, so nothing was inserted; pass "
-            "session.connection(bind_arguments={'mapper': Model}) with a model of that database"
-        )
-    return session.connection(bind_arguments={"bind": found.pop()})
-
-
-def _with_subclasses(key: object) -> Iterator[Any]:
-    yield key
-    subclasses: list[Any] = type.__subclasses__(key) if isinstance(key, type) else []
-    for each in subclasses:
-        yield from _with_subclasses(each)
-
-
-def _translated(connection: Any, table: str) -> str:
-    """Apply the connection's `schema_translate_map`, unless that schema lacks the table: tenants may share one."""
-    schemas: Mapping[str | None, str | None] = connection.get_execution_options().get("schema_translate_map") or {}
-    *qualifier, name = split_name(table)
-    given = qualifier[0] if qualifier else None
-    if (schema := schemas.get(given, given)) == given:
-        return table
-    known: set[tuple[str | None, str]] = connection.info.setdefault("trio_settlement.tables", set())
-    if (schema, name) not in known and not import_module("sqlalchemy").inspect(connection).has_table(name, schema):
-        return table
-    known.add((schema, name))
-    return f"{schema}.{name}" if schema else name
 
 
 def check_style(style: Style) -> None:
@@ -657,7 +498,7 @@ def insert_many(
             error.add_note(f"This was message {number} of insert_many(…), which has written nothing.")
             raise
 
-    def work(target: _Target) -> Any:
+    def work(target: Target) -> Any:
         inserter: Inserter = dialect_module(target.dialect, "inserting").INSERTER
         moved = rows
         if target.table != to.table.name:
@@ -665,7 +506,7 @@ def insert_many(
             moved = [row._replace(table=found) for row in rows]
         return inserter.apply_many(target.connection, moved, notify=to.notifies(notify))
 
-    return _named(_Call(to.table.name, work, "insert_statement(…)").on(connection), "insert_many")
+    return _named(Call(to.table.name, work, "insert_statement(…)").on(connection), "insert_many")
 
 
 @overload

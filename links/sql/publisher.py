@@ -11,15 +11,15 @@ from decimal import Context
 from functools import partial, wraps
 from typing import Any, TypeVar, cast
 
-from links._runtime import keep_open, trio_function
 from links.abc import Broker, Publisher, SchedulingPublisher
 from links.errors import LinkBroken, LinkRefused, OperationFailed, PublishNotAccepted
+from links.runtime import keep_open, trio_function
 from links.sql.connections.submissions import Submission
 from links.sql.consuming.handler_transactions import ClaimHandle, handle_of
 from links.sql.database import Database
 from links.sql.model.codec import name_of
+from links.sql.schemas.prepared import EveryRowFails
 from links.sql.table import Table
-from links.sql.tables.prepared import EveryRowFails
 from links.sql.writing import keyed_writes, ticks
 from links.sql.writing.publish import Insert, NewMessage
 from links.sql.writing.unique_keys import KeyAction, check_table_for

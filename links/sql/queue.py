@@ -12,9 +12,9 @@ from typing import Any, TypeVar, cast
 import attrs
 import trio
 
-from links._runtime import CHECKING
 from links.abc import Link, Lost, Publisher, SettlementMode, Source, in_background
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
+from links.runtime import CHECKING
 from links.sql.connections.shared import Connections
 from links.sql.connections.submissions import Submission
 from links.sql.connections.transaction_pool import TransactionPool
@@ -35,16 +35,16 @@ from links.sql.model.session import Session, caused_by
 from links.sql.model.statements import QueueSpec
 from links.sql.model.timing import TIMING
 from links.sql.publisher import SqlPublisher, accepts_broker
-from links.sql.table import Table, check_table
-from links.sql.tables.inspection import Inspect
-from links.sql.tables.prepared import PreparedQueue
-from links.sql.tables.validate import (
+from links.sql.schemas.inspection import Inspect
+from links.sql.schemas.prepared import PreparedQueue
+from links.sql.schemas.validate import (
     Validator,
     label_problem,
     moves_dead_letters,
     regrouping_problem,
     review_foreign_keys,
 )
+from links.sql.table import Table, check_table
 from links.sql.writing.row_replay import publishable_row
 from settlement import sql
 from settlement.delivery import Delivery

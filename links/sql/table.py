@@ -10,8 +10,8 @@ from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, get_args, o
 
 import attrs
 
-from links.sql._sqlalchemy import DIALECTS, declare
 from links.sql.ids import new_text_id
+from links.sql.sqlalchemy_tables import DIALECTS, declare
 from links.sql.times import NOW, TimeFormat, parse_format
 from settlement.aliases import AttributeAlias
 

@@ -8,12 +8,12 @@ from typing import Any, Protocol, cast
 
 import trio
 
-from links._runtime import PROBLEMS, keep_open
 from links.abc import log, log_fields
 from links.errors import LinkBroken, OperationFailed, TransactionUsageError, Unavailable
+from links.runtime import PROBLEMS, keep_open
 from links.sql.connections.runner import BlockScoped
 from links.sql.connections.transaction_pool import PooledTransaction, held, let_go
-from links.sql.connections.writes import End, Transaction, moment
+from links.sql.connections.transactions import End, Transaction, moment
 from links.sql.consuming.handler_transactions import (
     ClaimHandle,
     InboxTransaction,

@@ -22,8 +22,8 @@ from pydantic import Field
 from typing_extensions import TypedDict
 
 from actors import from_json, to_json
-from links import _typed_json
-from links._job import Job
+from links import typed_json
+from links.job import Job
 
 SECRET = "hunter2"  # noqa: S105
 Color = enum.Enum("Color", ["RED", "BLUE"])
@@ -230,7 +230,7 @@ def test_unusual_messages_that_lose_nothing_are_accepted():
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_comparing_in_bulk_changes_no_result(library, monkeypatch):
     def result(job, message, bulk_from):
-        monkeypatch.setattr(_typed_json, "_BULK_FROM", bulk_from)
+        monkeypatch.setattr(typed_json, "_BULK_FROM", bulk_from)
         try:
             return job.encode(message)
         except TypeError as error:

@@ -7,7 +7,7 @@ import attrs
 import pytest
 
 from actors import connected
-from links.amqp.artemis import artemis_management
+from links.amqp.vendors.artemis import artemis_management
 from links.sql import SqlBroker, Table
 from settlement import Hold
 from tests.support.dead_letter_app import on

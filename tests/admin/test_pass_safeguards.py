@@ -8,7 +8,7 @@ import trio
 from actors import Subscription, open_runtime
 from actors.admin import DeadLetters, Filter
 from links.abc import ConnectionState
-from links.amqp.link import AmqpLink
+from links.amqp.consuming.link import AmqpLink
 from links.errors import LinkBroken
 from links.memory import MemoryBroker
 from links.memory.link import MemoryLink

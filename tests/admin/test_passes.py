@@ -12,7 +12,7 @@ import trio
 from actors import Subscription, connected, open_runtime
 from actors.admin import DeadLetters, Filter, depth
 from links.amqp import AmqpBroker, Metadata, Topic
-from links.amqp.artemis import artemis_management
+from links.amqp.vendors.artemis import artemis_management
 from links.memory import MemoryBroker
 from settlement import DeadLetter, Drop, FailureRecord, Hold, Policy
 from tests.servers import activemq, java

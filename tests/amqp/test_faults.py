@@ -16,7 +16,7 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from actors import Subscription, open_runtime
 from links.amqp.broker import AmqpBroker
-from links.amqp.link import AmqpLink
+from links.amqp.consuming.link import AmqpLink
 from settlement import Delivery
 from settlement.ledger import FinalStatus
 from tests.support.amqp_faults import Log, allow_frequent_restarts, fill, numbered, until, until_more

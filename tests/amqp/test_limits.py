@@ -13,8 +13,9 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from actors import Subscription, open_runtime
 from links.amqp import AmqpBroker
-from links.amqp import link as link_module
 from links.amqp.addresses import Raw
+from links.amqp.consuming import link as link_module
+from links.amqp.consuming.size_limits import apply_size_limit
 from links.amqp.embedded.broker import EmbeddedBroker
 from links.amqp.engine.engine import Engine
 from links.amqp.engine.events import Condition, Failed, LinkAttached, Terminus
@@ -22,7 +23,6 @@ from links.amqp.engine.handles import SessionHandle
 from links.amqp.engine.limits import record_link_limits
 from links.amqp.engine.receiver import Receiver
 from links.amqp.engine.settings import Settings
-from links.amqp.size_limits import apply_size_limit
 from links.amqp.wire.frames import ATTACH, BEGIN, Frames, packed, uint
 from links.amqp.wire.values import LIST, compound, string
 from links.errors import LinkBroken, LinkRefused, PublishNotAccepted

@@ -91,7 +91,7 @@ async def test_a_test_refuses_the_options_that_the_real_broker_lacks():
 
 
 def test_a_lifespan_that_does_not_exit_is_reported(loop, caplog, monkeypatch):
-    monkeypatch.setattr("actors._app.service._SLOW_EXIT", 0)
+    monkeypatch.setattr("actors.app.service._SLOW_EXIT", 0)
 
     @asynccontextmanager
     async def lifespan():

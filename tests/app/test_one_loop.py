@@ -288,7 +288,7 @@ def test_an_anyio_cancellation_leaves_the_lifespan_only_after_the_handlers(loop)
 
 
 async def test_a_publish_for_which_the_apps_own_loop_is_blocked_ends_with_an_error(monkeypatch):
-    monkeypatch.setattr("links._either_loop._BLOCKED_AFTER", 0.01)
+    monkeypatch.setattr("links.either_loop._BLOCKED_AFTER", 0.01)
     app = App(MemoryBroker())
     async with app.open(consume=False):
         with ThreadPoolExecutor() as threads, pytest.raises(RuntimeError, match="synchronous test client"):

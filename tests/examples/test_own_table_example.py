@@ -20,7 +20,7 @@ WITH_BUG = """
 import sys
 sys.path.insert(0, {root!r})
 from examples import own_table
-from links.sql.connections.writes import Transaction
+from links.sql.connections.transactions import Transaction
 Transaction.has_writes = False
 sys.exit(own_table.main(sys.argv[1:]))
 """

@@ -13,10 +13,10 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 import links.amqp.publisher
 from actors import Subscription, open_runtime
 from links.amqp.broker import AmqpBroker
+from links.amqp.consuming.link import AmqpLink
 from links.amqp.embedded.broker import EmbeddedBroker
 from links.amqp.engine.events import ACCEPTED
 from links.amqp.engine.receiver import Receiver
-from links.amqp.link import AmqpLink
 from links.amqp.publisher import AmqpPublisher
 from links.amqp.wire.messages import copy
 from links.errors import LinkBroken

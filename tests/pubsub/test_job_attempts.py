@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 import trio
 
-from links.pubsub import _attempts
+from links.pubsub import attempts
 from settlement import Breaker, Drop, Retry, RetryAfter
 from tests.support.pubsub_fixtures import full_name, until
 from tests.support.pubsub_jobs import Shop, fail
@@ -114,7 +114,7 @@ async def test_a_drain_returns_a_waiting_retry(shop):
 
 
 async def test_only_the_latest_counts_are_remembered(fast_clock, shop, monkeypatch):
-    monkeypatch.setattr(_attempts, "_MAX_RECORDS", 1)
+    monkeypatch.setattr(attempts, "_MAX_RECORDS", 1)
     shop.handle(fail, on_error=RetryAfter(2), max_attempts=2, concurrency=1)
     await shop.publish([0, 1])
     async with shop.app.open():

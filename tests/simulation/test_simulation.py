@@ -12,7 +12,7 @@ import trio
 
 from links.abc import Depth
 from links.errors import LinkRefused
-from links.sql.connections.writes import Transaction
+from links.sql.connections.transactions import Transaction
 from links.sql.consuming.handler_transactions import InboxTransaction
 from links.sql.inbox.store import InboxStore
 from settlement import FinalStatus, OutgoingMessage

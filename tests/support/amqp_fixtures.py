@@ -28,10 +28,10 @@ from trio.testing import MockClock
 from actors import Runtime, Subscription, connected, open_runtime
 from links.abc import Received
 from links.amqp.addresses import Queue
-from links.amqp.artemis import artemis_management
 from links.amqp.broker import AmqpBroker
 from links.amqp.embedded.broker import EmbeddedBroker, QueuePolicy
 from links.amqp.engine.events import State
+from links.amqp.vendors.artemis import artemis_management
 from settlement import Ack, Delivery, Outcome
 from settlement.ledger import FinalStatus
 from tests.support.amqp_trace import Trace, Wire

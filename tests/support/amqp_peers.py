@@ -1,4 +1,4 @@
-"""Misbehaving loopback peers for the tests of `links.amqp.dial`."""
+"""Misbehaving loopback peers for the tests of `links.amqp.connections.dial`."""
 
 from __future__ import annotations
 

@@ -9,8 +9,8 @@ from links.amqp.embedded.broker import EmbeddedBroker
 from links.pubsub import EmbeddedPubSub
 from links.testing import Capabilities
 from settlement import Copies, Hold, Native, Scheduled
-from tests.amqp.test_activemq import Server
 from tests.amqp.test_conformance import EmbeddedHarness, RabbitHarness
+from tests.amqp.vendors.test_activemq import Server
 from tests.pubsub.test_conformance import PubSubHarness
 from tests.servers import shared
 from tests.sql.contract.test_conformance import MysqlHarness

@@ -1,7 +1,7 @@
 """Use a transport's hooks for jobs as `App` and `trio-settlement create` do, with bodies as bytes."""
 
 from actors import Subscription
-from actors.admin._creating import creations_of
+from actors.admin.creating import creations_of
 from settlement import Backoff, Policy
 
 

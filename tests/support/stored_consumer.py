@@ -22,7 +22,7 @@ import trio
 
 from actors import Subscription, open_runtime
 from links.amqp import AmqpBroker, AmqpPublisher
-from links.amqp.link import AmqpLink
+from links.amqp.consuming.link import AmqpLink
 from links.amqp.publisher import Encoded
 from links.sql import Lease, SqlBroker, SqlPublisher, SqlQueue, Table
 from links.sql.leases.link import LeaseLink

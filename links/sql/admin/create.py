@@ -16,8 +16,8 @@ from links.sql.dialect import Dialect
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Session, SessionError, StatementFailed
 from links.sql.model.timing import TIMING
+from links.sql.schemas.validate import RENAME_JOB, taken_name_problem
 from links.sql.table import InboxColumns, OutboxTable, Table, split_name
-from links.sql.tables.validate import RENAME_JOB, taken_name_problem
 
 _CREATE: Final = "\nCREATE TABLE IF NOT EXISTS "
 _NAME_CLASH: Final = re.compile(r"already exists|there is already an? \w+ named")

@@ -13,8 +13,8 @@ from links.sql.admin.create import create_dead_letters, create_pauses, create_ta
 from links.sql.database import Database
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue
+from links.sql.schemas.validate import moves_dead_letters
 from links.sql.table import InboxColumns, Table, script, split_name
-from links.sql.tables.validate import moves_dead_letters
 from settlement.policy import Policy
 
 

@@ -6,9 +6,9 @@ import re
 from typing import Any, Final
 from uuid import UUID
 
-from links._waiting import JOB_STATES, JobQuery
 from links.sql.model.schema import Column
 from links.sql.model.statements import Statements, all_of, null_or_past
+from links.waiting import JOB_STATES, JobQuery
 
 _INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,18}")
 _INTEGER_LIMIT: Final = 2**63

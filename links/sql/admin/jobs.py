@@ -16,7 +16,14 @@ from typing import Any, Final, cast
 
 import attrs
 
-from links._waiting import (
+from links.errors import NotApplied
+from links.sql.admin.browser import Rows
+from links.sql.admin.job_conditions import JobConditions
+from links.sql.model.codec import RowReader, name_of, retry_failure
+from links.sql.model.schema import Column
+from links.sql.model.session import Failure, NoRowsAffected, Session, StatementFailed
+from links.sql.model.statements import Statements, all_of
+from links.waiting import (
     IS_CONTENDED,
     IS_GONE,
     IS_RUNNING,
@@ -27,13 +34,6 @@ from links._waiting import (
     WaitingJob,
     latest_failure,
 )
-from links.errors import NotApplied
-from links.sql.admin.browser import Rows
-from links.sql.admin.job_conditions import JobConditions
-from links.sql.model.codec import RowReader, name_of, retry_failure
-from links.sql.model.schema import Column
-from links.sql.model.session import Failure, NoRowsAffected, Session, StatementFailed
-from links.sql.model.statements import Statements, all_of
 from settlement.policy import Policy
 
 _STRETCH: Final = 10_000

@@ -11,9 +11,9 @@ from links.errors import LinkRefused
 from links.sql.model.ddl import PAUSED_AT, PAUSED_JOB
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Session, StatementFailed, is_passing
-from links.sql.tables.catalog import Catalog
-from links.sql.tables.schema_cache import SchemaCache
-from links.sql.tables.validate import Validator
+from links.sql.schemas.catalog import Catalog
+from links.sql.schemas.schema_cache import SchemaCache
+from links.sql.schemas.validate import Validator
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 

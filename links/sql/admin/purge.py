@@ -9,10 +9,10 @@ from links.errors import LinkRefused
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Session, StatementFailed
 from links.sql.model.statements import all_of, null_or_past
+from links.sql.schemas.catalog import Catalog
+from links.sql.schemas.schema_cache import SchemaCache
+from links.sql.schemas.validate import inbox_validator, listed, times_hint
 from links.sql.table import InboxColumns, Table
-from links.sql.tables.catalog import Catalog
-from links.sql.tables.schema_cache import SchemaCache
-from links.sql.tables.validate import inbox_validator, listed, times_hint
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 

@@ -8,7 +8,6 @@ from datetime import datetime
 from functools import partial
 from typing import Any, Final, NoReturn, cast
 
-from links._waiting import HasWaitingJobs, JobBrowser, JobChange, JobQuery
 from links.abc import Browser, Depth, Publisher, QueueAdmin, Received, Source
 from links.sql.admin.browser import DeadRow, Rows, TableBrowser
 from links.sql.admin.jobs import TableJobs
@@ -17,9 +16,10 @@ from links.sql.model.session import Parameters, Session
 from links.sql.model.statements import QueueSpec, Statements, all_of
 from links.sql.publisher import SqlPublisher
 from links.sql.queue import SqlQueue, options_of
+from links.sql.schemas.validate import Validator
 from links.sql.table import split_name
-from links.sql.tables.validate import Validator
 from links.sql.writing.row_replay import restore_row
+from links.waiting import HasWaitingJobs, JobBrowser, JobChange, JobQuery
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.failures import FAILURE_HEADERS
 from settlement.policy import Policy

@@ -14,7 +14,7 @@ import trio
 from links.errors import ConnectionBroken, LinkRefused, OperationFailed, TransactionUsageError, Unavailable
 from links.sql.connections.connector import Connector
 from links.sql.connections.runner import LockedOut, Runner, while_busy
-from links.sql.connections.writes import Transaction
+from links.sql.connections.transactions import Transaction
 from links.sql.model.session import Busy, Disconnected, Session, StatementFailed
 from links.sql.model.timing import TIMING
 

@@ -15,7 +15,7 @@ from links.abc import Received, Settlement, Verdict, log, log_fields
 from links.errors import LeaseLost, OperationFailed, RolledBack, TransactionUsageError
 from links.sql.connections.connector import Connector
 from links.sql.connections.transaction_pool import PooledTransaction, TransactionPool, held, let_go
-from links.sql.connections.writes import End, Finished, Transaction, moment
+from links.sql.connections.transactions import End, Finished, Transaction, moment
 from links.sql.consuming.set_aside import SetAside, Step
 from links.sql.consuming.settle_deadline import SettleDeadline
 from links.sql.consuming.verdicts import lock_lost, transaction_ended, unconfirmed

@@ -15,7 +15,7 @@ from links.sql.model.codec import name_of
 from links.sql.model.session import Session, StatementFailed
 from links.sql.model.statements import QueueSpec
 from links.sql.model.timing import TIMING
-from links.sql.tables.prepared import PreparedQueue
+from links.sql.schemas.prepared import PreparedQueue
 
 
 async def find_missed_head(session: Session, queue: PreparedQueue[Any], request: ClaimRequest) -> Sequence[Any] | None:

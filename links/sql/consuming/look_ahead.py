@@ -22,7 +22,7 @@ from links.sql.consuming.store import QueueStore
 from links.sql.model.operation import Lane, Merged, Operation
 from links.sql.model.session import Locked, Query, Session, StatementFailed, union
 from links.sql.model.timing import TIMING, jitter, pace
-from links.sql.tables.prepared import PreparedQueue
+from links.sql.schemas.prepared import PreparedQueue
 
 _HEAD_START: Final = 0.002
 """How long a query lets the handlers of the latest claim go first, and how far it looks back before that claim."""

@@ -23,7 +23,7 @@ from links.sql.model.codec import Token, body_of, has_cause, load_headers, name_
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, NoRowsAffected, Query, Result, Session, StatementFailed
 from links.sql.model.statements import MovedRow, Statements
-from links.sql.tables.validate import CREATE_TABLE, blocked_move, destructive_move
+from links.sql.schemas.validate import CREATE_TABLE, blocked_move, destructive_move
 from settlement.sql import (
     ID_HEADER,
     Custom,

@@ -7,7 +7,7 @@ from typing import Any, Generic, TypeVar
 
 from links.sql.model.lock_waits import LockWaits
 from links.sql.model.statements import Statements
-from links.sql.tables.prepared import PreparedQueue
+from links.sql.schemas.prepared import PreparedQueue
 
 Q = TypeVar("Q", bound=Statements[Any])
 

@@ -9,10 +9,10 @@ from typing import Any, Final
 from links.errors import LinkRefused
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Parameters, Session, StatementFailed
+from links.sql.schemas.catalog import Catalog
+from links.sql.schemas.schema_cache import SchemaCache
+from links.sql.schemas.validate import inbox_validator
 from links.sql.table import InboxColumns
-from links.sql.tables.catalog import Catalog
-from links.sql.tables.schema_cache import SchemaCache
-from links.sql.tables.validate import inbox_validator
 from links.sql.writing.inbox_ids import Unstorable, length_problem
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound

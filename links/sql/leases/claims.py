@@ -15,7 +15,7 @@ from links.sql.model.codec import ClaimedRow, body_of
 from links.sql.model.operation import Merged, Operation
 from links.sql.model.session import NoRowsAffected, Postponed, Session, StatementFailed
 from links.sql.model.timing import TIMING
-from links.sql.tables.prepared import retrying
+from links.sql.schemas.prepared import retrying
 
 
 def leased(found: Sequence[ClaimedRow], limit: int) -> ClaimResult:

@@ -14,9 +14,9 @@ from typing import Any, Final, TypeVar
 
 import trio
 
-from links._runtime import LINK
 from links.abc import Received, Settlement, Verdict
 from links.errors import ConnectionBroken
+from links.runtime import LINK
 from links.sql.connections.submissions import Submission
 from links.sql.consuming.link import LinkContext, SqlLink
 from links.sql.consuming.outages import Losses

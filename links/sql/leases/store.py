@@ -15,7 +15,7 @@ from links.sql.model.codec import ClaimedRow, Token
 from links.sql.model.session import Query, Result, Session
 from links.sql.model.statements import Statements
 from links.sql.model.timing import TIMING
-from links.sql.tables.prepared import PreparedQueue
+from links.sql.schemas.prepared import PreparedQueue
 from settlement.sql import Custom, Delay, PutBack, RecordFailure, SettlementAction, lease_of
 
 N = TypeVar("N", bound=Session)

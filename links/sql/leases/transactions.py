@@ -13,7 +13,7 @@ from typing import Any, cast
 from links.abc import Received, Settlement, Verdict, log, log_fields
 from links.errors import OperationFailed, RolledBack
 from links.sql.connections.transaction_pool import PooledTransaction, TransactionPool
-from links.sql.connections.writes import End, Finished, Settling, Transaction
+from links.sql.connections.transactions import End, Finished, Settling, Transaction
 from links.sql.consuming.handler_transactions import (
     INCOMPLETE,
     ROLLED_BACK,

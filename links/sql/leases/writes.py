@@ -38,7 +38,7 @@ from links.sql.model.session import (
     StatementFailed,
 )
 from links.sql.model.timing import TIMING, backoff
-from links.sql.tables.prepared import EveryRowFails, retrying
+from links.sql.schemas.prepared import EveryRowFails, retrying
 from settlement.sql import Custom, Delay, PutBack, SettlementAction, cause_of, without_cause
 
 Deliveries: TypeAlias = list[Received[Any]]

@@ -19,7 +19,7 @@ from links.sql.model.codec import ClaimedRow, Token
 from links.sql.model.session import Failure, NoRowsAffected, Result, Session, SessionError, Statement, StatementFailed
 from links.sql.model.statements import Statements
 from links.sql.model.timing import TIMING
-from links.sql.tables.prepared import retrying
+from links.sql.schemas.prepared import retrying
 from settlement.sql import Custom, MoveToTable, RecordFailure, SettlementAction
 
 _BLOCKED: Final = "another transaction has locked the row, or something that its settlement needs"

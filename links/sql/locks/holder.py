@@ -9,15 +9,15 @@ from typing import Any, Final, Protocol, TypeVar
 
 import trio
 
-from links._runtime import cleaning_up
 from links.errors import ConnectionBroken, LeaseLost, LinkRefused, NotApplied, OperationFailed
+from links.runtime import cleaning_up
 from links.sql.connections.connector import Connector
 from links.sql.connections.executor import Executor
 from links.sql.connections.pool import Pool
 from links.sql.connections.runner import Runner
 from links.sql.connections.submissions import Call, Submission
 from links.sql.connections.transaction_pool import PooledTransaction, TransactionPool
-from links.sql.connections.writes import Settling, Transaction
+from links.sql.connections.transactions import Settling, Transaction
 from links.sql.consuming.claims import ClaimRequest, ClaimResult
 from links.sql.consuming.verdicts import unconfirmed
 from links.sql.locks.advisory_locks import AdvisoryClaim, AdvisoryStore, record_failures, refused_dead_letters

@@ -21,7 +21,7 @@ from links.sql.model.codec import ClaimedRow
 from links.sql.model.session import Failure, Result, Session, SessionError, Statement, StatementFailed
 from links.sql.model.statements import Statements
 from links.sql.model.timing import TIMING
-from links.sql.tables.prepared import PreparedQueue
+from links.sql.schemas.prepared import PreparedQueue
 
 N = TypeVar("N", bound=Session)
 Q = TypeVar("Q", bound=Statements[Any])

@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
-from links.sql._layout import ColumnLayout, IndexLayout, Layout
+from links.sql.layout import ColumnLayout, IndexLayout, Layout
 from links.sql.model.schema import Column, TableSchema
 from links.sql.table import InboxColumns, OutboxTable, Table, split_name
 

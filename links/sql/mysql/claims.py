@@ -25,7 +25,7 @@ from links.sql.model.session import (
 )
 from links.sql.mysql.session import MysqlSession, literal
 from links.sql.mysql.statements import AdvisoryStatements, LeaseStatements, MysqlStatements
-from links.sql.tables.prepared import PreparedQueue
+from links.sql.schemas.prepared import PreparedQueue
 from settlement.sql import SettlementAction
 
 _LOOKAHEAD: Final = 31

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar, Final
 
-from links.sql._layout import IndexLayout
+from links.sql.layout import IndexLayout
 from links.sql.model.ddl import Ddl, IndexSpec, Name
 from links.sql.table import MAX_INBOX_ID
 from settlement.delivery import MAX_UNIQUE_KEY

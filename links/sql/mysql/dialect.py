@@ -22,8 +22,8 @@ from links.sql.mysql.pymysql_internals import check_unix_socket_support
 from links.sql.mysql.session import MysqlSession, literal
 from links.sql.mysql.statements import AdvisoryStatements, LeaseStatements, MysqlStatements
 from links.sql.mysql.url import parse
+from links.sql.schemas.prepared import PreparedQueue
 from links.sql.table import split_name
-from links.sql.tables.prepared import PreparedQueue
 from settlement.sql import AdvisoryLock, Lease, RowLock
 
 

@@ -19,10 +19,10 @@ from links.sql.model.codec import body_of, load_headers
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Parameters, Result, Session
 from links.sql.model.statements import all_of
+from links.sql.schemas.catalog import Catalog
+from links.sql.schemas.schema_cache import cached_schema
+from links.sql.schemas.validate import Validator
 from links.sql.table import OutboxTable
-from links.sql.tables.catalog import Catalog
-from links.sql.tables.schema_cache import cached_schema
-from links.sql.tables.validate import Validator
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 

@@ -14,9 +14,9 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from links._runtime import resources_of, with_resources
 from links.abc import log, log_fields
 from links.errors import LinkError, NotConnected, OperationFailed
+from links.runtime import resources_of, with_resources
 from links.sql.consuming.handler_transactions import ClaimHandle, after_transaction, handle_of, transaction_handle
 from links.sql.database import Database
 from links.sql.model.arguments import check_handler, check_name

@@ -20,8 +20,8 @@ from links.sql.postgres.statements import (
     PostgresSchema,
     PostgresTime,
 )
+from links.sql.schemas.catalog import NOT_UNIQUE, Catalog, Shape, composite_key_problem
 from links.sql.table import Table, defaults_of, split_name
-from links.sql.tables.catalog import NOT_UNIQUE, Catalog, Shape, composite_key_problem
 
 _EXACT_TEXT_TYPES: Final = frozenset({"name", "text", "varchar"})
 _TEXT_TYPES: Final = _EXACT_TEXT_TYPES | JSON_TYPES | {"bpchar", "citext"}

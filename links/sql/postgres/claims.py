@@ -33,7 +33,7 @@ from links.sql.postgres.plans import PlanWatch
 from links.sql.postgres.session import PostgresSession, array, plain_sql, temporary_session
 from links.sql.postgres.statements import AdvisoryStatements, LeaseStatements, PostgresStatements, for_rows, with_limit
 from links.sql.postgres.url import PostgresUrl
-from links.sql.tables.prepared import PreparedQueue
+from links.sql.schemas.prepared import PreparedQueue
 from settlement.sql import SettlementAction
 
 _RESULT_BYTES: Final = 16 * 2**20

@@ -29,7 +29,7 @@ from links.sql.postgres.session import PostgresSession
 from links.sql.postgres.statements import AdvisoryStatements, LeaseStatements, PostgresStatements
 from links.sql.postgres.trio_connection import HandlerConnection
 from links.sql.postgres.url import URL_FORM, PostgresUrl, parse
-from links.sql.tables.prepared import PreparedQueue
+from links.sql.schemas.prepared import PreparedQueue
 from links.sql.urls import dialect_name
 from settlement.sql import AdvisoryLock, Lease, RowLock
 

@@ -18,9 +18,9 @@ from typing import Final, NoReturn
 import psycopg
 import trio
 
-from links._runtime import CHECKING
 from links.abc import log
 from links.errors import ConnectionBroken, LinkError, LinkRefused
+from links.runtime import CHECKING
 from links.sql.connections.executor import Executor
 from links.sql.connections.notifier import Consumers, Notifier
 from links.sql.connections.runner import connect

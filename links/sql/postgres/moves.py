@@ -15,7 +15,7 @@ from links.sql.consuming.store import QueueStore
 from links.sql.model.codec import Token, dump_headers
 from links.sql.postgres.catalog import FINGERPRINT, regclass
 from links.sql.postgres.statements import LeaseStatements, PostgresSchema
-from links.sql.tables.prepared import PreparedQueue
+from links.sql.schemas.prepared import PreparedQueue
 from settlement.sql import RecordFailure, SettlementAction
 
 _NOT_REFERRED_TO: Final = "NOT EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgrelid = {oid} AND tgtype & 8 = 8)"

@@ -19,7 +19,7 @@ from links.sql.model.session import Parameters, Query, StatementFailed
 from links.sql.model.timing import TIMING, pace
 from links.sql.postgres.session import PostgresSession
 from links.sql.postgres.statements import PostgresStatements, with_limit
-from links.sql.tables.prepared import PreparedQueue
+from links.sql.schemas.prepared import PreparedQueue
 
 _MANY_ENTRIES: Final = 5000
 """A claim that reads this many index entries before its first row is slow."""

@@ -21,9 +21,9 @@ from psycopg.pq import ExecStatus, PipelineStatus, PollingStatus, TransactionSta
 from psycopg.pq.abc import PGconn
 from psycopg.rows import TupleRow, tuple_row
 
-from links._runtime import cleaning_up
 from links.abc import log
 from links.errors import TransactionUsageError
+from links.runtime import cleaning_up
 from links.sql.connections.runner import BlockScoped, Mutex, Runner, used_outside_block
 from links.sql.connections.sockets import readable
 from links.sql.model.session import EXPLICIT_TRANSACTION

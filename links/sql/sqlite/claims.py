@@ -14,11 +14,11 @@ from links.sql.leases.store import HeadsClaimed, LeaseStore
 from links.sql.locks.advisory_locks import ATTEMPT_SUPPRESSED, AdvisoryStore
 from links.sql.model.codec import ClaimedRow, Token
 from links.sql.model.session import NoRowsAffected, Parameters
+from links.sql.schemas.prepared import PreparedQueue
 from links.sql.sqlite.catalog import canonical_name
 from links.sql.sqlite.files import HeldKeys
 from links.sql.sqlite.session import SqliteSession
 from links.sql.sqlite.statements import AdvisoryStatements, LeaseStatements, SqliteTime, from_now
-from links.sql.tables.prepared import PreparedQueue
 from settlement.sql import SettlementAction
 
 _TOKEN: Final = ("id", "token", "attempt")

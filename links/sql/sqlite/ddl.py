@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import ClassVar, Final
 
-from links.sql._layout import IndexLayout
+from links.sql.layout import IndexLayout
 from links.sql.model.ddl import Ddl, IndexSpec, Name
 
 _PLAIN = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")

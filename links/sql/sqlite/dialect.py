@@ -14,6 +14,7 @@ from links.sql.connections.executor import Executor
 from links.sql.connections.notifier import Consumers
 from links.sql.dialect import Dialect, Store
 from links.sql.model.statements import QueueSpec
+from links.sql.schemas.prepared import PreparedQueue
 from links.sql.sqlite.catalog import SqliteCatalog, canonical_name
 from links.sql.sqlite.changes import ChangeWatch
 from links.sql.sqlite.claims import SqliteAdvisoryLocks, SqliteLeases
@@ -21,7 +22,6 @@ from links.sql.sqlite.files import LockFile
 from links.sql.sqlite.inserting import INSERTER
 from links.sql.sqlite.session import SqliteSession
 from links.sql.sqlite.statements import AdvisoryStatements, LeaseStatements
-from links.sql.tables.prepared import PreparedQueue
 from settlement.sql import Lease
 
 _URL_FORMS = "'sqlite:///relative/path.db' or 'sqlite:////absolute/path.db'"

@@ -18,9 +18,9 @@ from links.sql.connections.submissions import Call
 from links.sql.model.operation import Lane, Merged
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Failure, Row, Session, StatementFailed
+from links.sql.schemas.prepared import retrying, row_exists
+from links.sql.schemas.validate import unique_key_problem
 from links.sql.table import Table
-from links.sql.tables.prepared import retrying, row_exists
-from links.sql.tables.validate import unique_key_problem
 from links.sql.writing.inserter import Binding, NewRow, SharedWrites, column_for, insert_suppressed
 from links.sql.writing.publish import ROW_OVERHEAD, SMALL, Insert, NewMessage, TableWriter, shape_of, time_column
 from links.sql.writing.unique_keys import KeyAction, UniqueKeySql, cancel_keyed, insert_keyed

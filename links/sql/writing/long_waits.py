@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from links._runtime import Problems
 from links.abc import log
+from links.runtime import Problems
 from links.sql.connections.submissions import Submission
 
 

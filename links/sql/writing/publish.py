@@ -17,11 +17,11 @@ from links.sql.model.codec import dump_headers, load_row
 from links.sql.model.operation import Lane, Merged, Operation
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import Disconnected, Failure, Postponed, Session, StatementFailed
+from links.sql.schemas.catalog import Catalog
+from links.sql.schemas.prepared import check_cause, retrying
+from links.sql.schemas.schema_cache import cached_schema
+from links.sql.schemas.validate import times_hint
 from links.sql.table import Table
-from links.sql.tables.catalog import Catalog
-from links.sql.tables.prepared import check_cause, retrying
-from links.sql.tables.schema_cache import cached_schema
-from links.sql.tables.validate import times_hint
 from links.sql.times import NOW
 from links.sql.writing.explicit_ids import ExplicitIds
 from links.sql.writing.inserter import (

@@ -14,9 +14,9 @@ from links.errors import OperationFailed, TransactionUsageError
 from links.sql.model.schema import Column, TableSchema
 from links.sql.model.session import NO_PARAMETERS, Parameters, Result, Session
 from links.sql.model.statements import all_of
+from links.sql.schemas.catalog import Catalog
+from links.sql.schemas.validate import Validator
 from links.sql.table import InboxColumns
-from links.sql.tables.catalog import Catalog
-from links.sql.tables.validate import Validator
 from links.sql.writing.inbox_ids import length_problem
 from links.sql.writing.inserter import Inserter
 

@@ -12,9 +12,9 @@ import trio
 from actors import App, Job, LinkGaveUp, Subscription, connected, open_runtime
 from actors.admin import DeadLetters, depth
 from actors.events import Disconnected
-from links._runtime import keep_open
 from links.errors import ConnectionBroken, LinkRefused
 from links.memory import MemoryBroker
+from links.runtime import keep_open
 from settlement import Policy
 from tests.actors.doubles import ScriptedBroker, answers, numbered
 

@@ -16,7 +16,7 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 from actors import Subscription, open_runtime
 from links.amqp.addresses import Queue, Raw, Topic
 from links.amqp.broker import AmqpBroker
-from links.amqp.connection import AmqpConnection
+from links.amqp.connections.connection import AmqpConnection
 from links.amqp.deliveries import disposition
 from links.amqp.embedded.broker import EmbeddedBroker, QueuePolicy
 from links.amqp.engine.binding import lib
@@ -25,7 +25,7 @@ from links.amqp.engine.engine import Engine
 from links.amqp.engine.events import Terminus
 from links.amqp.engine.session import Session
 from links.amqp.engine.settings import Login, Settings
-from links.amqp.rabbitmq import Peer
+from links.amqp.vendors.rabbitmq import Peer
 from links.amqp.wire.frames import ATTACH, BEGIN, FLOW, TRANSFER, flow_frame, packed, uint
 from links.amqp.wire.values import LIST, MAP, compound, string, symbol, variable
 from links.errors import ConnectionBroken

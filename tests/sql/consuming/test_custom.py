@@ -14,7 +14,7 @@ from links.sql.model.codec import ClaimedRow
 from links.sql.model.schema import ForeignKey
 from links.sql.model.session import Result
 from links.sql.postgres.statements import PostgresStatements
-from links.sql.tables.validate import review_foreign_keys
+from links.sql.schemas.validate import review_foreign_keys
 from settlement import Policy
 
 pytestmark = pytest.mark.sqlite

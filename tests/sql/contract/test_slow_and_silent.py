@@ -25,7 +25,7 @@ from links.sql.leases.settler import LeaseSettler
 from links.sql.leases.writes import Extend, Settle
 from links.sql.model.session import Failure, StatementFailed
 from links.sql.model.timing import TIMING
-from links.sql.tables.prepared import PreparedQueue
+from links.sql.schemas.prepared import PreparedQueue
 from settlement import Ack, Backoff, DeadLetter, OutgoingMessage, Policy, RetryAfter
 from settlement.sql import Finish, PutBack
 from tests.support.faulty_network import FaultyNetwork, faulty_network

@@ -24,7 +24,7 @@ from links.errors import (
 )
 from links.sql import RowLock, Table
 from links.sql.connections.runner import BlockScoped
-from links.sql.connections.writes import Finished, Settling, Transaction
+from links.sql.connections.transactions import Finished, Settling, Transaction
 from links.sql.consuming.claims import ClaimRequest, ClaimResult
 from links.sql.consuming.link import LinkContext
 from links.sql.consuming.polling import PollSchedule
@@ -33,7 +33,7 @@ from links.sql.locks.link import LockLink
 from links.sql.locks.progress import Progress
 from links.sql.model.codec import ClaimedRow, RowReader
 from links.sql.model.statements import QueueSpec
-from links.sql.tables.prepared import PreparedQueue
+from links.sql.schemas.prepared import PreparedQueue
 from links.sql.transaction import transaction
 from settlement import Policy
 from settlement.ledger import FinalStatus

@@ -1,0 +1,65 @@
+"""Finds the tables, queues and topics that an application needs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from actors.schedule import Schedule
+from actors.subscription import AnySubscription
+from actors.supervision.pause_follower import PauseTable
+from links.abc import Creation, Publisher, log
+from links.errors import LinkBroken
+from links.runtime import Resource, check_not_replaced, resources_of
+
+
+def creations_of(
+    subscriptions: Iterable[AnySubscription], schedules: Iterable[Schedule], pauses: PauseTable | None = None
+) -> list[tuple[str, Creation]]:
+    """List everything once, in the order in which to create it, with the first subscription or schedule that needs it.
+
+    Sources come first, because they know more about a queue than a publisher to it does. This does no I/O.
+    """
+    subscriptions = [*subscriptions]
+    needed = [(each.name, each.source.broker.creations(each.source, each.policy)) for each in subscriptions]
+    others: list[tuple[str, Publisher | Resource]]
+    others = [(each.name, to) for each in subscriptions if isinstance(to := each.policy.dead_letter, Publisher)]
+    others += [(each.name, resource) for each in subscriptions for resource in resources_of(each.handler)]
+    others += [(each.name, each.target) for each in schedules if isinstance(each.target, Publisher)]
+    needed += [(name, queue.broker.creations(queue, None)) for name, queue in others]
+    if pauses is not None:
+        needed.append((pauses.name, pauses.broker.creations(pauses, None)))
+    found: dict[tuple[str, str, str], tuple[str, Creation]] = {}
+    for name, creations in needed:
+        for each in creations:
+            found.setdefault((each.broker.name, each.kind, each.name), (name, each))
+    return [*found.values()]
+
+
+async def create_all(
+    subscriptions: Iterable[AnySubscription], schedules: Iterable[Schedule], pauses: PauseTable | None
+) -> None:
+    """Create what is missing, before a start-up that will refuse what still is. Raises refusals and lost connections.
+
+    Cancellation: some things may have been created.
+    """
+    wanted = [creation for _, creation in creations_of(subscriptions, schedules, pauses)]
+    for creation in wanted:
+        check_not_replaced(creation.broker)  # A creation can use a connection of its own.
+    for creation in await _without_existing(wanted):
+        try:
+            await creation.run()
+        except LinkBroken as error:  # as during an alarm, which only consuming may end
+            log.warning(
+                "could not check or create %s %r; going on in case it exists: %s", creation.kind, creation.name, error
+            )
+
+
+async def _without_existing(wanted: Sequence[Creation]) -> list[Creation]:
+    """Leave out what exists, on the brokers that can check many things at once. Cancellation: no effect."""
+    brokers = {id(each.broker): each.broker for each in wanted}  # Another transport's objects need not be hashable.
+    existing: set[int] = set()
+    for broker in brokers.values():
+        if already_created := getattr(broker, "_already_created", None):
+            found = await already_created([each for each in wanted if each.broker is broker])
+            existing.update(map(id, found))
+    return [each for each in wanted if id(each) not in existing]

@@ -1,0 +1,734 @@
+"""The application object."""
+
+# ruff: noqa: SLF001 -- the functions below the class are its interface to the command
+# pyright: reportPrivateUsage=false
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Hashable, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager, nullcontext
+from datetime import datetime, tzinfo
+from functools import partial
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar, Unpack, cast, overload
+
+from actors.app.building import (
+    DeclaredHandler,
+    DeclaredSchedule,
+    check_message_options,
+    placed_schedule,
+    placed_subscription,
+    subscription_without_handler,
+)
+from actors.app.calling import Loop
+from actors.app.choice import Choice
+from actors.app.handlers import check_annotation
+from actors.app.in_memory import AppTest
+from actors.app.inventory import Inventory, unhandled_jobs
+from actors.app.placement import Placement, PlacementForTest
+from actors.app.service import Service
+from actors.app.signatures import BatchDecorator, Decorator, HandlerOptions, RuntimeOptions
+from actors.app.unawaited import mark_as_async, must_be_awaited
+from actors.runtime import Instrument, Runtime, follow_pauses, unconsumed
+from actors.schedule import Schedule
+from actors.subscription import AnySubscription, BatchSubscription, Subscription
+from actors.supervision.pause_follower import PauseTable
+from actors.supervision.stored_delay_relay import relay_subscriptions
+from links.abc import Broker, Publisher
+from links.errors import NotConnected
+from links.job import Job
+from links.runtime import call_under_trio, current_loop
+from settlement.callables import sync_call_problem
+from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage
+from settlement.failures import FailureRecord
+from settlement.outcomes import Duration
+
+if TYPE_CHECKING:
+    from actors.admin import DeadLetters, Jobs
+
+S = TypeVar("S")
+T = TypeVar("T")
+V = TypeVar("V")
+Lifespan: TypeAlias = Callable[[], AbstractAsyncContextManager[T, Any]]
+OnDeadLetter: TypeAlias = (
+    Callable[[Delivery[T], FailureRecord], object] | Callable[[Delivery[T], FailureRecord, S], object]
+)
+
+
+class App(Generic[S]):
+    """An application: the handlers and schedules of some jobs, and the broker that carries them.
+
+    An app builds a `Subscription` for each handler and runs them in a `Runtime`, with settings that lose no message: a
+    failed job is retried with `Backoff()`, and after five attempts it becomes a dead letter with its cause. Messages
+    are durable, and delays survive a crash. Creating an app does no I/O. Run it with `open`, or with `trio-settlement
+    run`.
+
+    Args:
+        broker: The broker of every job that names no other.
+        lifespan: A function that returns an async context manager, such as `httpx.AsyncClient`. It is entered before
+            the first delivery and left after the drain, in the task that opens the app, and can publish throughout. A
+            handler with a second parameter gets its value, unless that has a default other than None.
+        loop: The event loop of the lifespan, async handlers, `on_dead_letter` and scheduled functions: `"trio"` or
+            `"asyncio"`. Middleware always runs on trio.
+        on_dead_letter: The default for this option of `handle`.
+        pauses: The result of `pauses()` of any `SqlBroker`. Workers then obey `trio-settlement pause` and `resume`.
+            They do not start until they have read that table.
+        **options: Those of `Runtime`: `grace`, `close_timeout`, `observers`, `instruments`, `max_restarts` and
+            `outage_timeout`.
+
+    Attributes:
+        broker: The broker.
+        instruments: The instruments.
+
+    Raises:
+        TypeError: An argument has the wrong type, or an option is unknown.
+        ValueError: `loop` is invalid.
+    """
+
+    @overload
+    def __init__(
+        self: App[None],
+        broker: Broker,
+        *,
+        lifespan: None = None,
+        loop: Loop = "trio",
+        on_dead_letter: Callable[[Delivery[Any], FailureRecord], object] | None = None,
+        pauses: PauseTable | None = None,
+        **options: Unpack[RuntimeOptions],
+    ) -> None: ...
+    @overload
+    def __init__(
+        self: App[V],
+        broker: Broker,
+        *,
+        lifespan: Lifespan[V],
+        loop: Loop = "trio",
+        on_dead_letter: OnDeadLetter[Any, V] | None = None,
+        pauses: PauseTable | None = None,
+        **options: Unpack[RuntimeOptions],
+    ) -> None: ...
+    def __init__(
+        self,
+        broker: Broker,
+        *,
+        lifespan: Lifespan[Any] | None = None,
+        loop: Loop = "trio",
+        on_dead_letter: Callable[..., object] | None = None,
+        pauses: PauseTable | None = None,
+        **options: Unpack[RuntimeOptions],
+    ) -> None:
+        _check_broker(broker)
+        if loop not in ("trio", "asyncio"):
+            raise ValueError(f"loop must be 'trio' or 'asyncio', not {loop!r}")
+        _check_lifespan(lifespan)
+        if pauses is not None and not isinstance(pauses, PauseTable):
+            raise TypeError(f"pauses must be the result of a SqlBroker's pauses(), not a {type(pauses).__name__}")
+        if unknown := sorted(options.keys() - RuntimeOptions.__annotations__.keys()):
+            raise TypeError(f"App() has no option {', '.join(unknown)}; pass those of a job to handle()")
+        self.broker = broker
+        self._lifespan, self._on_dead_letter = lifespan, on_dead_letter
+        self._loop: Loop = loop
+        self._pauses = pauses
+        self._options: dict[str, Any] = {**options}
+        for name in ("observers", "instruments"):  # every run reads them
+            self._options[name] = tuple(self._options.get(name, ()))
+        self.instruments: tuple[Instrument, ...] = self._options["instruments"]
+        self._jobs: dict[str, Job[Any]] = {}
+        self._handlers: dict[str, DeclaredHandler] = {}
+        self._schedules: dict[str, DeclaredSchedule] = {}
+        self._added: list[AnySubscription | Schedule] = []
+        self._open: tuple[Service, Placement] | None = None
+        mark_as_async(*_PUBLISHING_METHODS)
+
+    def __repr__(self) -> str:
+        return f"<App on {self.broker.name}: {', '.join(self._jobs) or 'no jobs'}>"
+
+    @overload
+    def handle(
+        self,
+        job: Job[T],
+        *,
+        serial_by: Callable[[Delivery[T]], Hashable] | None = ...,
+        on_dead_letter: OnDeadLetter[T, S] | None = ...,
+        **options: Unpack[HandlerOptions],
+    ) -> Decorator[Delivery[T], S]: ...
+    @overload
+    def handle(
+        self,
+        job: Job[T],
+        *,
+        size: int,
+        wait: Duration = ...,
+        isolate_failures: bool = ...,
+        on_dead_letter: OnDeadLetter[T, S] | None = ...,
+        **options: Unpack[HandlerOptions],
+    ) -> BatchDecorator[list[Delivery[T]], S]: ...
+    def handle(self, job: Job[Any], **options: Any) -> Any:
+        """Return a decorator that makes a function the handler of a job, and leaves the function as it is.
+
+        The handler takes a `Delivery`, and the value of the lifespan if it has a second parameter. It returns None or
+        an outcome. An `async def` runs on the app's event loop. A `def` runs in a thread, and a drain waits for its
+        outcome. Django's connections are closed after each call in a thread or on asyncio.
+
+        Whatever the handler raises fails only its own delivery. The policy gets an exception such as `SystemExit` as
+        the `__cause__` of a `RuntimeError`. A result that is not an outcome makes the message a dead letter at once.
+
+        Args:
+            job: The job.
+            **options: Those of `Subscription`, such as `concurrency` and `within`, or with `size` those of
+                `BatchSubscription`. Also those of `Policy`, such as `max_attempts`, either directly or as `policy=`;
+                the ones that you leave out keep their safe values, and only the direct `record_failure=False` turns
+                causes off. `on_dead_letter` runs as the handler does, and gets the value of the lifespan if it has a
+                third parameter.
+
+        Returns:
+            The decorator.
+
+        Raises:
+            TypeError: The handler's parameters or annotation do not fit the job, or an option is unknown.
+            ValueError: The job has a handler already, an option is invalid, or the transport lacks one.
+            RuntimeError: The app is open.
+        """
+        self._check_job(job)
+        on_dead_letter = options.pop("on_dead_letter", self._on_dead_letter)
+        if "middleware" in options:  # every run reads it
+            options["middleware"] = tuple(options["middleware"])
+
+        def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
+            self._check_job(job)
+            if job.name in self._handlers:
+                first = getattr(self._handlers[job.name].function, "__qualname__", "another function")
+                raise ValueError(f"job {job.name!r} is already handled by {first}; declare a job for each handler")
+            declared = DeclaredHandler(job, function, on_dead_letter, options)
+            check_annotation(job, function, batches="size" in options)
+            self._built(declared, Placement(self.broker))  # to raise its errors now
+            self._jobs[job.name], self._handlers[job.name] = job, declared
+            return function
+
+        return decorate
+
+    def schedule(
+        self,
+        job: Job[T],
+        when: str | Duration,
+        message: Callable[[datetime], T] | T,
+        *,
+        zone: str | tzinfo = "UTC",
+        name: str | None = None,
+        headers: Mapping[str, bytes] = NO_HEADERS,
+        priority: int | None = None,
+        overlap: bool = True,
+    ) -> None:
+        """Publish a job at regular times, once for each tick however many processes run the app. See `Schedule`.
+
+        Args:
+            job: A job with `unique_key=True`, on a SQL or memory broker.
+            when: A cron expression such as `"0 3 * * *"`, which needs the `cron` extra, or an interval in seconds or as
+                a `timedelta`.
+            message: The message, or a synchronous function that makes it from the tick, a `datetime` in `zone`. It is
+                called when the message is published, which is up to one interval ahead.
+            zone: The time zone of a cron expression, such as `"Europe/Berlin"`.
+            name: The schedule's name, which is the job's by default. A second schedule of a job needs its own.
+            headers: The message's headers.
+            priority: The message's priority.
+            overlap: With False, a tick is skipped while an earlier one is waiting, running or being retried.
+
+        Raises:
+            TypeError: The message has the wrong type.
+            ValueError: An argument is invalid, the name is in use, or the job or its transport has no unique keys.
+            RuntimeError: The app is open.
+        """
+        self._check_job(job)
+        if callable(message) and (problem := sync_call_problem(message, "tick")):
+            raise TypeError(f"job {job.name!r}: message must be a message or a function of the tick, but {problem}")
+        options: dict[str, Any] = {"zone": zone, "headers": headers, "overlap": overlap}
+        if priority is not None:
+            options["priority"] = priority
+        declared = DeclaredSchedule(job, job.name if name is None else name, when, message, options)
+        declared.build(Placement(self.broker))  # to raise its errors now
+        if declared.name in self._schedules:
+            raise ValueError(f"two schedules are named {declared.name!r}: give one a different name=")
+        self._jobs[job.name], self._schedules[declared.name] = job, declared
+
+    def add(self, *items: Job[Any] | AnySubscription | Schedule) -> None:
+        """Add subscriptions and schedules that you have built yourself, or jobs that this app only publishes.
+
+        Args:
+            *items: Subscriptions and schedules keep their own defaults. A schedule's function runs on the app's event
+                loop. Adding a job makes `create` cover it, and opens its broker if it has one of its own.
+
+        Raises:
+            TypeError: An item is none of these.
+            RuntimeError: The app is open.
+        """
+        for item in items:
+            if isinstance(item, Subscription | BatchSubscription | Schedule):
+                self._check_closed()
+                self._added.append(item)
+            else:
+                self._check_job(item)
+                Placement(self.broker).queue(item)  # to raise its errors now
+                self._jobs[item.name] = item
+
+    def subscription(self, job: Job[T]) -> AnySubscription:
+        """Build the subscription that the app runs for a job, for the tools in `actors.admin`.
+
+        Args:
+            job: A job that has a handler in this app.
+
+        Returns:
+            A subscription for tools. Run the app instead of it, because its handler gets nothing from the lifespan.
+
+        Raises:
+            KeyError: The job has no handler.
+        """
+        _check_is_job(job)
+        if job.name not in self._handlers:
+            raise KeyError(f"job {job.name!r} has no handler in this app; available: {', '.join(self._handlers)}")
+        return self._built(self._handlers[job.name], self._placement())
+
+    def dead_letters(self, job: Job[Any]) -> DeadLetters:
+        """Return an object that lists, replays and deletes a job's dead letters. This does no I/O.
+
+        Its methods work under trio and under asyncio, whether the app is open or not, and also in a handler. During a
+        test, this returns the dead letters on the test's broker.
+
+        Args:
+            job: The job. If it has no handler in this app, its dead letters must be in their default place.
+
+        Returns:
+            The job's dead letters.
+
+        Raises:
+            ValueError: The transport lacks an option of the job.
+        """
+        from actors.admin import DeadLetters  # noqa: PLC0415 -- importing the tools takes time
+
+        return DeadLetters(self._for_tools(job))
+
+    def jobs(self, job: Job[Any]) -> Jobs:
+        """Return an object that lists, hastens and deletes a job's unfinished messages. This does no I/O.
+
+        Its methods work wherever those of `dead_letters` do, but only for a queue table or an in-memory queue.
+
+        Args:
+            job: The job, which needs no handler in this app.
+
+        Returns:
+            The job's waiting and running messages.
+
+        Raises:
+            ValueError: The transport lacks an option of the job.
+        """
+        from actors.admin import Jobs  # noqa: PLC0415 -- importing the tools takes time
+
+        return Jobs(self._for_tools(job))
+
+    def _for_tools(self, job: Job[Any]) -> AnySubscription:
+        """Describe a job's queue and dead letters, whether or not it has a handler in this app."""
+        _check_is_job(job)
+        if job.name in self._handlers:
+            return self.subscription(job)
+        return subscription_without_handler(job, self._placement())
+
+    def _placement(self) -> Placement:
+        """Return where the jobs are now, which differs from the app's own brokers during a test."""
+        opened = self._open
+        if opened is None:
+            return Placement(self.broker)
+        _, placement = opened
+        return placement
+
+    def _built(
+        self, declared: DeclaredHandler, placement: Placement, service: Service | None = None
+    ) -> AnySubscription:
+        value = None if self._lifespan is None else lambda: None if service is None else service.value
+        return declared.build(placement, self._loop, value)
+
+    def _check_job(self, job: Job[Any]) -> None:
+        self._check_closed()
+        _check_is_job(job)
+        if self._jobs.get(job.name, job) is not job:
+            raise ValueError(f"two jobs are named {job.name!r}: declare it once, or give one a different name")
+
+    def _check_closed(self) -> None:
+        if self._open is not None:
+            raise RuntimeError("the app is already open; declare its handlers first, and open it only once at a time")
+
+    def publish(
+        self,
+        job: Job[T],
+        message: T,
+        *,
+        headers: Mapping[str, bytes] = NO_HEADERS,
+        key: str | None = None,
+        delay: Duration | None = None,
+        due: datetime | None = None,
+        priority: int | None = None,
+        unique_key: str | None = None,
+    ) -> Coroutine[Any, Any, bool]:
+        """Publish a job and wait for the broker to confirm it. Await the result, while the app is open.
+
+        If the broker is reconnecting, the call waits for it, so use `trio.fail_after` or `asyncio.timeout` where that
+        must not take long. A handler in a thread calls this through `trio.from_thread.run` or `asyncio.run`, and
+        fails if it discards the result. To publish in a database transaction of your own, use `links.sql.insert`.
+
+        Args:
+            job: The job, which needs no handler in this app.
+            message: An instance of the job's model.
+            headers: The message's headers.
+            key: The ordering or partition key.
+            delay: How long to postpone delivery, in seconds or as a `timedelta`.
+            due: The earliest delivery time, as a timezone-aware `datetime`.
+            priority: Lower values are handled first. Needs `Job(…, priority=True)`.
+            unique_key: Skip the message if one with this key is in the queue. Needs `Job(…, unique_key=True)`.
+
+        Returns:
+            True, or False if the message was skipped because of its `unique_key`.
+
+        Raises:
+            TypeError: The message has the wrong type, or would not arrive unchanged. Nothing was published.
+            ValueError: An option is invalid, or the job or its transport lacks it. Nothing was published.
+            NotConnected: The app is not open. Nothing was published.
+            PublishNotAccepted: The broker refused the message.
+            LinkBroken: The connection was lost, and the message may or may not have been published.
+
+        Cancellation:
+            The message may or may not have been published.
+        """
+        given = {"delay": delay, "due": due, "priority": priority, "unique_key": unique_key}
+        options = {name: value for name, value in given.items() if value is not None}
+        service, publisher = self._publisher(job, [*options])
+        body = job.encode(message)
+
+        async def send() -> bool:
+            with self._sending(publisher, headers) as sent:
+                if options.pop("unique_key", None) is not None:
+                    return cast("bool", await publisher.publish_unique(unique_key, body, sent, key=key, **options))
+                message_id = await publisher.publish(body, sent, key=key, **options)
+                self._describe_sending(message_id=message_id)
+                return True
+
+        return _publication("publish", job, partial(service.call, send))
+
+    def publish_many(
+        self,
+        job: Job[T],
+        messages: Iterable[T],
+        *,
+        headers: Mapping[str, bytes] = NO_HEADERS,
+        key: Callable[[T], str | None] | None = None,
+    ) -> Coroutine[Any, Any, None]:
+        """Publish several messages of a job without a round trip for each. Await the result, as for `publish`.
+
+        All are encoded before the first is sent, so divide a stream that does not fit in memory. See
+        `links.abc.Publisher.publish_many` for their order, and for what is published after an error.
+
+        Args:
+            job: The job, which needs no handler in this app.
+            messages: Instances of the job's model.
+            headers: The headers of every message.
+            key: A function that returns a message's ordering or partition key.
+
+        Raises:
+            TypeError: A message has the wrong type, or would not arrive unchanged. Nothing was published.
+            LinkError: As for `publish`. Its `confirmed` has the indexes of the messages that the broker confirmed.
+
+        Cancellation:
+            Any of the messages may have been published, but none without the earlier ones of its key.
+        """
+        service, publisher = self._publisher(job, [])
+        if isinstance(messages, str | bytes | Mapping) or not (key is None or callable(key)):
+            raise TypeError(
+                f"job {job.name!r}: publish_many() takes a list of messages, and as key= a function of a message; "
+                "nothing was published"
+            )
+        encoded = [(job.encode(each), None if key is None else key(each)) for each in messages]
+
+        async def send() -> None:
+            with self._sending(publisher, headers) as sent:
+                self._describe_sending(count=len(encoded))
+                await publisher.publish_many([OutgoingMessage(body, sent, its_key) for body, its_key in encoded])
+
+        return _publication("publish_many", job, partial(service.call, send))
+
+    def _publisher(self, job: Job[Any], options: list[str]) -> tuple[Service, Any]:
+        """Return the open service and a job's publisher, or raise why the job cannot be published with `options`."""
+        _check_is_job(job)
+        if self._open is None:
+            raise NotConnected(
+                f"job {job.name!r} was not published, because the app is not open; enter `async with "
+                "app.open(consume=False)` once, when the program starts. In a synchronous web server, use "
+                "links.sql.insert(connection, job, message), which needs no open app"
+            )
+        service, placement = self._open
+        publisher = placement.queue(job).publisher
+        check_message_options(job, (job.broker or self.broker) if placement.in_memory else publisher.broker, options)
+        if not publisher.broker.is_open:
+            remedy = "it is the job's own broker, so call app.add(job) before opening the app"
+            if publisher.broker in service.brokers:
+                remedy = "the app has not started yet, or has stopped; if it has failed, the log says why"
+            raise NotConnected(
+                f"job {job.name!r} was not published, because {publisher.broker.name} is not open; {remedy}"
+            )
+        return service, publisher
+
+    @contextmanager
+    def _sending(self, publisher: Publisher, headers: Mapping[str, bytes]) -> Generator[Mapping[str, bytes]]:
+        with ExitStack() as stack:
+            for instrument in self.instruments:
+                headers = stack.enter_context(instrument.sending(publisher, headers))
+            yield headers
+
+    def _describe_sending(self, *, count: int | None = None, message_id: str | None = None) -> None:
+        for instrument in self.instruments:
+            instrument._describe_sending(count=count, message_id=message_id)  # pyright: ignore[reportPrivateUsage]
+
+    @overload
+    def open(
+        self,
+        *,
+        consume: Literal[True] = True,
+        create: bool = False,
+        broker: Broker | None = None,
+        lifespan: Lifespan[S] | None = None,
+    ) -> AbstractAsyncContextManager[Runtime, None]: ...
+    @overload
+    def open(
+        self, *, consume: bool, create: bool = False, broker: Broker | None = None, lifespan: Lifespan[S] | None = None
+    ) -> AbstractAsyncContextManager[Runtime | None, None]: ...
+    def open(
+        self,
+        *,
+        consume: bool = True,
+        create: bool = False,
+        broker: Broker | None = None,
+        lifespan: Lifespan[S] | None = None,
+    ) -> AbstractAsyncContextManager[Runtime | None, Any]:
+        """Run the app in the background of an `async with` block. Leaving the block normally drains it.
+
+        Under trio, a failure of the runtime cancels the block. Under asyncio it is logged, `Runtime.finished` returns,
+        and leaving the block raises it.
+
+        While a test has the app open on another broker, a further block joins that run and does not end it. So a web
+        server's own lifespan works in a test.
+
+        Args:
+            consume: With False, the app only publishes: its lifespan, handlers and schedules do not run. That works
+                under either event loop. Once it has connected, it reconnects for as long as it is open.
+            create: Whether to first create the missing tables, queues and topics, as `trio-settlement create` does.
+            broker: A broker to use in place of the app's, such as one on a test's database. If both are SQL
+                brokers, sources, dead letters, schedules, inboxes and `SqlBroker.transaction` move to it too. Any other
+                use of the app's broker raises an error. Pauses move in the same way, or else are not followed.
+            lifespan: A lifespan to use in place of the app's, such as one that yields a test's client.
+
+        Returns:
+            An async context manager that yields the running `Runtime`, or None if the app only publishes.
+
+        Raises:
+            RuntimeError: The app is open already, or the caller is not on the app's event loop.
+            ValueError: There is nothing to run, or the transport lacks an option.
+            LinkRefused: A broker refused a connection or a queue is missing. See `open_runtime` for other errors.
+
+        Cancellation:
+            Deliveries in flight are left unsettled. The lifespan is left after the handlers have been cancelled.
+        """
+        placement = Placement(self.broker)
+        if broker is not None and broker is not self.broker:
+            _check_broker(broker)
+            placement = PlacementForTest(broker, [self.broker], self._jobs.values(), in_memory=False)
+        return self._opened(placement, lifespan, consume=consume, create=create)
+
+    @asynccontextmanager
+    async def in_memory(self, *, lifespan: Lifespan[S] | None = None) -> AsyncGenerator[AppTest, None]:
+        """Run the app's lifespan and handlers on a new `MemoryBroker` during an `async with` block, for a test.
+
+        `publish` then reaches that broker, but still refuses what the app's own would. Schedules, added subscriptions,
+        pauses, `rate` and `breaker` are left out, and the order of a key is not kept across retries. Code that uses the
+        brokers of the app, its jobs or its pauses, or passes one of its jobs to `links.sql.insert`, gets a
+        `RuntimeError`, and so does the test. For a transaction, pass a SQL broker to `open` instead. `insert` writes
+        through your own connection, so point the whole application at a test database.
+
+        Args:
+            lifespan: A lifespan to use in place of the app's, such as one that yields a test's client.
+
+        Yields:
+            An object with the methods `finished`, `dead` and `waiting`.
+
+        Cancellation:
+            As for `open`.
+        """
+        memory = import_module("links.memory").MemoryBroker()  # only tests need it
+        real = [self.broker]
+        if self._pauses is not None:
+            real.append(self._pauses.broker)
+        placement = PlacementForTest(memory, real, self._jobs.values(), in_memory=True)
+
+        async def wait(until_finished: Callable[[], Awaitable[None]]) -> None:
+            await service.call(until_finished)
+            placement.raise_refusal()
+
+        with placement.enforced():
+            service = self._service(placement, lifespan)
+            async with service.open():
+                yield AppTest(cast("Runtime", service.runtime), memory, wait)
+
+    @asynccontextmanager
+    async def _opened(
+        self, placement: Placement, lifespan: Lifespan[S] | None, *, consume: bool, create: bool
+    ) -> AsyncGenerator[Runtime | None]:
+        running = self._service_of_test()
+        replaces_nothing = placement.broker is self.broker and lifespan is None
+        if running is not None and replaces_nothing and (running.runtime is not None or not consume):
+            yield running.runtime if consume else None
+            return
+        with placement.enforced():
+            service = self._service(placement, lifespan, consume=consume)
+            if create:
+                await self._create(placement)
+            async with service.open():
+                yield service.runtime
+
+    def _service_of_test(self) -> Service | None:
+        """Return the app's current run, if a test has opened it on another broker."""
+        if self._open is None:
+            return None
+        service, placement = self._open
+        return service if isinstance(placement, PlacementForTest) else None
+
+    async def _create(self, placement: Placement) -> None:
+        from actors.admin.creating import create_all  # noqa: PLC0415 -- importing the tools takes time
+
+        if not (self._jobs or self._added):
+            raise ValueError("the app knows no job, so it can create nothing; call app.add(job) for those it publishes")
+        await call_under_trio(placement.broker, partial(create_all, *everything_of(self, placement)))
+
+    @contextmanager
+    def _publishing_to(self, placement: Placement, service: Service) -> Generator[None]:
+        self._check_closed()
+        mark_as_async(*_PUBLISHING_METHODS)
+        self._open = service, placement
+        try:
+            yield
+        finally:
+            self._open = None
+
+    def _parts(self, placement: Placement, service: Service | None) -> tuple[list[AnySubscription], list[Schedule]]:
+        subscriptions = [self._built(each, placement, service) for each in self._handlers.values()]
+        if placement.in_memory:
+            return subscriptions, []
+        subscriptions += [
+            placed_subscription(each, placement) for each in self._added if not isinstance(each, Schedule)
+        ]
+        schedules = [each.build(placement) for each in self._schedules.values()]
+        schedules += [
+            placed_schedule(each, placement, self._loop) for each in self._added if isinstance(each, Schedule)
+        ]
+        return subscriptions, schedules
+
+    def _without_handlers(self) -> list[Job[Any]]:
+        return [job for name, job in self._jobs.items() if name not in self._handlers]
+
+    def _service(
+        self,
+        placement: Placement,
+        lifespan: Lifespan[S] | None = None,
+        *,
+        consume: bool = True,
+        choice: Choice = Choice(),
+        **overrides: Any,
+    ) -> Service:
+        options = {**self._options, **overrides}
+        _check_lifespan(lifespan)
+        service = Service(
+            self._loop, lifespan or self._lifespan or nullcontext, options, partial(self._publishing_to, placement)
+        )
+        brokers = [placement.broker, *(placement.queue(job).publisher.broker for job in self._jobs.values())]
+        if consume:
+            subscriptions, schedules = self._parts(placement, service)
+            if not subscriptions and not schedules:
+                raise ValueError(
+                    "the app has no handler, so there is nothing to run; import the modules that declare its handlers, "
+                    "or open it with consume=False"
+                )
+            unhandled = unhandled_jobs(self._without_handlers(), placement, subscriptions)
+            chosen, left_out = choice.split(subscriptions, unhandled)
+            service.runtime = Runtime(*chosen, schedules=schedules, **options)
+            unconsumed(service.runtime).extend([*left_out, *(job.subscription for job in unhandled.values())])
+            brokers += [each.source.broker for each in left_out]  # Handlers may publish to them.
+            if (pauses := placement.pauses(self._pauses)) is not None:
+                follow_pauses(service.runtime, pauses)
+        service.brokers = [*dict.fromkeys(brokers)]
+        return service
+
+
+_PUBLISHING_METHODS = (App[Any].publish, App[Any].publish_many)
+mark_as_async(*_PUBLISHING_METHODS)
+
+
+def service_of(app: App[Any], choice: Choice = Choice(), **overrides: Any) -> Service:
+    """Internal. Build what the app runs, with other options for its runtime. This does no I/O."""
+    return app._service(Placement(app.broker), choice=choice, **overrides)
+
+
+def inventory_of_app(app: App[Any]) -> Inventory:
+    """Internal. List what the app knows, even if it has nothing to run. Raises `ValueError` for duplicate names."""
+    placement = Placement(app.broker)
+    subscriptions, schedules = app._parts(placement, None)
+    consumed = Runtime(*subscriptions).subscriptions if subscriptions else ()
+    return Inventory(consumed, schedules, unhandled_jobs(app._without_handlers(), placement, consumed), app._pauses)
+
+
+def everything_of(
+    app: App[Any], placement: Placement | None = None
+) -> tuple[list[AnySubscription], list[Schedule], PauseTable | None]:
+    """Internal. Build what `create` covers: a subscription for every job, the schedules, and the pauses."""
+    placement = placement or Placement(app.broker)
+    subscriptions, schedules = app._parts(placement, None)
+    subscriptions += [subscription_without_handler(job, placement) for job in app._without_handlers()]
+    return [*subscriptions, *relay_subscriptions(subscriptions)], schedules, placement.pauses(app._pauses)
+
+
+def _publication(method: str, job: Job[Any], send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
+    """Return the coroutine of `send`, which is watched if the caller cannot await it itself."""
+    if current_loop() is not None:
+        coroutine = send()
+        cast("Any", coroutine).__qualname__ = f"App.{method}"  # for Python's warning of a missing await
+        return coroutine
+    return must_be_awaited(
+        send,
+        f"app.{method}() is async and was never awaited, so job {job.name!r} was not published. In a plain def, call "
+        f"asyncio.run(app.{method}(job, …)), or use links.sql.insert. A handler can also call "
+        f"trio.from_thread.run(app.{method}, job, …)",
+    )
+
+
+def _check_broker(broker: object) -> None:
+    if not isinstance(broker, Broker):  # it could be a URL with a password
+        raise TypeError(f"broker must be a broker, such as SqlBroker(url), not a {type(broker).__name__}")
+
+
+def _check_lifespan(lifespan: object) -> None:
+    if lifespan is not None and (
+        not callable(lifespan)
+        or isinstance(lifespan, AbstractAsyncContextManager)
+        or inspect.isasyncgenfunction(lifespan)
+        or sync_call_problem(lifespan)
+        or sync_call_problem(_undecorated(lifespan))
+    ):
+        raise TypeError(
+            "lifespan must be a function without arguments that returns an async context manager, such as "
+            "httpx.AsyncClient or one decorated with @contextlib.asynccontextmanager"
+        )
+
+
+def _undecorated(lifespan: Any) -> Any:
+    """Look behind `asynccontextmanager`, whose wrapper takes any arguments."""
+    inner = getattr(lifespan, "__wrapped__", None)
+    return inner if inspect.isasyncgenfunction(inner) else lifespan
+
+
+def _check_is_job(job: object) -> None:
+    if not isinstance(job, Job):
+        raise TypeError(f"expected a Job(name, model), not a {type(job).__name__}")

@@ -1,0 +1,184 @@
+"""Turns what an application has declared into subscriptions and schedules, with safe defaults and no I/O."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Mapping
+from datetime import datetime
+from typing import Any, Final, cast
+
+import attrs
+
+from actors.app.calling import Loop, scheduled_on_asyncio
+from actors.app.handlers import adapted
+from actors.app.placement import Placement, check_options
+from actors.app.signatures import HandlerOptions
+from actors.schedule import Schedule
+from actors.subscription import AnySubscription, BatchSubscription, OfJob, Subscription
+from links.abc import Broker, SchedulingPublisher
+from links.job import Job
+from links.runtime import check_within, resources_of, with_resources
+from settlement.backoff import Backoff
+from settlement.policy import Policy
+
+_MAX_ATTEMPTS: Final = 5
+_POLICY_OPTIONS: Final = tuple(field.name for field in attrs.fields(Policy))
+_REAL_WORLD: Final = ("rate", "breaker", "dead_letter")
+"""The options that a test in memory leaves out, because they would wait in real time or reach another broker."""
+
+
+class _JobSubscription(Subscription[Any], OfJob):
+    """The subscription of a job whose handler takes one delivery at a time."""
+
+
+class _JobBatchSubscription(BatchSubscription[Any], OfJob):
+    """The subscription of a job whose handler takes batches."""
+
+
+@attrs.frozen
+class DeclaredHandler:
+    """A call of `App.handle`.
+
+    Attributes:
+        job: The job.
+        function: Its handler.
+        on_dead_letter: The function to call before a delivery is dead-lettered, or None.
+        options: The options of the subscription and of its policy.
+    """
+
+    job: Job[Any]
+    function: Callable[..., Any]
+    on_dead_letter: Callable[..., Any] | None
+    options: Mapping[str, Any]
+
+    def build(self, placement: Placement, loop: Loop, value: Callable[[], object] | None) -> AnySubscription:
+        """Make the subscription. `value` returns that of the lifespan. Raises `ValueError` and `TypeError`."""
+        job = self.job
+        queue = placement.queue(job)
+        self._check_option_names()
+        options = dict(self.options)
+        options = {**_chosen(options.pop("policy", Policy())), **options}
+        if placement.in_memory:
+            options = {name: each for name, each in options.items() if name not in _REAL_WORLD}
+            if job.options.get("ordered"):
+                options["concurrency"] = 1
+        safe: dict[str, Any] = {
+            "max_attempts": _MAX_ATTEMPTS,
+            "on_error": Backoff(),
+            "dead_letter": queue.dead_letter,
+            "record_failure": queue.record_failure,
+        }
+        chosen = {name: options.pop(name) for name in _POLICY_OPTIONS if name in options}
+        policy = _placed_policy(Policy(**{**safe, **chosen}), job.name, placement)
+        if self.on_dead_letter is not None:
+            options["on_dead_letter"] = adapted(self.on_dead_letter, loop, value, is_handler=False)
+        # An inbox that a test cannot reach fails when it is used, so that the app's other jobs can still be tested.
+        resources = [each for each in resources_of(self.function) if not placement.replaces(each.broker)]
+        handler = with_resources(adapted(self.function, loop, value, is_handler=True), resources)
+        kind: Any = _JobBatchSubscription if "size" in options else _JobSubscription
+        built: AnySubscription = kind(queue.source, handler, name=job.name, decode=job.decode, policy=policy, **options)
+        if built.within is not None:
+            check_within(queue.source, built.within)
+        return built
+
+    def _check_option_names(self) -> None:
+        kind: Any = BatchSubscription if "size" in self.options else Subscription
+        known = {*HandlerOptions.__annotations__, *(field.name for field in attrs.fields(kind))} - {"name", "decode"}
+        if unknown := sorted(self.options.keys() - known):
+            raise TypeError(
+                f"job {self.job.name!r}: a {kind.__name__} has no option {', '.join(unknown)}; the usual ones are "
+                "concurrency, within, max_attempts and on_error"
+            )
+
+
+def subscription_without_handler(job: Job[Any], placement: Placement) -> AnySubscription:
+    """Describe the queue and the dead letters of a job that another app handles. This is for tools, and never runs."""
+    try:
+        return DeclaredHandler(job, id, None, {}).build(placement, "trio", None)
+    except ValueError:
+        # The default policy does not suit this queue, which may count no attempts. Its consumer must have another
+        # policy, so the place of the dead letters is unknown.
+        return Subscription(placement.queue(job).source, _never_called, name=job.name)
+
+
+async def _never_called(_delivery: object) -> None:
+    raise NotImplementedError("this subscription only describes a queue")
+
+
+def placed_subscription(subscription: AnySubscription, placement: Placement) -> AnySubscription:
+    """Return a subscription from `App.add`, or a copy of it on a test's broker. Raises `ValueError`."""
+    source = placement.moved(subscription.source, f"the source of subscription {subscription.name!r}")
+    policy = _placed_policy(subscription.policy, subscription.name, placement)
+    if source is subscription.source and policy is subscription.policy:
+        return subscription
+    placed: AnySubscription = attrs.evolve(cast("Any", subscription), source=source, policy=policy)
+    return placed
+
+
+def placed_schedule(schedule: Schedule, placement: Placement, loop: Loop) -> Schedule:
+    """Return a schedule from `App.add`, or a copy of it for a test's broker or for asyncio. Raises `ValueError`."""
+    target = schedule.target
+    if isinstance(target, SchedulingPublisher):
+        target = placement.moved(target, f"the target of schedule {schedule.name!r}")
+    elif loop == "asyncio":
+        target = scheduled_on_asyncio(schedule.name, target)
+    if target is schedule.target:
+        return schedule
+    placed = copy.copy(schedule)
+    placed.target = target
+    return placed
+
+
+def _placed_policy(policy: Policy, name: str, placement: Placement) -> Policy:
+    dead_letter = placement.moved(policy.dead_letter, f"the dead-letter destination of {name!r}")
+    if dead_letter is policy.dead_letter:
+        return policy
+    return attrs.evolve(policy, dead_letter=dead_letter)
+
+
+def _chosen(policy: Policy) -> dict[str, Any]:
+    """Return the options of a policy that differ from the defaults of the lower level."""
+    if not isinstance(policy, Policy):
+        raise TypeError(f"policy must be a Policy, not {policy!r}")
+    return {name: value for name in _POLICY_OPTIONS if (value := getattr(policy, name)) != getattr(Policy(), name)}
+
+
+@attrs.frozen
+class DeclaredSchedule:
+    """A call of `App.schedule`.
+
+    Attributes:
+        job: The job.
+        name: The schedule's name.
+        when: Its cron expression or interval.
+        message: The message, or the function that makes it.
+        options: The other options of the `Schedule`.
+    """
+
+    job: Job[Any]
+    name: str
+    when: Any
+    message: Any
+    options: Mapping[str, Any]
+
+    def build(self, placement: Placement) -> Schedule:
+        """Make the schedule. Raises `ValueError` and `TypeError`."""
+        job, message, publisher = self.job, self.message, placement.queue(self.job).publisher
+        check_message_options(job, publisher.broker, ["unique_key", *(["priority"] * ("priority" in self.options))])
+
+        def body(tick: datetime) -> bytes:
+            return job.encode(message(tick))
+
+        content = body if callable(message) else job.encode(message)
+        return Schedule(self.name, self.when, publisher, content, **self.options)
+
+
+def check_message_options(job: Job[Any], broker: Broker, options: list[str]) -> None:
+    """Raise `ValueError` unless the job's messages can have these options, so that every broker refuses the same."""
+    check_options(job, broker, options)
+    if job.source is None and "table" not in job.options:
+        for option in {"unique_key", "priority"}.intersection(options) - job.options.keys():
+            raise ValueError(
+                f"job {job.name!r} needs {option} for this schedule or message, so nothing was published; declare it "
+                f"as Job(…, {option}=True), which adds a column to its table"
+            )

@@ -1,0 +1,130 @@
+"""The order in which an application starts and stops: its brokers, then its lifespan, then its runtime."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    nullcontext,
+)
+from functools import partial
+from typing import Any, TypeVar, cast
+
+import trio
+
+from actors.app.calling import Loop
+from actors.app.unawaited import is_called_by_def_handler
+from actors.event_loops import name_remedy
+from actors.runtime import Runtime, run_during_block, until_cancelled
+from actors.supervision.connection import keep_connected
+from links.abc import Broker, in_background, log
+from links.errors import LinkBroken
+from links.runtime import call_under_trio, current_loop
+
+R = TypeVar("R")
+
+_CONNECTION_OPTIONS = ("close_timeout", "max_restarts", "outage_timeout")
+"""The options of a runtime that also apply to a broker that is only connected."""
+_SLOW_EXIT = 5.0
+_STILL_EXITING = (
+    "the handlers have ended, but the lifespan has not exited after %g s; if it has background tasks, cancel them "
+    "after its `yield`, as with asyncio's task.cancel() or trio's nursery.cancel_scope.cancel()"
+)
+
+
+class Service:
+    """One run of an application. Creating it does no I/O. `while_open` encloses `open`.
+
+    Attributes:
+        runtime: The runtime, or None if the application only publishes.
+        loop: The event loop of its lifespan and handlers.
+        brokers: The brokers to keep connected from before the lifespan until after it.
+        value: The value of the lifespan, once that has been entered.
+        consuming: Whether the runtime has been started, so that it reacts to a drain.
+    """
+
+    def __init__(
+        self,
+        loop: Loop,
+        lifespan: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
+        options: Mapping[str, Any] | None = None,
+        while_open: Callable[[Service], AbstractContextManager[object]] = nullcontext,
+    ) -> None:
+        self.runtime: Runtime | None = None
+        self.loop = loop
+        self.brokers: Sequence[Broker] = ()
+        self.value: object = None
+        self.consuming = False
+        self._lifespan, self._while_open = lifespan, while_open
+        self._options = {name: value for name, value in (options or {}).items() if name in _CONNECTION_OPTIONS}
+        self._portal: Any = None
+
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None, None]:
+        """Run during a block, under trio or asyncio. Cancellation: as for `open_runtime`."""
+        loop = current_loop()
+        if self.runtime is not None and loop != self.loop:
+            raise RuntimeError(
+                f"the app's handlers run on {self.loop}, but it was opened under {loop}; create it with App(…, "
+                f"loop={loop!r}), or pass consume=False if this program only publishes"
+            )
+        # An app that only publishes has no runtime whose health could tell the program that it has given up.
+        options: dict[str, Any] = {**self._options, "limits_only_start_up": self.runtime is None}
+        async with AsyncExitStack() as stack:
+            stack.enter_context(self._while_open(self))
+            if loop == "trio":
+                run = run_during_block
+                for broker in self.brokers:
+                    await stack.enter_async_context(keep_connected(broker, **options))
+            else:
+                from actors.portal.asyncio_portal import BarePortal  # noqa: PLC0415 -- importing asyncio takes time
+
+                self._portal = BarePortal(brokers=self.brokers, **options)
+                run = self._portal.running_during_block
+                await stack.enter_async_context(self._portal)
+            if self.runtime is not None:
+                slow = threading.Timer(_SLOW_EXIT, log.warning, [_STILL_EXITING, _SLOW_EXIT])  # it suits both loops
+                stack.callback(slow.cancel)
+                try:
+                    self.value = await stack.enter_async_context(self._lifespan())
+                except Exception as error:
+                    name_remedy(error)
+                    raise
+                if self._lifespan is not nullcontext:
+                    stack.callback(slow.start)
+                self.consuming = True
+                await stack.enter_async_context(run(self.runtime))
+            yield
+
+    async def call(self, function: Callable[[], Awaitable[R]]) -> R:
+        """Call a trio function where the brokers are open. Cancellation: it is cancelled too."""
+        if self.runtime is not None and is_called_by_def_handler() and current_loop() == "asyncio":
+            function = partial(_unless_cancelled, self.runtime, function)
+        if self._portal is None or current_loop() == "trio":
+            return await call_under_trio(self.brokers[0], function)
+        return cast("R", await self._portal.call(function))
+
+
+async def _unless_cancelled(runtime: Runtime, function: Callable[[], Awaitable[R]]) -> R:
+    """Publish for a handler's thread, and raise `LinkBroken` if the runtime is cancelled first.
+
+    trio's cancellation does not pass through `asyncio.run`. A runtime that has given up on its broker would wait for
+    the thread forever, while the thread waits for the broker.
+    """
+
+    async def hold(task_status: trio.TaskStatus[None]) -> None:
+        task_status.started()
+        await until_cancelled(runtime)
+        scope.cancel()
+
+    with trio.CancelScope() as scope:
+        async with in_background(hold):
+            return await function()
+    raise LinkBroken(
+        "the app has failed or was cancelled, so the message may or may not have been published; the handler's own "
+        "job will be redelivered"
+    )

@@ -1,0 +1,498 @@
+"""The `Link` implementation for an attached AMQP receiver.
+
+Link credit mirrors the subscription's free in-flight slots. `receive` tops the credit up to its limit, and `settle`
+grants one credit per delivery, written after the disposition. The broker therefore never sees more unsettled deliveries
+than the limit, even while dispositions are buffered. With `AT_MOST_ONCE`, credit is granted when the handler finishes.
+If `prefetch` is set, the credit stops at that many deliveries that are waiting for a handler or are in one. Messages
+that the link keeps (`links.amqp.consuming.keeping`) or reads ahead (`links.amqp.consuming.read_ahead`) are in addition.
+
+Once `settle` returns, cancellation does not stop its dispositions from being written. Closing the link is shielded and
+has a timeout, and the broker then requeues unsettled deliveries.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, NoReturn
+
+import trio
+
+from links.abc import Link, Lost, Received, Settlement, Verdict, log, log_fields
+from links.amqp.connections.connection import AmqpConnection
+from links.amqp.consuming.holding import HeldDeliveries, HoldLimit
+from links.amqp.consuming.keeping import KeptMessages
+from links.amqp.consuming.queue_type_probe import QueueTypeProbe
+from links.amqp.consuming.read_ahead import ReadAhead
+from links.amqp.deliveries import disposition, received, without_inherited_count
+from links.amqp.engine.events import ACCEPTED, FAILED, Disposition, State
+from links.amqp.engine.handles import Arrival
+from links.amqp.engine.receiver import Receiver
+from links.amqp.vendors.message_locks import LOCK_MARGIN, LockLosses, locked_until
+from links.errors import AlreadySettled, LeaseLost, LinkBroken, SettlementUnknown
+from links.runtime import adapt_lost_callback
+from settlement.amqp import Accepted, Kept, Modified
+from settlement.groups import alone, raise_bare
+from settlement.ledger import FinalStatus
+from settlement.prefetch import HORIZON
+
+__all__ = ["AmqpLink"]
+
+CONFIRM_TIMEOUT: Final = 60.0
+"""Seconds allowed for the broker to confirm dispositions. This normally takes milliseconds."""
+DRAIN_TIMEOUT: Final = 1.0
+"""Seconds allowed for a drain. Brokers reply within milliseconds or not at all."""
+ACCEPT_WRITE_TIMEOUT: Final = 1.0
+"""Seconds for which writing `AT_MOST_ONCE` acceptances is shielded from cancellation."""
+_UNCOUNTED: Final = Disposition(State.MODIFIED, failed=False)
+
+
+def _disposition(held: Received[bytes], action: object, wall: float) -> Disposition:
+    """A drain that gives up on a dead letter costs no attempt, or two restarts would look like a crashing handler."""
+    return _UNCOUNTED if held.interrupted and action == Modified() else disposition(action, wall)
+
+
+class AmqpLink(Link[bytes]):
+    """One link session, from attach to detach."""
+
+    proves = True
+
+    def __init__(
+        self,
+        receiver: Receiver,
+        *,
+        source: str,
+        retry_header: str,
+        counts: bool,
+        at_most_once: bool,
+        supports_echo: bool,
+        lost: Lost,
+        kept: KeptMessages | None = None,
+        probe: QueueTypeProbe | None = None,
+        may_lock: bool = False,
+        connection: AmqpConnection | None = None,
+        subscription: str | None = None,
+    ) -> None:
+        self.on_delayed_copy: Callable[[], None] | None = None
+        """Called when a delivery is settled although its retry copy has not been published yet."""
+        self.on_arrivals: Callable[[Sequence[Arrival]], None] | None = None
+        """Called with the messages that `receive` is about to return."""
+        self.on_drop: Callable[[], None] | None = None
+        """Called when a delivery is rejected in order to remove it."""
+        self.max_attempts = math.inf
+        """The subscription's retry limit."""
+        self.releases_interrupted = False
+        """Whether every delivery that a drain interrupts is released, so that the broker counts no attempt."""
+        self.limit = math.inf
+        """The most deliveries that the subscription takes, apart from those that it has set aside."""
+        self._kept = kept or KeptMessages(receiver, None)
+        self.serial = False
+        """Whether the subscription's concurrency is 1. This matters only if the link reads ahead."""
+        self._held: HeldDeliveries | None = None
+        self._ahead: ReadAhead | None = None
+        self._slot_freed = trio.lowlevel.ParkingLot()
+        self._replenished = True
+        """False if a link that reads ahead has granted no credit since its latest settlement."""
+        self._may_lock, self._lock_losses = may_lock, LockLosses()
+        self._confirm_by = math.inf
+        """The earliest lock expiry, as Unix time, among the deliveries settled since the last confirmation began."""
+        self._receiver = receiver
+        self._source, self._subscription = source, subscription
+        self._retry_header = retry_header
+        self.counts = counts
+        """Whether the broker counts deliveries. False until the queue type is known, so it can change."""
+        self._probe = probe
+        self._connection = connection
+        self._at_most_once = at_most_once
+        self._supports_echo = supports_echo
+        self._received_count = 0
+        self._stopped = False
+        self._until_stopped = trio.CancelScope()
+        self._lost = adapt_lost_callback(lost)
+        self._in_flight: dict[Arrival, Received[bytes]] = {}
+        """The at-least-once deliveries that `receive` returned and that are not yet settled or forgotten."""
+        receiver.superseded = self._superseded
+
+    def read_ahead(self, slots: int, limit: int) -> None:
+        """Let the credit grow up to `limit` while handlers that process `slots` messages at once are quick."""
+        self._ahead = ReadAhead(self._receiver, slots, limit)
+        self.prefetch = self._ahead.least
+
+    def replace_held(self, limit: Callable[[], HoldLimit]) -> None:
+        """Leave held deliveries out of `prefetch`, and report when they reach the current `limit`."""
+        self._held = HeldDeliveries(limit, self._report)
+
+    def _report(self, operation: str, reason: str | None) -> None:
+        self.degraded(operation, reason)  # which the runtime replaces after the attach
+
+    async def receive(self, limit: int) -> Sequence[Received[bytes]]:
+        """Wait for up to `limit` deliveries. See `Link.receive`.
+
+        Deliveries that were buffered when the link broke are not returned, because the broker requeues them. With
+        `AT_MOST_ONCE`, *accepted* is written before the deliveries are returned.
+
+        Cancellation:
+            Consumes no deliveries. If some were already accepted, they are returned after a shielded wait of up to one
+            second.
+        """
+        receiver, ahead = self._receiver, self._ahead
+        self._check()
+        await trio.lowlevel.checkpoint_if_cancelled()  # do not grant credit just before closing
+        while ahead is not None and self._room() <= 0:
+            await self._slot_freed.park()
+        self._top_up(limit)
+        if ahead is None:
+            arrivals = await receiver.receive(limit)
+        else:  # a hundredth of the credit more, or quick handlers would need a call for each message
+            arrivals = await receiver.receive(min(limit, int(self._room()) + ahead.credit() // 100))
+        self._check()
+        if self._probe is not None:
+            self._probe.check_not_stream(arrivals)
+        if self.on_arrivals is not None:
+            self.on_arrivals(arrivals)
+        if self._at_most_once:
+            for arrival in arrivals:
+                receiver.settle(arrival, ACCEPTED)
+            await self._flush_accepted()
+        before = self._received_count
+        self._received_count += len(arrivals)
+        deliveries = received(
+            arrivals, source=self._source, before=before, retry_header=self._retry_header, counts=self.counts
+        )
+        if self.counts_crashes and self.max_attempts < math.inf:
+            for index, each in enumerate(deliveries):
+                if each.delivery.attempt > self.max_attempts:
+                    deliveries[index] = without_inherited_count(each)
+        if self._kept.attempts:
+            deliveries = [*map(self._kept.restore_attempt, deliveries)]
+        if not self._at_most_once:
+            self._in_flight.update(zip(arrivals, deliveries, strict=True))
+        return deliveries
+
+    def _room(self) -> float:
+        """Return how many more deliveries `prefetch` allows."""
+        if self.prefetch is None:
+            return math.inf
+        room = self.prefetch - len(self._in_flight)
+        if self._held is not None:
+            room += self._held.replaceable
+        return room
+
+    def _top_up(self, free_slots: float, most: float = math.inf, *, postpone: bool = True) -> None:
+        """Grant at most `most` credit, so that the broker can fill this many slots, and those of reading ahead."""
+        if (room := self._room()) > 0:
+            self._slot_freed.unpark()
+        elif postpone:
+            return
+        ahead = postponable = 0
+        if self._ahead is not None:
+            ahead, postponable = self._ahead.allowance()
+        shortfall = min(most, min(free_slots, room) + ahead - self._kept.excess - self._receiver.outstanding)
+        if postpone and shortfall <= postponable:
+            return
+        if shortfall > 0 and not self._stopped:
+            self._replenished |= self._receiver.grant(int(shortfall))
+
+    async def _release_surplus(self) -> None:
+        """Release buffered deliveries whenever the link has read too far ahead, and when it stops."""
+        ahead = self._ahead
+        self._until_stopped = trio.CancelScope()  # a new one, because `until_broken` can be called again
+        if self._stopped:
+            self._until_stopped.cancel()
+        with self._until_stopped:
+            while ahead is not None:
+                await trio.sleep(HORIZON)
+                if await ahead.shrink(self._kept.attempts, CONFIRM_TIMEOUT):
+                    self._top_up(math.inf)
+            await trio.sleep_forever()
+        self._receiver.release_buffered()
+
+    def settlement_deferred(self, received: Received[bytes]) -> None:
+        """Let another delivery take this one's place among the prefetched. See `Link.settlement_deferred`."""
+        if self._held is not None and received.token in self._in_flight:
+            self._held.add(received.token)
+            self._top_up(math.inf, 1)
+
+    async def _flush_accepted(self) -> None:
+        """Wait for the write to complete. After cancellation, wait at most `ACCEPT_WRITE_TIMEOUT`."""
+        waiting = True
+        while waiting:
+            with trio.move_on_after(ACCEPT_WRITE_TIMEOUT, shield=True) as scope:
+                await self._receiver.driver.written()
+            waiting = scope.cancelled_caught and trio.current_effective_deadline() > trio.current_time()
+
+    def _superseded(self, pointers: frozenset[object]) -> None:
+        """Report deliveries that the broker settled or reclaimed, as RabbitMQ's consumer timeout does.
+
+        Prefetched ones are exchanged for new ones. Otherwise each might start with too little time left, forever.
+        """
+        self._kept.drop(pointers)
+        superseded = [held for arrival, held in self._in_flight.items() if arrival.pointer in pointers]
+        if not superseded:
+            return
+        log.warning(
+            "%s: the broker took back %d delivery(s), first %s, so they are cancelled and will be redelivered. A "
+            "consumer timeout includes the time spent waiting for a handler or a batch. If this recurs, lengthen that "
+            "timeout, or lower the source's credit= or the subscription's wait= or within=",
+            *(self._source, len(superseded), superseded[0].delivery.id),
+            extra=log_fields(self._subscription, superseded[0].delivery),
+        )
+        for held in superseded:
+            self._free_slot(held.token)
+            self._receiver.settle_as_remote(held.token)
+        waiting = [] if self._stopped else [held for held in self._in_flight.values() if not held.started]
+        for held in waiting:
+            self._release(held.token)
+        if buffered := self._receiver.release_buffered():
+            self._receiver.grant(buffered)
+        for held in superseded:
+            self._lost(held, FinalStatus.SUPERSEDED)
+        for held in waiting:
+            self._lost(held, FinalStatus.UNSETTLED)
+
+    def stop(self) -> None:
+        """Revoke credit, and release any deliveries that still arrive."""
+        self._stopped = True
+        self._kept.give_back()
+        further_credit = None
+        if self._ahead is not None and self.serial:
+            # A message that is still in transit at the detach would lose an attempt, so leave time for the last round.
+            further_credit = partial(self._ahead.credit_for_returned, trio.current_time() + DRAIN_TIMEOUT / 2)
+        # Brokers without an echo may never answer a drain.
+        self._receiver.revoke_credit(withhold=self._supports_echo, further_credit=further_credit)
+        # `_release_surplus` releases the buffer, once the caller has released the deliveries that came before it.
+        self._until_stopped.cancel()
+
+    async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
+        """Queue dispositions in order, to be written within 2 ms. See `Link.settle`.
+
+        Cancellation:
+            This method has no checkpoint.
+        """
+        self._check()
+        receiver, held = self._receiver, self._in_flight
+        expired = self._check_locks(settlements) if self._may_lock else ()
+        arrivals: list[Arrival] = []
+        accepted = True
+        for settlement in settlements:
+            arrival = settlement.received.token
+            held.pop(arrival, None)
+            if self._held is not None:
+                self._held.discard(arrival)
+            arrivals.append(arrival)
+            if type(settlement.plan.verb) is not Accepted:
+                accepted = False
+                if settlement.plan.after and self.on_delayed_copy is not None:
+                    self.on_delayed_copy()
+                if self.on_drop is not None and settlement.plan.line is FinalStatus.DROPPED:
+                    self.on_drop()
+        if accepted:
+            # At concurrency 1 no other disposition can share this write, and with reading ahead, credit seldom does.
+            skipped = receiver.accept_all(arrivals, at_once=self.serial and self._ahead is not None)
+        else:
+            wall, settle = time.time(), receiver.settle
+            skipped = [
+                arrival
+                for arrival, settlement in zip(arrivals, settlements, strict=True)
+                if not (
+                    self._keep(settlement.received, action)
+                    if type(action := settlement.plan.verb) is Kept
+                    else settle(arrival, _disposition(settlement.received, action, wall))
+                )
+            ]
+        if self._ahead is not None:
+            acked = sum(each.plan.line is FinalStatus.ACKED for each in settlements)  # failing fast is no progress
+            self._ahead.pace.record(acked, trio.current_time())
+            self._replenished = False
+        self._top_up(self.limit - len(held), len(settlements))
+        verdicts: list[Verdict] = [None] * len(arrivals)
+        for arrival in skipped:
+            index = arrivals.index(arrival)
+            verdicts[index] = self._skipped_verdict(settlements[index], arrival)
+        for index, verdict in expired:
+            verdicts[index] = verdict
+        return verdicts
+
+    def _keep(self, received: Received[bytes], action: Kept) -> bool:
+        """Carry out `Kept`. Return False if the delivery is already settled."""
+        if not received.token.is_open:
+            return False
+        self._kept.add(received, action)
+        if self._stopped:
+            self._kept.give_back()
+        return True
+
+    def _check_locks(self, settlements: Sequence[Settlement]) -> list[tuple[int, Verdict]]:
+        """Return the index and verdict of each settlement whose lock has expired.
+
+        Its outcome is still sent, because the lock may be valid by the broker's clock. If a retry copy was to follow,
+        the delivery is requeued here instead, so that it cannot be removed without one.
+        """
+        expired: list[tuple[int, Verdict]] = []
+        cutoff = time.time() + LOCK_MARGIN
+        for index, settlement in enumerate(settlements):
+            arrival = settlement.received.token
+            if (expiry := locked_until(arrival.raw)) > cutoff:
+                self._confirm_by = min(self._confirm_by, expiry)
+                self._lock_losses.note(self.degraded, lost=False)
+            elif arrival.is_open:
+                self._lock_losses.note(self.degraded, lost=True)
+                reason = (
+                    f"{self._source}: the lock on delivery {settlement.received.delivery.id} expired, so the broker "
+                    "may redeliver it; lengthen the queue's lock duration or lower credit"
+                )
+                requeued = bool(settlement.plan.after) and self._receiver.settle(arrival, FAILED)
+                expired.append((index, LeaseLost(reason) if requeued else SettlementUnknown(reason)))
+        return expired
+
+    def _skipped_verdict(self, settlement: Settlement, arrival: Arrival) -> Verdict:
+        prefix = f"{self._source}: delivery {settlement.received.delivery.id}"
+        if not arrival.settled:
+            return LeaseLost(f"{prefix} was already settled or belongs to another link, so its outcome was not applied")
+        if isinstance(settlement.plan.verb, Accepted):
+            return None
+        return AlreadySettled(
+            f"{prefix} arrived pre-settled, so its outcome was not applied and the broker will not redeliver it; "
+            "configure the broker to send unsettled, or subscribe with settle=AT_MOST_ONCE"
+        )
+
+    def forget(self, received: Received[bytes]) -> None:
+        """Stop tracking a delivery. See `Link.forget`.
+
+        If it is already settled (at most once, or superseded), its credit is replaced. Otherwise the broker requeues it
+        when the link detaches.
+        """
+        self._free_slot(received.token)
+        if received.token.pointer is None and not self._stopped:
+            self._receiver.grant(1)
+
+    async def give_back(self, unsettled: Sequence[Received[bytes]]) -> None:
+        """Release deliveries that should not count as an attempt, and return the rest as failed.
+
+        A link that has stopped is about to detach, so it leaves the rest for the broker to requeue. Its releases
+        may wait for the broker to give up its credit, but they precede the end of `flush` and the detach.
+
+        Cancellation:
+            This method has no checkpoint.
+        """
+        self._check()
+        for each in unsettled:
+            if self._is_released(each):
+                self._release(each.token)
+            elif not self._stopped:
+                self._free_slot(each.token)
+                self._receiver.settle(each.token, FAILED)
+        if not self._stopped:
+            self._receiver.grant(len(unsettled))
+        self._receiver.driver.write_now()
+
+    def _is_released(self, held: Received[bytes]) -> bool:
+        """Return whether to give an unsettled delivery back as released, which uses no attempt."""
+        if not held.started:
+            return True
+        # A plain subscription sends nothing for a cancelled handler, unless one more attempt would look like a crash.
+        return held.interrupted and (self.releases_interrupted or held.delivery.attempt > self.max_attempts)
+
+    def _release(self, arrival: Arrival) -> None:
+        self._free_slot(arrival)
+        self._receiver.release(arrival)
+
+    def _free_slot(self, arrival: Arrival) -> None:
+        self._in_flight.pop(arrival, None)
+        if self._held is not None:
+            self._held.discard(arrival)
+        self._slot_freed.unpark()
+
+    async def _finish_drain(self, within: float) -> None:
+        """Wait for the broker to give up its credit. Withheld releases are then sent, even after cancellation."""
+        try:
+            with trio.move_on_after(within):
+                await self._receiver.until_drained()
+        finally:
+            self._receiver.stop_withholding()
+
+    async def flush(self) -> None:
+        """Write all pending dispositions. This is a checkpoint only if it has to wait. See `Link.flush`."""
+        if self._receiver.withheld:
+            await self._finish_drain(DRAIN_TIMEOUT)
+        driver = self._receiver.driver
+        if not driver.try_write():
+            await driver.written()
+
+    async def proved(self) -> None:
+        """Wait until the broker confirms earlier dispositions, by answering an echo request or a session begin.
+
+        Raises:
+            LinkBroken: If there is no confirmation within 60 seconds, or before a message lock expires. The result of
+                the settlements is then unknown.
+        """
+        confirm_by, self._confirm_by = self._confirm_by, math.inf
+        if not self._replenished:  # only new credit tells the echo from the reply to an earlier flow
+            self._top_up(math.inf, postpone=False)
+        with trio.move_on_after(CONFIRM_TIMEOUT):
+            await self._receiver.proved(math.inf if self._supports_echo and self._replenished else 0.0)
+            if time.time() >= confirm_by:
+                raise LinkBroken(
+                    f"{self._source}: a message lock expired before the broker confirmed settlements; "
+                    "those messages may be redelivered"
+                )
+            return
+        raise LinkBroken(
+            f"{self._source}: the broker did not confirm settlements within {CONFIRM_TIMEOUT:g} s; "
+            "those messages may be redelivered"
+        )
+
+    async def until_broken(self) -> NoReturn:
+        """Wait until the link fails, then raise the reason.
+
+        Meanwhile, hand out kept messages, take back excessive credit, report the connection's problems, keep looking up
+        an unknown queue type, and raise `LinkRefused` if the queue is missing or unsupported.
+        """
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._kept.run, self.degraded)
+                nursery.start_soon(self._release_surplus)
+                if self._connection is not None:
+                    nursery.start_soon(self._connection.report_problems, self.degraded)
+                if self._probe is not None:
+                    nursery.start_soon(self._run_probe, self._probe)
+                try:
+                    await self._receiver.until_broken()
+                finally:
+                    nursery.cancel_scope.cancel()  # trio would too, but leave the tasks' frames in a reference cycle
+        except BaseExceptionGroup as group:
+            raise_bare(alone(group))
+
+    async def _run_probe(self, probe: QueueTypeProbe) -> None:
+        if await probe.run():
+            self._probe = None
+
+    async def close(self, close_timeout: float) -> None:
+        """Detach the link and end its session. Later operations raise `LinkBroken`.
+
+        Deliveries that no handler started are released first, because a broker may count a detach as a failed attempt.
+        That includes deliveries in transit. Some brokers never answer a drain, so the wait for those is limited to half
+        of `close_timeout` or one second, whichever is shorter.
+
+        Cancellation:
+            Shielded for up to `close_timeout` seconds. After that, closing the connection ends the link.
+        """
+        receiver = self._receiver
+        with trio.CancelScope(deadline=trio.current_time() + close_timeout, shield=True):
+            self.stop()
+            for arrival in [arrival for arrival, held in self._in_flight.items() if self._is_released(held)]:
+                self._release(arrival)
+            receiver.release_buffered()
+            await self._finish_drain(min(close_timeout / 2, DRAIN_TIMEOUT))
+            receiver.detach()
+            receiver.session.end()
+            await receiver.session.ended()
+        receiver.break_(LinkBroken(f"{self._source}: the link was detached"))
+        self._held = None
+        self._connection = None  # a closed link stays in memory until a full garbage collection
+
+    def _check(self) -> None:
+        if self._receiver.broken is not None:
+            raise self._receiver.broken

@@ -1,0 +1,155 @@
+"""What the settings of a queue forbid its consumer to do, because the broker would lose or block messages."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, Final
+
+import attrs
+
+from links.amqp.consuming.capacity import drops_head, drops_when_full, usable_part
+from links.amqp.consuming.holding import MAX_HELD, HoldLimit, hold_limit
+from links.amqp.vendors.artemis import ArtemisQueue
+from links.amqp.vendors.rabbitmq import Peer, QueueInfo, releases_freely
+from settlement.prefetch import MAX_BYTES, MAX_PREFETCH
+
+__all__ = ["UNKNOWN_ON_ARTEMIS", "ArtemisLimit", "Traits", "artemis_traits", "rabbitmq_traits"]
+
+_DEFAULT_MAX_DELIVERY_ATTEMPTS: Final = 10
+
+
+@attrs.frozen
+class ArtemisLimit:
+    """Artemis's own limit on the deliveries of a message. The default stands for settings that were not read.
+
+    Attributes:
+        deliveries: The address's `max-delivery-attempts`.
+        destination: Its `dead-letter-address`, if it is known to have one.
+        known: Whether the broker has reported these values.
+    """
+
+    deliveries: float = _DEFAULT_MAX_DELIVERY_ATTEMPTS
+    destination: str | None = None
+    known: bool = False
+
+    @property
+    def discards(self) -> bool:
+        """Whether a message that reaches the limit is known to be deleted."""
+        return self.known and not self.destination
+
+    def __str__(self) -> str:
+        when = f"after {self.deliveries} deliveries (max-delivery-attempts)"
+        if not self.known:
+            return f"by default Artemis moves a message to its dead-letter-address, or else discards it, {when}"
+        if self.discards:
+            return f"Artemis discards a message {when}"
+        return f"Artemis moves a message to {self.destination!r} {when}"
+
+
+@attrs.frozen
+class Traits:
+    """The restrictions of one queue. The default has none.
+
+    Attributes:
+        no_native: Why the broker must not be asked to delay a message, if it must not.
+        no_copies: Why no retry copy may be published, if none may.
+        needs_consumer: Whether the broker deletes the queue or its messages when it has no consumer.
+        requeues: Whether it is sure to keep a message that is returned to it. Artemis 2.57 often discards one that
+            returns to a last-value queue, even if there is no newer value.
+        max_length: The number of ready messages beyond which it discards some, without dead-lettering them.
+            Unsettled messages do not count until they are returned.
+        max_bytes: The same limit in bytes.
+        max_prefetch: How far the credit of a job may grow. It is 0 if releasing a message could harm it or another.
+        max_held: How much a job may hold, unless its source sets `delays`.
+        no_isolation: Why an Artemis queue does not allow a suspect of a crash to be handled alone, if it does not.
+        artemis_limit: The delivery limit, if the broker is Artemis.
+    """
+
+    no_native: str | None = None
+    no_copies: str | None = None
+    needs_consumer: bool = False
+    requeues: bool = True
+    max_length: float = math.inf
+    max_bytes: float = math.inf
+    max_prefetch: int = 0
+    max_held: HoldLimit = HoldLimit(MAX_HELD, MAX_BYTES)
+    no_isolation: str | None = None
+    artemis_limit: ArtemisLimit = ArtemisLimit()
+
+    @property
+    def overflows(self) -> bool:
+        """Whether returning messages to the queue can make it discard some."""
+        return min(self.max_length, self.max_bytes) < math.inf
+
+    def has_room(self, count: float, size: float) -> bool:
+        """Return whether one consumer may have this much waiting. Half of the queue is left for other messages."""
+        return count <= max(self.max_length / 2, 1) and (count <= 1 or size <= self.max_bytes / 2)
+
+
+UNKNOWN_ON_ARTEMIS: Final = Traits(
+    no_copies="its settings are not known yet",
+    needs_consumer=True,
+    requeues=False,
+    no_isolation="the queue's settings are not known until a lookup succeeds",
+)
+
+
+def rabbitmq_traits(peer: Peer, info: QueueInfo | None) -> Traits:
+    """Return the traits of a RabbitMQ queue, or the worst if it is unknown. Other brokers' queues have none."""
+    if not peer.is_rabbitmq:
+        return Traits()
+    if info is None:
+        return Traits(no_native="its settings are not known yet", needs_consumer=True, max_held=hold_limit(None))
+    # Delayed messages count towards the limit, but only ready ones can be dropped, and RabbitMQ 4.3 tries for ever.
+    freezes = "it has a length limit without x-overflow reject-publish, at which delayed messages can freeze RabbitMQ"
+    limits: Mapping[str, object] = info.arguments if drops_head(info) and info.dead_letter is None else {}
+    return Traits(
+        no_native=freezes if drops_head(info) else None,
+        needs_consumer=info.auto_delete or "x-expires" in info.arguments,
+        max_length=usable_part(limits.get("x-max-length"), consumers=0),
+        max_bytes=usable_part(limits.get("x-max-length-bytes"), consumers=0),
+        max_prefetch=_max_prefetch(peer, info),
+        max_held=hold_limit(info),
+    )
+
+
+def _max_prefetch(peer: Peer, info: QueueInfo) -> int:
+    """Before 4.3, a quorum queue counts a release as an attempt. Sizes are unknown until the messages have arrived."""
+    counts_releases = info.kind == "quorum" and not releases_freely(peer, None)
+    if counts_releases or drops_head(info) or "x-max-length-bytes" in info.arguments:
+        return 0
+    return int(min(MAX_PREFETCH, usable_part(info.arguments.get("x-max-length"), consumers=1)))
+
+
+def artemis_traits(queue: ArtemisQueue, settings: Mapping[str, Any]) -> Traits:
+    """Return the traits of an Artemis queue, given the settings of its address."""
+    no_copies = None
+    if queue.last_value:
+        no_copies = "it is a last-value queue, in which a retry copy would replace a newer message"
+    elif queue.ring_size >= 0 or drops_when_full(settings):
+        no_copies = "it discards messages when it is full, which a retry copy could cause"
+    deleted_with_messages = queue.auto_delete and settings.get("autoDeleteQueuesMessageCount", 0) != 0
+    needs_consumer = queue.purged or deleted_with_messages
+    # Crash isolation releases messages, replaces the link, and expects the suspect to return at once.
+    no_isolation = None
+    if needs_consumer:
+        no_isolation = "the queue loses its messages when it has no consumer"
+    elif queue.last_value:
+        no_isolation = "a last-value queue can discard a message that is returned to it"
+    elif settings.get("redeliveryDelay"):
+        no_isolation = "the address has a redelivery-delay"
+    return Traits(
+        no_copies=no_copies,
+        needs_consumer=needs_consumer,
+        requeues=not queue.last_value,
+        no_isolation=no_isolation,
+        artemis_limit=_artemis_limit(settings),
+    )
+
+
+def _artemis_limit(settings: Mapping[str, Any]) -> ArtemisLimit:
+    deliveries = settings.get("maxDeliveryAttempts", _DEFAULT_MAX_DELIVERY_ATTEMPTS)
+    if deliveries <= 0:
+        deliveries = math.inf
+    return ArtemisLimit(deliveries, settings.get("deadLetterAddress"), known=True)

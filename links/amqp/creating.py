@@ -1,0 +1,101 @@
+"""The queues that `trio-settlement create` makes for a source or a publisher."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from links.abc import Creation
+from links.amqp.addresses import Address, Queue, is_qualified
+from links.amqp.connections.base_broker import BaseBroker
+from links.amqp.connections.connection import AmqpConnection
+from links.amqp.publisher import AmqpPublisher
+from links.amqp.source import AmqpSource
+from links.amqp.vendors.artemis import artemis_management
+from links.amqp.vendors.management import management
+from links.amqp.vendors.rabbitmq import DEFAULT_DELIVERY_LIMIT, Peer
+from links.errors import LinkRefused
+from settlement.policy import Policy
+
+__all__ = ["creations"]
+
+_RABBITMQ: Final = Peer("RabbitMQ")
+_REFUSES_WHEN_FULL: Final = {"x-overflow": "reject-publish"}
+"""At-least-once dead-lettering requires this. It also makes a policy's length limit safe.
+
+A policy that sets `overflow` itself overrides this argument.
+"""
+_KEEPS_EVERYTHING: Final = {**_REFUSES_WHEN_FULL, "x-delivery-limit": -1}
+
+
+def creations(broker: BaseBroker, queue: object, policy: Policy | None) -> list[Creation]:
+    """See `links.abc.Broker.creations`. Topics and exchanges are left to the user."""
+    if isinstance(queue, AmqpPublisher):
+        return _queue(broker, queue.address, _KEEPS_EVERYTHING)
+    if not isinstance(queue, AmqpSource):
+        return []
+    to = None if policy is None else policy.dead_letter
+    if isinstance(to, str):
+        to = AmqpPublisher(broker, Queue(to))
+    dead: list[Creation] = []
+    if isinstance(to, AmqpPublisher) and to.reaches(to.address, broker):
+        dead = _queue(broker, to.address, _KEEPS_EVERYTHING)
+    if policy is None or not dead or queue.copies:  # each delay of `Copies` rejects a message that has not failed
+        return [*dead, *_queue(broker, queue.address, _KEEPS_EVERYTHING)]
+    arguments = {
+        **_REFUSES_WHEN_FULL,
+        "x-delivery-limit": DEFAULT_DELIVERY_LIMIT + (policy.max_attempts or 0),
+        "x-dead-letter-exchange": "",
+        "x-dead-letter-routing-key": dead[0].name,
+        "x-dead-letter-strategy": "at-least-once",
+    }
+    return [*dead, *_queue(broker, queue.address, arguments)]
+
+
+def _queue(broker: BaseBroker, address: Address, arguments: Mapping[str, object]) -> list[Creation]:
+    name = address.queue(_RABBITMQ)
+    return [] if name is None else [Creation(broker, "queue", name, partial(_create, broker, address, name, arguments))]
+
+
+async def _create(broker: BaseBroker, address: Address, name: str, arguments: Mapping[str, object]) -> None:
+    """See `Creation.run`. Cancellation: the queue may or may not have been created."""
+    async with broker.connect():
+        connection = broker.connection
+        if connection.peer.is_rabbitmq:
+            await _declare(connection, name, arguments)
+        else:
+            await _create_by_use(connection, address)
+
+
+async def _declare(connection: AmqpConnection, name: str, arguments: Mapping[str, object]) -> None:
+    """Look first, because RabbitMQ refuses to declare a queue that has other arguments."""
+    with suppress(LinkRefused):
+        await connection.queue(name)
+        return
+    async with management(connection.client) as client:
+        await client.declare(name, arguments=arguments)
+
+
+async def _create_by_use(connection: AmqpConnection, address: Address) -> None:
+    """Attach a sender, for which ActiveMQ creates the queue. AMQP itself has no request that creates one."""
+    peer = connection.peer
+    remedy = "create it with the broker's own tools"
+    if peer.is_artemis:
+        with suppress(LinkRefused):  # management needs a permission that most users lack
+            async with artemis_management(connection) as client:
+                if await client.queue(address.name) is not None:
+                    return
+        if is_qualified(address):
+            raise ValueError(
+                f"queue {address.name!r} was not found, and its name does not tell whether it is to be anycast or "
+                f"multicast; {remedy}"
+            )
+    try:
+        await connection.sender(address)
+    except LinkRefused as error:
+        raise ValueError(
+            f"queue {address.name!r} cannot be created from here, because {peer.name} refused to use it ({error}); if "
+            f"it is missing, {remedy}"
+        ) from error

@@ -1,0 +1,235 @@
+"""Read-only requests to the management address of ActiveMQ Artemis, which need the `manage` permission.
+
+A request names a resource and an operation in its application properties. Its arguments and its result are JSON arrays.
+
+Callers go on without an answer after `LinkRefused`, which can lose messages. It is therefore raised only on evidence
+that this user cannot ask at all. Every other failure, such as that of a full or slow broker, is `LinkBroken`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Final, Protocol
+
+import attrs
+import trio
+
+from links.amqp.engine.client_connection import ClientConnection
+from links.amqp.engine.events import Condition, Disposition, State, Terminus
+from links.amqp.engine.session import Session
+from links.amqp.vendors.management import REQUEST_TIMEOUT, lacks_permission
+from links.amqp.wire.editing import described, with_fields
+from links.amqp.wire.headers import WELL_KNOWN
+from links.amqp.wire.sections import APPLICATION_PROPERTIES, PROPERTIES, VALUE, split
+from links.amqp.wire.typed import encode_value
+from links.errors import LinkBroken, LinkRefused
+
+__all__ = ["ArtemisManagement", "ArtemisQueue", "artemis_management"]
+
+_ADDRESS: Final = "activemq.management"
+_NOT_AUTHORIZED: Final = ("not authorized", "does not have permission")
+"""Artemis's words for a missing permission, where it reports one as an internal error or a failed operation."""
+_NOT_FOUND: Final = "amqp:not-found"
+_RESPONSE_WAIT: Final = REQUEST_TIMEOUT / 2
+_ECHO_WAIT: Final = REQUEST_TIMEOUT / 4
+_FIGURES: Final = ("messageCount", "deliveringCount", "scheduledCount", "messagesAdded", "consumerCount", "ringSize")
+
+
+class _CannotAsk(LinkRefused):
+    """The user lacks the permission to manage, or the management address has another name."""
+
+
+class _Connection(Protocol):
+    """The part of an `AmqpConnection` that requests need."""
+
+    client: ClientConnection
+
+    def link_name(self, role: str) -> str: ...
+
+
+@attrs.frozen
+class ArtemisQueue:
+    """The state of a queue.
+
+    Attributes:
+        name: The queue's name, which is unique on the broker.
+        address: The address that it is bound to.
+        messages: How many messages it holds, including the next two.
+        delivering: How many are with consumers.
+        scheduled: How many are not due yet.
+        added: How many it has received since the broker started.
+        consumers: How many consumers it has.
+        ring_size: The number of messages beyond which it discards the oldest, or -1.
+        last_value: Whether a message replaces an earlier one that has the same last-value key.
+        purged: Whether its messages are deleted when its last consumer detaches.
+        auto_delete: Whether it is deleted when it has no consumer and few enough messages, by default none.
+    """
+
+    name: str
+    address: str
+    messages: int
+    delivering: int
+    scheduled: int
+    added: int
+    consumers: int
+    ring_size: int
+    last_value: bool = attrs.field(default=False, kw_only=True)
+    purged: bool = attrs.field(default=False, kw_only=True)
+    auto_delete: bool = attrs.field(default=False, kw_only=True)
+
+
+@asynccontextmanager
+async def artemis_management(connection: _Connection) -> AsyncGenerator[ArtemisManagement, None]:
+    """Open a client on a session of its own, for a few requests.
+
+    Raises:
+        LinkRefused: If the user lacks a permission, or the management address has another name.
+        LinkBroken: If a request fails for any other reason, or the block takes more than 10 seconds.
+
+    Cancellation:
+        Ends the session without waiting for the broker, which deletes the temporary queue for responses.
+    """
+    try:
+        session = await connection.client.begin()
+    except LinkRefused as error:  # Another session may end at any time.
+        raise LinkBroken(f"{_ADDRESS}: {error}") from error
+    try:
+        with trio.move_on_after(REQUEST_TIMEOUT) as scope:  # noqa: ASYNC100 -- the caller's block has the checkpoints
+            yield ArtemisManagement(connection, session)
+    except (ValueError, LookupError, TypeError) as error:
+        raise LinkBroken(f"{_ADDRESS}: cannot read the response ({error!r})") from error
+    except (LinkBroken, LinkRefused) as error:
+        if _is_lasting(error):
+            raise LinkRefused(str(error)) from error
+        raise LinkBroken(str(error)) from error
+    finally:
+        session.end()
+    if scope.cancelled_caught:
+        raise LinkBroken(f"{_ADDRESS}: no answer within {REQUEST_TIMEOUT:g} s")
+
+
+def _request(resource: str, operation: str, *arguments: object) -> bytes:
+    """Encode a request, without an address for the response."""
+    names = encode_value({"_AMQ_ResourceName": resource, "_AMQ_OperationName": operation})
+    return described(APPLICATION_PROPERTIES, names) + described(VALUE, encode_value(json.dumps(arguments)))
+
+
+def _is_lasting(error: LinkBroken | LinkRefused) -> bool:
+    """Return whether an error shows that requests will fail until someone changes the broker's configuration."""
+    if isinstance(error, _CannotAsk) or lacks_permission(error):
+        return True
+    return any(words in str(error) for words in _NOT_AUTHORIZED)
+
+
+def _rejection(outcome: Disposition | None) -> LinkBroken | LinkRefused:
+    """Return the error for a request that the broker did not accept."""
+    if outcome is None or outcome.condition is None:
+        return LinkBroken(f"{_ADDRESS}: the broker did not accept the request, and gave no reason")
+    if _hides_denial(outcome.condition):
+        return _CannotAsk(f"{_ADDRESS}: this user lacks the permission to manage")
+    return LinkBroken(f"{_ADDRESS}: the broker did not accept the request ({outcome.condition})")
+
+
+def _hides_denial(condition: Condition) -> bool:
+    """Return whether this is the error that Artemis 2.57 sends to a user without the `manage` permission.
+
+    After that check has failed, Artemis tries to roll back a transaction that does not exist, and reports the resulting
+    NullPointerException. That has no text on an old JVM, or on one that has thrown it often.
+    """
+    if condition.name != "failed":
+        return False
+    return not condition.description or "markAsRollbackOnly" in condition.description
+
+
+class ArtemisManagement:
+    """A client that sends one request at a time. After a cancelled request it must not be used again."""
+
+    def __init__(self, connection: _Connection, session: Session) -> None:
+        self._connection = connection
+        self._session = session
+        client, name = connection.client, connection.link_name
+        self._receiver = client.attach_receiver(session, Terminus(dynamic=True), name=name("receiver"), presettled=True)
+        # If the management address has another name, a topic keeps the broker from creating a queue of this one.
+        self._sender = client.attach_sender(session, Terminus(_ADDRESS, ("topic",)), name=name("sender"))
+
+    async def call(self, resource: str, operation: str, *arguments: object) -> Any:
+        """Return the result of an operation."""
+        await self._attached()
+        self._receiver.grant(1)
+        await self._send(_request(resource, operation, *arguments))
+        response = split(await self._response())
+        (result,) = json.loads(response.body)
+        if response.application_properties.get("_AMQ_OperationSucceeded") is not True:
+            raise LinkBroken(f"{_ADDRESS}: {operation} failed ({result})")
+        return result
+
+    async def _attached(self) -> None:
+        await self._receiver.attached()
+        try:
+            await self._sender.attached()
+        except LinkRefused as error:
+            if _NOT_FOUND in str(error):
+                raise _CannotAsk(str(error)) from error
+            raise
+
+    async def _send(self, request: bytes) -> None:
+        reply_to = encode_value(self._receiver.remote and self._receiver.remote.address)
+        sent = await self._sender.send(with_fields(request, PROPERTIES, {WELL_KNOWN["reply-to"]: reply_to}))
+        if (outcome := await sent.answered()) is None or outcome.state is not State.ACCEPTED:
+            raise _rejection(outcome)
+
+    async def _response(self) -> bytes:
+        """Wait for the response. Silence proves nothing, because a full broker can delay or discard a response."""
+        with trio.move_on_after(_RESPONSE_WAIT):
+            return (await self._receiver.receive(1))[0].raw
+        if await self._is_ordinary_topic():
+            raise _CannotAsk(f"{_ADDRESS}: this is an ordinary topic, so the management address has another name")
+        return (await self._receiver.receive(1))[0].raw
+
+    async def _is_ordinary_topic(self) -> bool:
+        """Return whether a subscriber of the address receives a request, which on the management address none does."""
+        with trio.move_on_after(_ECHO_WAIT), suppress(LinkBroken, LinkRefused):
+            name = self._connection.link_name("receiver")
+            topic = Terminus(_ADDRESS, ("topic",))
+            subscriber = self._connection.client.attach_receiver(self._session, topic, name=name, presettled=True)
+            await subscriber.attached()
+            subscriber.grant(1)
+            await self._sender.send(_request("broker", "getVersion"))
+            await subscriber.receive(1)
+            return True
+        return False
+
+    async def queue(self, name: str) -> ArtemisQueue | None:
+        """Return the queue with this name or `address::queue` name, or else the only queue of this address."""
+        for field, value in (("name", name.rpartition("::")[2]), ("address", name)):
+            condition = json.dumps({"field": field, "operation": "EQUALS", "value": value})
+            rows = json.loads(await self.call("broker", "listQueues", condition, 1, 2))["data"]
+            if len(rows) == 1 and rows[0][field] == value:
+                row = rows[0]
+                figures = (int(row[each]) for each in _FIGURES)
+                flags = {name for name, flag in row.items() if str(flag).lower() == "true"}
+                return ArtemisQueue(
+                    row["name"],
+                    row["address"],
+                    *figures,
+                    last_value=bool(row.get("lastValueKey")) or "lastValue" in flags,
+                    purged="purgeOnNoConsumers" in flags,
+                    auto_delete="autoDelete" in flags,
+                )
+        return None
+
+    async def describe(self, name: str) -> tuple[ArtemisQueue, dict[str, Any]]:
+        """Return a queue, or the one that the first message will create, and the settings of its address."""
+        queue = await self.queue(name)
+        settings = await self.settings(queue.address if queue else name.partition("::")[0])
+        return queue or ArtemisQueue(
+            *(name, name, 0, 0, 0, 0, 0, settings.get("defaultRingSize", -1)),
+            last_value=bool(settings.get("defaultLastValueQueue") or settings.get("defaultLastValueKey")),
+            purged=bool(settings.get("defaultPurgeOnNoConsumers")),
+        ), settings
+
+    async def settings(self, address: str) -> dict[str, Any]:
+        """Return the address settings that differ from the defaults."""
+        return dict(json.loads(await self.call("broker", "getAddressSettingsAsJSON", address)))

@@ -1,0 +1,240 @@
+"""Broker identification, and the features of RabbitMQ's versions and queue types.
+
+Only some queue types count deliveries, and quorum queues discard messages at a delivery limit. An unknown version or
+type is assumed to lack a feature, because an unnecessary retry copy is better than endless retries. These rules were
+tested on RabbitMQ 4.0.5 and 4.3.6.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import Final, cast
+
+import attrs
+
+__all__ = [
+    "STREAM_UNSUPPORTED",
+    "Peer",
+    "QueueInfo",
+    "counts",
+    "delays_natively",
+    "delivery_limit_warning",
+    "persists_by_default",
+    "queue_info",
+    "releases_freely",
+]
+
+STREAM_UNSUPPORTED: Final = (
+    "RabbitMQ streams are not supported, because they never redeliver a retried or unsettled message; consume from "
+    "a quorum or classic queue bound to the same exchange, or use a stream client"
+)
+DEFAULT_DELIVERY_LIMIT: Final = 20
+"""The default delivery limit of a quorum queue since RabbitMQ 4.0."""
+
+_RABBITMQ: Final = "RabbitMQ"
+_EMBEDDED: Final = "trio-settlement embedded"
+"""The product name that `EmbeddedBroker` reports."""
+_NO_ARGUMENTS: Final[Mapping[str, object]] = MappingProxyType({})
+_NUMBERS = re.compile(r"[0-9]{1,9}(?:\.[0-9]{1,9})*")
+_FIRST_WITH_MODIFIED: Final = (4,)
+_FIRST_RENEWING_TOKENS: Final = (4, 1)
+_FIRST_TRANSIENT_BY_DEFAULT: Final = (4, 2)
+_FIRST_WITH_DELAY: Final = (4, 3)
+_FIRST_WITH_FREE_RELEASE: Final = (4, 3)
+_FIRST_COUNTING_CLASSIC: Final = (4, 3)
+
+
+@attrs.frozen
+class Peer:
+    """The product and version that a broker reports.
+
+    Attributes:
+        product: The product name, such as `RabbitMQ`, or empty if it is not reported.
+        release: The version string, such as `4.3.6`, or empty if it is not reported.
+    """
+
+    product: str = ""
+    release: str = ""
+
+    @classmethod
+    def of(cls, properties: Mapping[str, object]) -> Peer:
+        """Identify a broker from the properties of its open frame."""
+        product, release = properties.get("product"), properties.get("version")
+        return cls(product if isinstance(product, str) else "", release if isinstance(release, str) else "")
+
+    @property
+    def name(self) -> str:
+        """The name to show in messages, such as `RabbitMQ 4.3.6`."""
+        return f"{self.product} {self.release}".strip() or "an unidentified broker"
+
+    @property
+    def version(self) -> tuple[int, ...]:
+        """The leading numeric components of `release`, if any."""
+        found = _NUMBERS.match(self.release)
+        return tuple(int(number) for number in found[0].split(".")) if found else ()
+
+    @property
+    def is_rabbitmq(self) -> bool:
+        """Whether the broker is RabbitMQ."""
+        return self.product == _RABBITMQ
+
+    @property
+    def is_artemis(self) -> bool:
+        """Whether the broker is ActiveMQ Artemis."""
+        return "artemis" in self.product.lower()
+
+    @property
+    def is_activemq_classic(self) -> bool:
+        """Whether the broker is ActiveMQ Classic."""
+        return self.product == "ActiveMQ"
+
+    @property
+    def is_activemq(self) -> bool:
+        """Whether the broker is Artemis or ActiveMQ Classic."""
+        return self.is_artemis or self.is_activemq_classic
+
+    @property
+    def may_lock(self) -> bool:
+        """Whether `x-opt-locked-until` can be this broker's lock, and not just a value that a producer passed on."""
+        return not (self.is_rabbitmq or self.is_activemq or self.is_embedded)
+
+    @property
+    def is_embedded(self) -> bool:
+        """Whether the broker is an `EmbeddedBroker`."""
+        return self.product == _EMBEDDED
+
+    @property
+    def renews_tokens(self) -> bool:
+        """Whether the broker accepts a new OAuth 2 token on an open connection."""
+        return self.is_rabbitmq and self.version >= _FIRST_RENEWING_TOKENS
+
+    @property
+    def too_old(self) -> bool:
+        """Whether the broker is known to be RabbitMQ before 4.0, which ends the session on any *modified*."""
+        return self.is_rabbitmq and () < self.version < _FIRST_WITH_MODIFIED
+
+
+@attrs.frozen
+class QueueInfo:
+    """The settings of a RabbitMQ queue, excluding RabbitMQ policies, which AMQP clients cannot read.
+
+    Attributes:
+        name: The queue name.
+        kind: `quorum`, `classic`, `stream` or a plugin's queue type. Empty if it is not reported.
+        arguments: The arguments that the queue was declared with, such as `x-delivery-limit`.
+        delivery_limit: The broker discards or dead-letters a message after more than this many failed deliveries. None
+            means unlimited.
+        dead_letter: A description of where the broker sends messages that are rejected or over the limit, or None if it
+            discards them.
+        auto_delete: Whether the queue is deleted when its last consumer detaches.
+        ready: How many messages were ready for delivery, or None if RabbitMQ did not tell in time.
+        consumers: How many consumers the queue had.
+    """
+
+    name: str
+    kind: str
+    arguments: Mapping[str, object]
+    delivery_limit: int | None
+    dead_letter: str | None
+    auto_delete: bool = False
+    ready: int | None = attrs.field(default=None, eq=False)
+    consumers: int = attrs.field(default=0, eq=False)
+
+
+def queue_info(response: Mapping[str, object]) -> QueueInfo:
+    """Parse the response to `GET /queues/:name`. Missing or mistyped fields are treated as empty."""
+    name, kind, arguments = response.get("name"), response.get("type"), response.get("arguments")
+    queue_arguments = cast("Mapping[str, object]", arguments) if isinstance(arguments, Mapping) else _NO_ARGUMENTS
+    found = kind if isinstance(kind, str) else ""
+    limit, dead_letter = _delivery_limit(found, queue_arguments), _dead_letter(queue_arguments)
+    auto_delete = response.get("auto_delete") is True
+    ready, consumers = response.get("message_count"), response.get("consumer_count")
+    counted = ready if isinstance(ready, int) else None, consumers if isinstance(consumers, int) else 0
+    name = name if isinstance(name, str) else ""
+    return QueueInfo(name, found, queue_arguments, limit, dead_letter, auto_delete, *counted)
+
+
+def _delivery_limit(kind: str, arguments: Mapping[str, object]) -> int | None:
+    if kind != "quorum":
+        return None  # other queue types reject the argument
+    limit = arguments.get("x-delivery-limit")
+    if not isinstance(limit, int) or isinstance(limit, bool):
+        return DEFAULT_DELIVERY_LIMIT  # a string is accepted but ignored: 4.3 then uses 20, and 4.0 has no limit
+    return limit if limit >= 0 else None
+
+
+def _dead_letter(arguments: Mapping[str, object]) -> str | None:
+    exchange, key = arguments.get("x-dead-letter-exchange"), arguments.get("x-dead-letter-routing-key")
+    if not isinstance(exchange, str):
+        return None
+    if not isinstance(key, str):
+        return f"exchange {exchange!r}"
+    return f"exchange {exchange!r}, key {key!r}" if exchange else f"queue {key!r}"
+
+
+def counts(peer: Peer, kind: str | None) -> bool:
+    """Return whether *modified* with delivery-failed increments delivery-count in a queue of this kind.
+
+    On RabbitMQ, this is false for classic queues before 4.3 (the count stays 0), for streams (which never redeliver),
+    and if either may be the case. Attempts are then counted with retry copies.
+    """
+    if not peer.is_rabbitmq:
+        return True
+    if kind == "quorum":
+        return peer.version >= _FIRST_WITH_MODIFIED
+    return kind in ("classic", None) and peer.version >= _FIRST_COUNTING_CLASSIC
+
+
+def delays_natively(peer: Peer, kind: str | None) -> bool:
+    """Return whether a queue of this kind delays a *modified* message until its `x-opt-delivery-time`."""
+    return peer.is_embedded or (peer.is_rabbitmq and kind == "quorum" and peer.version >= _FIRST_WITH_DELAY)
+
+
+def releases_freely(peer: Peer, info: QueueInfo | None) -> bool:
+    """Return whether a message can be released any number of times without reaching a delivery limit."""
+    unlimited = info is not None and info.delivery_limit is None
+    return unlimited or not peer.is_rabbitmq or peer.version >= _FIRST_WITH_FREE_RELEASE
+
+
+def persists_by_default(peer: Peer, kind: str | None) -> bool:
+    """Return whether a message without a header section survives a restart in a queue of this kind (None: unknown).
+
+    Quorum queues and streams persist everything. RabbitMQ 4.0 and 4.1 treat such a message as durable in any queue.
+    """
+    return peer.is_rabbitmq and (kind in ("quorum", "stream") or () < peer.version < _FIRST_TRANSIENT_BY_DEFAULT)
+
+
+def delivery_limit_warning(info: QueueInfo, *, max_attempts: int | None, has_dead_letter: bool) -> str | None:
+    """Return a warning if the queue has a delivery limit but no dead-letter exchange, or the limit is too low.
+
+    No `Policy` can prevent such a queue from discarding messages. RabbitMQ also counts deliveries that end without an
+    outcome (a crash, a lost connection and, on 4.0, a detach), so one message that crashes the process affects every
+    message in flight. The warning also mentions if retries alone can reach the limit. A limit of N allows N + 1
+    deliveries.
+    """
+    limit = info.delivery_limit
+    if limit is None:
+        return None
+    if info.dead_letter is not None:
+        if not has_dead_letter or max_attempts is None or max_attempts <= limit + 1:
+            return None
+        return (
+            f"queue {info.name!r} has a delivery limit of {limit}, so RabbitMQ can dead-letter a message before it has "
+            f"had max_attempts={max_attempts}, without its cause; lower max_attempts, or raise x-delivery-limit"
+        )
+    deliveries = "1 delivery" if limit == 0 else f"{limit + 1} deliveries"
+    if max_attempts is None:
+        retries = "" if has_dead_letter else " Retries can also reach the limit, because max_attempts is not set."
+    elif limit < max_attempts:
+        retries = f" Retries can also reach the limit, because it is below max_attempts={max_attempts}."
+    else:
+        retries = ""
+    return (
+        f"queue {info.name!r} has no dead-letter exchange, so RabbitMQ discards a message after {deliveries} (delivery "
+        f"limit {limit}). A crash or a lost connection counts as a failed delivery of every message in flight, "
+        f"regardless of max_attempts.{retries} Declare the queue with x-dead-letter-exchange, or with x-delivery-limit "
+        "-1 (unlimited). If a RabbitMQ policy already sets either one, ignore this warning: clients cannot read "
+        "policies"
+    )

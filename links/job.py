@@ -1,0 +1,149 @@
+"""The declaration of a kind of job. It is below `actors` and the transports, because both take one."""
+
+from __future__ import annotations
+
+import re
+from importlib import import_module
+from typing import Any, Final, Generic, TypeVar, overload
+
+from links.abc import Broker, Source
+from links.typed_json import encoder_for, from_json
+
+__all__ = ["Job"]
+
+T = TypeVar("T")
+
+_NAME: Final = re.compile(r"(?!dead_)[A-Za-z][A-Za-z0-9_-]{0,39}")
+"""Valid on every transport, with room for the names of indexes. `dead_<name>` is a table's dead-letter table."""
+
+
+class Job(Generic[T]):
+    """A kind of job: the name of its queue, and the type of its messages. Creating one does no I/O.
+
+    The body of a message is plain JSON, so programs in other languages can publish it too.
+
+    Args:
+        name: The name of the queue, table or topic: up to 40 letters, digits, underscores and hyphens. It begins with a
+            letter, but not with `dead_`. In a database, it must differ from the names of your own tables.
+        model: The type of the messages; anything that `from_json` accepts.
+        lax: Whether to accept values of another JSON type, such as `"2"` for an `int`.
+        unique_key: Whether messages can have unique keys, which schedules, `replace` and `cancel` need.
+        priority: Whether messages can have priorities.
+        ordered: Whether messages with the same `key` are handled in order, one at a time.
+        table: A `links.sql.Table` to use instead of the standard table of this name.
+        broker: A broker to use instead of the application's.
+        source: A source to use instead of the queue that the broker would choose, such as `broker.queue(…)` with
+            options of your own.
+
+    Attributes:
+        name: The job's name, which is also the name of its subscription.
+        model: The type of the messages.
+        decode: Converts a body to a message, and raises `ValueError` if it is invalid.
+        broker: The job's own broker or that of its source, or None.
+        source: The job's own source, or None.
+        options: Those of `unique_key`, `priority`, `ordered` and `table` that are set.
+
+    Raises:
+        ValueError: The name is invalid, or the options conflict.
+        TypeError: `model` has no JSON form, or another argument has the wrong type.
+    """
+
+    @overload
+    def __init__(
+        self,
+        name: str,
+        model: type[T],
+        *,
+        lax: bool = False,
+        unique_key: bool = False,
+        priority: bool = False,
+        ordered: bool = False,
+        table: object = None,
+        broker: Broker | None = None,
+        source: Source[Any] | None = None,
+    ) -> None: ...
+    @overload
+    def __init__(
+        self,
+        name: str,
+        model: object,
+        *,
+        lax: bool = False,
+        unique_key: bool = False,
+        priority: bool = False,
+        ordered: bool = False,
+        table: object = None,
+        broker: Broker | None = None,
+        source: Source[Any] | None = None,
+    ) -> None: ...
+    def __init__(
+        self,
+        name: str,
+        model: object,
+        *,
+        lax: bool = False,
+        unique_key: bool = False,
+        priority: bool = False,
+        ordered: bool = False,
+        table: object = None,
+        broker: Broker | None = None,
+        source: Source[Any] | None = None,
+    ) -> None:
+        if not isinstance(name, str) or not _NAME.fullmatch(name):
+            raise ValueError(
+                f"the name of a job must have up to 40 letters, digits, underscores and hyphens, and begin with a "
+                f"letter but not with 'dead_', unlike {name!r}; for a queue with another name, pass table= or source="
+            )
+        flags = {"unique_key": unique_key, "priority": priority, "ordered": ordered}
+        for option, value in flags.items():
+            if not isinstance(value, bool):
+                raise TypeError(f"job {name!r}: {option} must be True or False, not {value!r}")
+        if broker is not None and not isinstance(broker, Broker):  # it could be a URL with a password
+            raise TypeError(f"job {name!r}: broker must be a Broker, not a {type(broker).__name__}")
+        if source is not None and not isinstance(source, Source):
+            raise TypeError(f"job {name!r}: source must come from a broker, not be a {type(source).__name__}")
+        self.options: dict[str, Any] = {option: value for option, value in {**flags, "table": table}.items() if value}
+        if source is not None and (others := [*self.options, *(["broker"] if broker else [])]):
+            raise ValueError(
+                f"job {name!r} has a source, which decides {' and '.join(others)}; remove one or the other"
+            )
+        if table is not None and len(self.options) > 1:
+            raise ValueError(f"job {name!r} has a table, so set {next(iter(self.options))} in its Table instead")
+        if priority and ordered:
+            raise ValueError(f"job {name!r} can have priority or ordered, but not both")
+        self.name, self.model, self.source = name, model, source
+        self.broker = broker if source is None else source.broker
+        self.decode = from_json(model, lax=lax)
+        self._encode = encoder_for(model, self.decode)
+
+    def __repr__(self) -> str:
+        return f"<Job {self.name!r}>"
+
+    def encode(self, message: T) -> bytes:
+        """Convert a message to its body.
+
+        Args:
+            message: An instance of the job's model.
+
+        Returns:
+            JSON in UTF-8.
+
+        Raises:
+            TypeError: The message has the wrong type, or would not reach the handler unchanged.
+        """
+        try:
+            return self._encode(message)
+        except TypeError as error:
+            raise TypeError(f"job {self.name!r}: {error}; nothing was published") from None
+
+    def to_sqlalchemy(self, metadata: Any) -> Any:
+        """Add the job's queue and dead-letter tables to a `sqlalchemy.MetaData`; see `links.sql.Table.to_sqlalchemy`.
+
+        Args:
+            metadata: The metadata that Alembic compares with the database.
+
+        Returns:
+            The queue table, as a `sqlalchemy.Table`.
+        """
+        table, _ = import_module("links.sql.jobs").place_of(self)  # on demand, since most jobs never need SQL
+        return table.to_sqlalchemy(metadata)

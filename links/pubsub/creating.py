@@ -1,0 +1,92 @@
+"""The topics and subscriptions that `trio-settlement create` makes for a source or a publisher."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import attrs
+
+from links.abc import Creation
+from links.pubsub.base_broker import BaseBroker
+from links.pubsub.connection import PubSubConnection
+from links.pubsub.jobs import JobSource
+from links.pubsub.publisher import PubSubPublisher
+from links.pubsub.source import PubSubSource
+from links.pubsub.topology import (
+    create_dead_letter_subscription,
+    create_subscription,
+    create_topic,
+    get_resource,
+    list_subscriptions,
+)
+from links.pubsub.wire import GET_SUBSCRIPTION
+from settlement.policy import Policy
+
+__all__ = ["creations"]
+
+
+def creations(broker: BaseBroker, queue: object, policy: Policy | None) -> list[Creation]:
+    """See `links.abc.Broker.creations`."""
+    ordered = True  # like `create_with_topic`
+    if isinstance(queue, JobSource) and not queue.is_own:
+        ordered = queue.ordered
+
+    def creation(kind: str, resource: str, create: Callable[[PubSubConnection, str], Awaitable[None]]) -> Creation:
+        async def run() -> None:
+            async with broker.connect():
+                await create(broker.connection, resource)
+
+        parent, _, name = resource.rsplit("/", 2)
+        return Creation(broker, kind, name if parent == f"projects/{broker.project}" else resource, run)
+
+    def destination(topic: str) -> list[Creation]:
+        keep = partial(_keep_messages, ordered=ordered)
+        return [creation("topic", topic, create_topic), creation("subscription to topic", topic, keep)]
+
+    if isinstance(queue, PubSubPublisher):
+        return destination(queue.topic)
+    if not isinstance(queue, PubSubSource):
+        return []
+    topic, declared = queue._topic, queue._dead_letter_policy(policy or Policy())  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+    dead = [] if declared is None else destination(declared.dead_letter)
+    advice = None if declared is None else _grant_commands(queue.subscription, declared.dead_letter)
+    if topic is None:
+        return [*dead, attrs.evolve(creation("subscription", queue.subscription, _require), advice=advice)]
+    subscribe = partial(
+        create_subscription, topic=topic, declared=declared, deadline=int(queue.lease or 0), ordered=ordered
+    )
+    subscription = attrs.evolve(creation("subscription", queue.subscription, subscribe), advice=advice)
+    return [*dead, creation("topic", topic, create_topic), subscription]
+
+
+def _grant_commands(subscription: str, dead_letter: str) -> str:
+    """Return the shell commands that let the service agent of the subscription's project move dead letters."""
+    project = shlex.quote(subscription.split("/")[1])
+    member = '--member="serviceAccount:service-$number@gcp-sa-pubsub.iam.gserviceaccount.com"'
+    grant = "add-iam-policy-binding"
+    return (
+        "# Pub/Sub counts deliveries only if its service agent has these roles. If the subscription already\n"
+        "# has another dead-letter topic, name that one instead.\n"
+        f"number=$(gcloud projects describe {project} --format='value(projectNumber)')\n"
+        f"gcloud pubsub topics {grant} {shlex.quote(dead_letter)} {member} --role=roles/pubsub.publisher\n"
+        f"gcloud pubsub subscriptions {grant} {shlex.quote(subscription)} {member} --role=roles/pubsub.subscriber"
+    )
+
+
+async def _keep_messages(connection: PubSubConnection, topic: str, *, ordered: bool) -> None:
+    """Give a topic a subscription of its own name if it has none, because Pub/Sub would discard its messages."""
+    if not await list_subscriptions(connection, topic, enough=1):
+        name = topic.replace("/topics/", "/subscriptions/")
+        await create_dead_letter_subscription(connection, name, topic, deadline=60, ordered=ordered)
+        if (await get_resource(connection, GET_SUBSCRIPTION, name)).topic != topic:
+            raise ValueError(f"topic {topic!r} has no subscription, and {name!r} belongs to another topic; create one")
+
+
+async def _require(connection: PubSubConnection, subscription: str) -> None:
+    if await get_resource(connection, GET_SUBSCRIPTION, subscription, "NOT_FOUND") is None:
+        raise ValueError(
+            f"subscription {subscription!r} does not exist, and was not created because its topic is unknown; pass "
+            "create_with_topic="
+        )

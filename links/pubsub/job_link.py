@@ -1,0 +1,279 @@
+"""The link of an app's job, which keeps failed messages for their retries. `settlement.pubsub_jobs` has the design.
+
+A message that waits for its retry, or for its turn as a suspect, is set aside in the link's buffer. Like any buffered
+message, it has its lease renewed, is nacked by a drain, and is unknown to the runtime and its ledger.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Sequence
+from functools import partial
+from itertools import count
+from typing import Any, Final
+
+import attrs
+import trio
+
+from links.abc import Received, Settlement, Verdict, log, log_fields
+from links.errors import LeaseLost
+from links.pubsub.attempts import Attempts, Record
+from links.pubsub.link import PubSubLink
+from links.pubsub.suspects import Suspect, shared_turns
+from settlement.pubsub import CAP_RANGE, Acknowledge
+from settlement.pubsub_jobs import SPARE_DELIVERIES, GiveUp, Keep, deliveries, is_suspect
+
+_QUIET: Final = 5.0
+"""Seconds for which health still reports a lack of room, because retries keep leaving the buffer and returning."""
+_REPORT_SUSPECTS_AFTER: Final = 10.0
+"""Seconds for which a suspect waits before health says so."""
+_NO_ROOM: Final = (
+    "the messages that wait for a retry in this process fill its room for them, so new ones may have to wait; fix "
+    "what makes them fail, shorten their delays, or add workers"
+)
+_SUSPECTS_WAIT: Final = (
+    "some messages were delivered so often that one of them may be killing its process, so they are handled one at "
+    "a time; other messages are handled as usual"
+)
+
+
+class JobLink(PubSubLink):
+    """A link whose deliveries have the attempts that this process has counted. See `PubSubLink` for the arguments."""
+
+    def __init__(self, *arguments: Any, attempts: Attempts, isolate_crashes: bool, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._attempts = attempts
+        self._isolate_crashes = isolate_crashes
+        self._retries: list[tuple[float, int, str]] = []
+        """A heap of the due time, a sequence number and the ID of each kept message."""
+        self._numbers = count()
+        self._kept: dict[str, int] = {}
+        """The sequence number of each message's latest entry. A lost lease leaves an earlier one behind."""
+        self._crowded_until = -math.inf
+        self._turns = shared_turns()
+        self._suspects: dict[Suspect, float] = {}
+        """The suspects of this link that wait for their turns, and since when."""
+        self._explained_keys: set[str | None] = set()
+        """The ordering keys whose high counts are due to an earlier message, which has been left to Pub/Sub."""
+
+    # --- handing out
+
+    def _take(self, limit: int, now: float) -> list[Received[bytes]]:
+        self._end_delays(now)
+        failed = self._attempts.ids
+        while taken := self.outstanding.take(limit, now):
+            admitted = [
+                each
+                for each in taken
+                if (each.token.attempt == 1 and each.delivery.id not in failed) or self._admit(each, now)
+            ]
+            if admitted:
+                return admitted
+        return []
+
+    def _next_deadline(self) -> float:
+        deadline = super()._next_deadline()
+        if self._retries and not self._stopped:
+            return min(deadline, self._retries[0][0])
+        return deadline
+
+    def _end_delays(self, now: float) -> None:
+        while self._retries and self._retries[0][0] <= now:
+            _, number, message_id = heapq.heappop(self._retries)
+            if self._kept.get(message_id) == number:
+                del self._kept[message_id]
+                self.outstanding.bring_back(message_id)
+
+    def _admit(self, received: Received[bytes], now: float) -> bool:
+        """Give its attempt to a message that has been delivered before. Return whether the runtime may have it now."""
+        delivery = received.delivery
+        record = self._attempts.get(delivery)
+        limit = self._retry_limit()
+        self._kept.pop(delivery.id, None)
+        if record.given_up and 0 < deliveries(delivery) < (limit or CAP_RANGE[-1]):
+            self._leave_to_pubsub(received, now, expect_redelivery=True)
+            return False
+        received.delivery = attrs.evolve(delivery, attempt=record.attempt)
+        was_survived = delivery.id in self._attempts.ids
+        if self._isolate_crashes and is_suspect(delivery, limit) and not was_survived:
+            return self._admit_suspect(received, now)
+        return True
+
+    def _leave_to_pubsub(self, received: Received[bytes], now: float, *, expect_redelivery: bool) -> None:
+        """Nack a message that the runtime has not seen, so that it reaches the delivery limit."""
+        if self._has_followers(received):
+            self._explained_keys.add(received.delivery.key)
+        self.outstanding.finish([received], now, expect_redelivery=expect_redelivery)
+        self._stale.append(received)
+        self._buffer_changed.set()
+        self._notify_removed()
+
+    # --- suspects
+
+    def _suspect_of(self, received: Received[bytes]) -> Suspect:
+        delivery = received.delivery
+        if self.outstanding.ordered and delivery.key is not None:
+            return Suspect(self._name, delivery.key, id(self), is_key=True)
+        return Suspect(self._name, delivery.id, id(self))
+
+    def _admit_suspect(self, received: Received[bytes], now: float) -> bool:
+        suspect = self._suspect_of(received)
+        delivery = received.delivery
+        if suspect != self._turns.current:
+            self.outstanding.set_aside(received)
+            self._suspects[suspect] = now
+            self._turns.join(suspect, deliveries(delivery), partial(self._start_turn, suspect, delivery.id), now)
+            return False
+        if self._endangers_its_key(received):
+            log.warning(
+                "%s: message %s was delivered %d times without finishing, because of crashes or deploys. It is "
+                "nacked for Pub/Sub to dead-letter, because one more would take the later messages of its key too",
+                self._subscription,
+                delivery.id,
+                deliveries(delivery),
+                extra=log_fields(self._subscription, delivery),
+            )
+            self._leave_to_pubsub(received, now, expect_redelivery=False)
+            return False
+        log.warning(
+            "%s: message %s was delivered %d times without finishing, because of crashes or deploys. It is handled "
+            "apart from other such messages, so if the process dies now, this one is the likely cause",
+            self._subscription,
+            delivery.id,
+            deliveries(delivery),
+            extra=log_fields(self._subscription, delivery),
+        )
+        return True
+
+    def _start_turn(self, suspect: Suspect, message_id: str) -> None:
+        del self._suspects[suspect]
+        self.outstanding.bring_back(message_id)
+        self._changed.unpark_all()
+
+    def _endangers_its_key(self, received: Received[bytes]) -> bool:
+        """Return whether this is the last delivery of a message whose followers have shared its crashes."""
+        delivered = deliveries(received.delivery)
+        if delivered != self._retry_limit() or delivered <= SPARE_DELIVERIES:  # A few deploys can reach a low limit.
+            return False
+        return received.delivery.key not in self._explained_keys and self._has_followers(received)
+
+    def _has_followers(self, received: Received[bytes]) -> bool:
+        key = received.delivery.key
+        if key is None or not self.outstanding.ordered:
+            return False
+        return any(each.delivery.key == key for each in self.outstanding.waiting())
+
+    def _end_turn(self, suspect: Suspect) -> None:
+        self._suspects.pop(suspect, None)
+        self._turns.leave(suspect, trio.current_time())
+
+    def will_handle_again(self, received: Received[bytes]) -> None:
+        """Also pass on the turn, because a breaker needs other messages to find out whether the service is down."""
+        super().will_handle_again(received)
+        self._end_turn(self._suspect_of(received))
+
+    def _notify_removed(self) -> None:
+        super()._notify_removed()
+        if self._explained_keys:
+            self._explained_keys &= {each.delivery.key for each in self.outstanding.held.values()}
+        self._end_finished_turns()
+
+    def _end_finished_turns(self) -> None:
+        """Pass on the turn, also past the suspects whose leases were lost while they waited."""
+        while (suspect := self._turns.current) is not None and self._has_finished(suspect):
+            self._end_turn(suspect)
+
+    def _has_finished(self, suspect: Suspect) -> bool:
+        """Return whether a suspect belongs to this link, and has no message left that needs the turn."""
+        if suspect.link != id(self):
+            return False
+        if not suspect.is_key:
+            return suspect.name not in self.outstanding.held
+        limit = self._retry_limit()
+        messages = (each for each in self.outstanding.counted() if each.delivery.key == suspect.name)
+        return not any(is_suspect(each.delivery, limit) for each in messages)
+
+    # --- settlement
+
+    @trio.lowlevel.enable_ki_protection
+    async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
+        """Keep the messages that are to be retried, and send the other settlements.
+
+        Raises `ConnectionBroken`. Cancellation: the results of those that are sent are unknown.
+        """
+        kept: dict[Settlement, Verdict] = {}
+        for each in settlements:
+            action = each.plan.verb
+            if type(action) is Acknowledge:
+                continue
+            if isinstance(action, Keep):
+                kept[each] = self._keep(each.received, action)
+            elif isinstance(action, GiveUp):
+                delivery = each.received.delivery
+                self._attempts.put(delivery, Record(delivery.attempt, given_up=True))
+        if not kept:
+            return await super().settle(settlements)
+        sent = [each for each in settlements if each not in kept]
+        verdicts = kept | dict(zip(sent, await super().settle(sent), strict=True))
+        return [verdicts[each] for each in settlements]
+
+    def _keep(self, received: Received[bytes], action: Keep) -> Verdict:
+        now = trio.current_time()
+        delivery = received.delivery
+        self._attempts.put(delivery, Record(action.attempt))
+        if not self.outstanding.holds(received):
+            return LeaseLost(f"the link to {self._name!r} no longer holds the message, so it will be redelivered")
+        self.outstanding.set_aside(received)
+        number = next(self._numbers)
+        self._kept[delivery.id] = number
+        heapq.heappush(self._retries, (now + action.delay, number, delivery.id))
+        self._end_turn(self._suspect_of(received))
+        self._flow.record_handled(1, now)
+        # A message that moves between the runtime and the buffer could miss the renewals of both.
+        self._renew_soon(received, now)
+        self._changed.unpark_all()
+        return None
+
+    async def _acknowledge(self, batch: Sequence[Received[bytes]]) -> list[Verdict]:
+        verdicts = await super()._acknowledge(batch)
+        if self._attempts.ids:
+            for received, verdict in zip(batch, verdicts, strict=True):
+                if verdict is None:
+                    self._attempts.discard(received.delivery)
+        return verdicts
+
+    async def _nack(self, batch: Sequence[Received[bytes]]) -> list[Verdict]:
+        limit = self._retry_limit() or math.inf
+        if last := [each.delivery for each in batch if deliveries(each.delivery) >= limit]:
+            log.warning(
+                "%s: %d returned message(s), such as %s, have reached the subscription's limit of %d deliveries, so "
+                "Pub/Sub dead-letters them instead of delivering them again; replay those that are healthy",
+                self._subscription,
+                len(last),
+                last[0].id,
+                limit,
+                extra=log_fields(self._subscription),
+            )
+        return await super()._nack(batch)
+
+    # --- lifecycle
+
+    def _review(self, now: float) -> None:
+        super()._review(now)
+        self._turns.advance(now)
+        self._end_finished_turns()
+        if self._kept and self._flow.is_crowded():
+            self._crowded_until = now + _QUIET
+        self.degraded("keeping retries", _NO_ROOM if now < self._crowded_until else None)
+        waited = now - min(self._suspects.values(), default=now)
+        self.degraded("crash isolation", _SUSPECTS_WAIT if waited > _REPORT_SUSPECTS_AFTER else None)
+
+    async def close(self) -> None:
+        """Let the suspects of other links go on, and close. Cancellation: shielded for up to the close timeout."""
+        for suspect in [*self._suspects]:
+            self._end_turn(suspect)
+        current = self._turns.current
+        if current is not None and current.link == id(self):
+            self._end_turn(current)
+        await super().close()

@@ -1,0 +1,275 @@
+"""Keep a queue's statements in line with its schema, and repeat those that a conflict or a change has failed."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext, suppress
+from decimal import Decimal
+from typing import Any, Final, Generic, NamedTuple, TypeVar
+
+import attrs
+
+from links.abc import log, log_fields
+from links.errors import LinkRefused
+from links.sql.model.schema import Column, ForeignKey, TableSchema
+from links.sql.model.session import Failure, Query, Session, StatementFailed
+from links.sql.model.statements import QueueSpec, Statements
+from links.sql.model.timing import TIMING
+from links.sql.schemas.catalog import GRANT, Catalog, Shape
+from links.sql.schemas.schema_cache import SchemaCache
+from links.sql.schemas.validate import Validator
+
+T = TypeVar("T")
+Q = TypeVar("Q", bound=Statements[Any])
+
+_TRIES: Final = 8
+_SCHEMA_TRIES: Final = 5
+_CONFLICT_PAUSE: Final = 0.002
+_CROWD: Final = 500
+"""From this many future rows on, it pays to give their priority an index scan of its own."""
+_MAX_CROWDED: Final = 16
+
+
+class EveryRowFails(StatementFailed):
+    """A write fails even for no rows. The server is treated like a read-only one."""
+
+    def __init__(self, error: StatementFailed) -> None:
+        super().__init__(
+            f"{error}; a statement for no rows fails in the same way, so no message is the cause: check the server, "
+            "any proxy and the table's triggers",
+            Failure.TRANSIENT | Failure.READ_ONLY,
+        )
+
+
+async def check_cause(session: Session, error: StatementFailed, probe: Query) -> None:
+    """Raise `EveryRowFails` if an error that a row may have caused also hits `probe`, a write of no rows.
+
+    No list of errors is complete, since proxies, plugins and triggers add their own. Cancellation: nothing is written.
+    """
+    if error.failure != Failure.BAD_ROW or error.__cause__ is None or session.in_transaction or not probe[0]:
+        return
+    try:
+        async with session.atomic(discard=True):  # statement triggers run
+            await session.execute(*probe)
+    except StatementFailed as again:
+        if str(again) == str(error):
+            session.read_only = True
+            raise EveryRowFails(error) from error.__cause__
+
+
+async def retrying(
+    session: Session,
+    operation: Callable[[], Awaitable[T]],
+    queue: PreparedQueue[Any] | None = None,
+    *,
+    divisible: bool = False,
+) -> T:
+    """Run a transaction, and repeat it after a deadlock or similar conflict, or after the queue's schema changed.
+
+    If it is `divisible`, a trigger's lock timeout is left to the caller, who can try the other rows first.
+    """
+    for tries in range(1, _TRIES):
+        try:
+            return await operation()
+        except StatementFailed as error:
+            failure = error
+        if queue is not None and Failure.SCHEMA_CHANGED in failure.failure and tries < _SCHEMA_TRIES:
+            await queue.reload(session)
+        elif divisible and queue is not None and queue.row_may_have_waited(failure):
+            raise failure
+        elif Failure.CONFLICT in failure.failure and not session.in_transaction:  # else it concerns the outer one
+            await session.sleep(_CONFLICT_PAUSE * tries)
+        else:
+            if queue is not None:
+                await queue.check_cause(session, failure)
+            raise failure
+    return await operation()
+
+
+async def row_exists(session: Session, schema: TableSchema[Column], column: str, value: Any) -> bool:
+    """Return whether a row has this value in its id column."""
+    return bool((await session.execute(schema.exists(column), {"id": value})).rows)
+
+
+class _Inspection(NamedTuple):
+    """The tables are valid. If they `may_be_crowded`, claims have to be told which priorities have many future rows."""
+
+    may_be_crowded: bool
+
+
+class PreparedQueue(Generic[Q]):
+    """A validated queue and its statements, which follow changes to the schema.
+
+    While the table is unsuitable, each refresh raises `LinkRefused`.
+    """
+
+    statements: Q
+
+    def __init__(self, spec: QueueSpec, catalog: Catalog[Any, Any], build: Callable[[QueueSpec, Any], Q]) -> None:
+        self.spec, self.table, self.group = spec, spec.table, spec.group
+        self.catalog, self._build = catalog, build
+        self.foreign_keys: Sequence[ForeignKey] = ()
+        self.tables = [spec.table.name, *filter(None, [spec.dead_letter])]
+        self.dead: TableSchema[Column] | None = None
+        self.reads_dead_letters = True
+        """False if this user may be unable to look up ids in the dead-letter table."""
+        self.may_write_headers = True
+        """False once this user has turned out to lack the privilege, so that retries store no more causes."""
+        self.cache = SchemaCache(catalog, self.tables, self._inspect)
+        self._data_checked_at = -math.inf
+        self._warned: set[str] = set()
+        self._next_crowding_check = math.inf
+
+    @property
+    def fresh(self) -> bool:
+        """Whether the schema was checked recently."""
+        return self.cache.known is not None and time.monotonic() < self.cache.checked_at + TIMING.schema_cache
+
+    async def refresh(self, session: Session, max_age: float | None = None) -> None:
+        """Validate the tables again if they have changed. A check from within `max_age`, or a `fresh` one, will do."""
+        try:
+            await self.cache.get(session, TIMING.schema_cache if max_age is None else max_age)
+        except StatementFailed as error:
+            if Failure.DENIED not in error.failure:
+                raise
+            raise LinkRefused(f"{self.spec}: {error}; {GRANT}") from error.__cause__
+        # On a server, an open transaction is a settlement, which an error here could abort.
+        if self.cache.checked_at >= self._next_crowding_check and (
+            self.catalog.cheap_fingerprint or not session.in_transaction
+        ):
+            self._next_crowding_check = self.cache.checked_at + TIMING.crowding_check
+            with suppress(StatementFailed):  # the claim reports it
+                await self._check_crowding(session)
+
+    async def _check_crowding(self, session: Session) -> None:
+        """Find the priorities whose future rows claims have to read, and build statements that skip those rows."""
+        old = self.statements
+        crowded, priority, parameters = {*old.spec.crowded}, None, {"group": self.group, "limit": 1}
+        for _ in range(_MAX_CROWDED):
+            found = await session.execute(old.row_at(_CROWD, priority), parameters)
+            priority = found.value
+            if type(priority) not in (int, float, Decimal) or not math.isfinite(priority) or found.rows[0][1]:
+                break
+            crowded.add(priority)
+            if len(crowded) == _MAX_CROWDED:
+                self._next_crowding_check = math.inf
+                break
+        if len(crowded) > len(old.spec.crowded):
+            new = self._build(attrs.evolve(self.spec, crowded=sorted(crowded)), old.schema)
+            if self.statements is old:  # otherwise another connection has refreshed them
+                self.statements = new
+
+    @property
+    def has_warned(self) -> bool:
+        """Whether a validation of the tables has given a warning."""
+        return bool(self._warned)
+
+    def adopt(self, other: PreparedQueue[Any], shape: Shape | None = None) -> None:
+        """Take over the validation of a queue that is consumed in the same way.
+
+        Args:
+            other: Another group of this table, or a queue whose tables have the same structure.
+            shape: This queue's shape, if `other` has other tables.
+        """
+        schema = other.statements.schema
+        self.dead = other.dead
+        self.cache.fingerprint = other.cache.fingerprint
+        if shape is not None:
+            schema = attrs.evolve(schema, **shape.identities[0])
+            if other.dead is not None:
+                self.dead = attrs.evolve(other.dead, **shape.identities[1])
+            self.cache.fingerprint = shape.fingerprint
+        self.statements = self._build(self.spec, schema)
+        self.foreign_keys = other.foreign_keys
+        self.reads_dead_letters = other.reads_dead_letters
+        self.cache.known = other.cache.known
+        self.cache.checked_at = other.cache.checked_at
+        if self.cache.known is not None and self.cache.known.may_be_crowded:
+            self._next_crowding_check = -math.inf
+
+    async def reload(self, session: Session) -> None:
+        """Refresh at once, after an error that suggests a schema change. An open transaction stays usable."""
+        session.forget_prepared()
+        async with session.atomic() if session.in_transaction else nullcontext():
+            await self.refresh(session, max_age=0)
+
+    @property
+    def row_failures(self) -> Failure:
+        """The failures of a claim that one row may cause. A claim skips locked rows, but a trigger waits for others."""
+        return Failure.BAD_ROW | Failure.LOCK_TIMEOUT if self.statements.schema.rows_may_wait else Failure.BAD_ROW
+
+    def row_may_have_waited(self, error: BaseException | None) -> bool:
+        """Return whether an error is a lock timeout that may concern only some rows."""
+        return isinstance(error, StatementFailed) and Failure.LOCK_TIMEOUT in error.failure & self.row_failures
+
+    async def rule_out_other_causes(self, session: Session, error: StatementFailed) -> None:
+        """Before a row is blamed for a claim's failure, check the table, the server, the schema and cached plans."""
+        await self.check_table_lock(session, error)
+        await self.check_cause(session, error)
+        await self.reload(session)
+
+    async def check_table_lock(self, session: Session, error: StatementFailed) -> None:
+        """After a lock timeout, wait as usual if the whole table is locked. Cancellation: nothing is written."""
+        if Failure.LOCK_TIMEOUT in error.failure and self.statements.refund and not session.in_transaction:
+            async with session.atomic(discard=True):
+                await session.execute(self.statements.refund, self.statements.sample_parameters())
+
+    async def check_cause(self, session: Session, error: StatementFailed) -> None:
+        """Call `check_cause` with an update of this table."""
+        await check_cause(session, error, (self.statements.refund, self.statements.sample_parameters()))
+
+    async def _inspect(self, session: Session) -> _Inspection:
+        """Validate the tables and build the statements."""
+        spec = self.spec
+        validator = Validator(session, self.catalog, str(spec))
+        statements = self._build(spec, await validator.queue(spec))
+        warnings = await validator.statements(statements)
+        scheduled = statements.order[:2] == (spec.table.priority, spec.table.retry_after) and not spec.table.fifo
+        # No range of priorities includes NULL.
+        scheduled = scheduled and not statements.schema[statements.order[0]].nullable
+        indexed = scheduled and "claim" not in spec.custom and not await self.catalog.claim_scan(session, statements)
+        if spec.dead_letter is not None:
+            validator = Validator(session, self.catalog, f"{spec}: dead-letter table {spec.dead_letter!r}")
+            self.dead, more = await validator.dead_letter(spec.dead_letter, statements)
+            denied = await validator.move(statements, self.dead)
+            self.reads_dead_letters = not denied or self.dead[spec.table.id].filled
+            warnings += denied + more
+        if spec.dead_letter is not None or spec.table.processed_at is None:  # otherwise no row is deleted
+            self.foreign_keys = await self.catalog.foreign_keys(session, statements.schema)
+        self.statements, self._data_checked_at = statements, -math.inf
+        self._next_crowding_check = -math.inf if indexed else math.inf
+        for line in warnings:
+            self._warn_once(line, line)
+        await self.check_data(session)
+        return _Inspection(may_be_crowded=indexed)
+
+    async def check_data(self, session: Session) -> None:
+        """Occasionally look for malformed rows, which may never become due. Called when the queue is idle."""
+        if time.monotonic() >= self._data_checked_at + TIMING.data_check:
+            self._data_checked_at = time.monotonic()
+            for subject, line in (await self.catalog.warnings(session, self.statements)).items():
+                self._warn_once(subject, f"{self.spec}: {line}")
+
+    def cause_refused(self, row_id: str, error: StatementFailed) -> None:
+        """Note that a retry has failed with its cause, and has then succeeded without it."""
+        column = f"column {self.table.headers!r}"
+        remedy = f"check that {column} holds a JSON object, has room for the cause, and may be changed"
+        if error.failure == Failure.DENIED:
+            self.may_write_headers = False
+            remedy = f"grant this user UPDATE on {column}, and restart the worker"
+        self._warn_once(
+            remedy,
+            f"{self.spec}: row {row_id} will be retried, but its cause could not be stored ({error}); {remedy}. "
+            "This is not logged for further rows",
+        )
+
+    def _warn_once(self, subject: str, line: str) -> None:
+        if subject not in self._warned:
+            self._warned.add(subject)
+            self.warn("%s", line)
+
+    def warn(self, message: str, *arguments: object) -> None:
+        """Log a warning about this queue's subscription."""
+        log.warning(message, *arguments, extra=log_fields(self.spec.subscription))

@@ -1,0 +1,84 @@
+"""Remember what has been read about some tables, and decide when to read it again.
+
+There is one rule: again after an error that suggests a change, or if the tables' fingerprint has changed. Users differ
+only in how old a fingerprint they trust. If it is cheap, it is checked every time.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, Generic, TypeVar
+
+from links.errors import LinkError, PublishNotAccepted
+from links.sql.model.schema import Column, TableSchema
+from links.sql.model.session import Failure, Session, StatementFailed
+from links.sql.schemas.catalog import Catalog
+from links.sql.schemas.validate import CREATE_TABLE, taken_name_problem
+from links.sql.table import Table
+
+K = TypeVar("K")
+T = TypeVar("T")
+
+
+class SchemaCache(Generic[K]):
+    """The result of a function that reads or validates tables."""
+
+    def __init__(
+        self, catalog: Catalog[Any, Any], tables: Sequence[str], read: Callable[[Session], Awaitable[K]]
+    ) -> None:
+        self._catalog, self._tables, self._read = catalog, tables, read
+        self.known: K | None = None
+        self.fingerprint: object = None
+        self.checked_at = -math.inf
+        """When the fingerprint was last compared, by `time.monotonic`."""
+
+    def forget(self) -> None:
+        """Make the next use read the tables again."""
+        self.known = None
+
+    async def get(self, session: Session, max_age: float = math.inf) -> K:
+        """Return what is known, after a look at the fingerprint if the last is older than `max_age`."""
+        known, cheap = self.known, self._catalog.cheap_fingerprint
+        if known is not None and not cheap and time.monotonic() < self.checked_at + max_age:
+            return known
+        fingerprint = await self._catalog.fingerprint(session, self._tables) if cheap or max_age < math.inf else None
+        if known is None or fingerprint != self.fingerprint:
+            self.forget()
+            known = self.known = await self._read(session)
+            self.fingerprint = fingerprint
+        self.checked_at = time.monotonic()
+        return known
+
+    async def run(
+        self, session: Session, operation: Callable[[K], Awaitable[T]], suspect: Failure = Failure.SCHEMA_CHANGED
+    ) -> T:
+        """Run an atomic operation. If it is rejected or fails in a `suspect` way, read the tables and run it again."""
+        if (known := self.known) is not None and not self._catalog.cheap_fingerprint:
+            try:
+                return await operation(known)
+            except (PublishNotAccepted, StatementFailed) as error:
+                if isinstance(error, StatementFailed) and not error.failure & suspect:
+                    raise
+            session.forget_prepared()
+            self.forget()
+        return await operation(await self.get(session))
+
+
+def cached_schema(
+    catalog: Catalog[Any, Any], table: Table[Any], missing: type[LinkError]
+) -> SchemaCache[TableSchema[Column]]:
+    """Return a cache for a table that is written without being validated as a queue."""
+    return SchemaCache(catalog, [table.name], partial(_describe, catalog, table, missing))
+
+
+async def _describe(
+    catalog: Catalog[Any, TableSchema[Column]], table: Table[Any], missing: type[LinkError], session: Session
+) -> TableSchema[Column]:
+    if (found := await catalog.describe(session, table.name)) is None:
+        raise missing(f"there is no table {table.name!r}; {CREATE_TABLE}")
+    if problem := taken_name_problem(table, found):
+        raise missing(problem)
+    return found.with_times(table)
