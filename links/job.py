@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from importlib import import_module
 from typing import Any, Final, Generic, TypeVar, overload
 
 from links.abc import Broker, Source
@@ -145,5 +144,7 @@ class Job(Generic[T]):
         Returns:
             The queue table, as a `sqlalchemy.Table`.
         """
-        table, _ = import_module("links.sql.jobs").place_of(self)  # on demand, since most jobs never need SQL
+        from links.sql.jobs import place_of  # noqa: PLC0415 -- a job on another broker never needs SQL
+
+        table, _ = place_of(self)
         return table.to_sqlalchemy(metadata)

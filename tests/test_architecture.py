@@ -1,6 +1,7 @@
 """Import rules that go beyond the import-linter contracts in pyproject.toml."""
 
 import ast
+import re
 import sys
 from collections.abc import Iterator
 from graphlib import CycleError, TopologicalSorter
@@ -16,6 +17,7 @@ SHARED = {"trio", "attrs", "settlement", "links.abc", "links.errors", "links.job
 ALLOWED_IMPORTS: dict[str, set[str]] = {
     "actors.portal.asyncio_portal": SHARED | {"actors", "asyncio"},
     "actors.portal.handler_tasks": SHARED | {"actors", "asyncio"},
+    "actors.app.app": SHARED | {"actors", "links.memory.MemoryBroker"},
     "actors.cron": {"links.extras", "cronsim"},
     "actors.typed_json": {"links.typed_json"},
     "links.typed_json": {"links.extras", "msgspec"},
@@ -30,7 +32,7 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     "links.either_loop": {"trio", "links.abc", "links.errors"},
     "links.replacing": {"attrs"},
     "links.waiting": {"attrs", "settlement"},
-    "links.job": {"links.typed_json", "links.abc"},
+    "links.job": {"links.typed_json", "links.abc", "links.sql.jobs.place_of"},
     "links.testing.pytest_plugin": {
         "pytest",
         "psycopg",
@@ -131,6 +133,12 @@ def test_a_subpackage_imports_only_lower_layers(path: Path) -> None:
     package = package_of(subpackage) or ""
     inside = {module for module in imports(path) if within(module, package) and not within(module, subpackage)}
     assert not {module for module in inside if not any(within(module, below) for below in SUBPACKAGES[subpackage])}
+
+
+def test_the_project_does_not_hide_its_own_imports_in_strings() -> None:
+    """A SQL dialect is the exception, because its name is known only at run time."""
+    hidden = re.compile(r'import_module\(\s*"(actors|links|settlement)\b')
+    assert not [name_of(path) for path in PATHS if hidden.search(path.read_text())]
 
 
 def test_there_are_no_import_cycles() -> None:

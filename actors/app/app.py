@@ -10,7 +10,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Gene
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager, nullcontext
 from datetime import datetime, tzinfo
 from functools import partial
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar, Unpack, cast, overload
 
 from actors.app.building import (
@@ -559,7 +558,9 @@ class App(Generic[S]):
         Cancellation:
             As for `open`.
         """
-        memory = import_module("links.memory").MemoryBroker()  # only tests need it
+        from links.memory import MemoryBroker  # noqa: PLC0415 -- only tests need it
+
+        memory = MemoryBroker()
         real = [self.broker]
         if self._pauses is not None:
             real.append(self._pauses.broker)
