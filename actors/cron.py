@@ -27,7 +27,8 @@ _WEEKDAY_NUMBER: Final = re.compile(r"(?<![#/\d])[0-7](?!\d)")
 _UNTIL_SUNDAY: Final = re.compile(r"\b(MON|TUE|WED|THU|FRI|SAT|[1-6])-(SUN|0)\b")
 _PLAIN, _WITH_SECONDS, _WITH_YEAR = 5, 6, 7
 """Numbers of fields."""
-_DAY, _MINUTE = timedelta(days=1), timedelta(minutes=1)
+_DAY = timedelta(days=1)
+_MINUTE = timedelta(minutes=1)
 
 
 class Cron:
@@ -39,7 +40,9 @@ class Cron:
         except ImportError as error:
             raise missing_extra("cron", "a cron expression", error) from error
         fields = _fields(expression)
-        self._matches, self._expression, self._zone = CronSim, " ".join(fields), zone
+        self._matches = CronSim
+        self._expression = " ".join(fields)
+        self._zone = zone
         try:
             CronSim(self._expression, datetime.min)  # noqa: DTZ901 -- a wall-clock time
         except CronSimError as error:

@@ -57,7 +57,9 @@ class AwaitingConfirmation:
     """
 
     def __init__(self, status: FinalStatus, count: int, observed: list[Received[Any]]) -> None:
-        self.status, self.count, self.observed = status, count, observed
+        self.status = status
+        self.count = count
+        self.observed = observed
 
 
 @attrs.frozen

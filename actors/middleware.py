@@ -18,7 +18,8 @@ __all__ = ["with_middleware"]
 
 def with_middleware(subscription: AnySubscription) -> AnyHandler:
     """Return the function that the runtime calls. Without middleware, most sources leave the handler as it is."""
-    source, batches = subscription.source, isinstance(subscription, BatchSubscription)
+    source = subscription.source
+    batches = isinstance(subscription, BatchSubscription)
     handler: AnyHandler = guarded(source, subscription.handler)
     for middleware in reversed(subscription.middleware):
         handler = keeping_context(handler)
@@ -32,7 +33,9 @@ async def _call_for_batch(middleware: Middleware, handler: AnyHandler, batch: An
 
     Ids need not be unique. If the middleware passes on a copy, that may stand for any of the deliveries with its id.
     """
-    given, undone, positions = _items(batch), set[int](), defaultdict[object, list[int]](list)
+    given = _items(batch)
+    undone = set[int]()
+    positions = defaultdict[object, list[int]](list)
     for n, each in enumerate(given):
         positions[id(each)].append(n)
         positions[_delivery_id(each)].append(n)

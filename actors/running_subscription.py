@@ -82,7 +82,8 @@ class RunningSubscription:
         self.subscription = subscription
         self.source = subscription.source
         self.recorder = LedgerRecorder(name, dispatch)
-        self._drain, self._dispatch = drain, dispatch
+        self._drain = drain
+        self._dispatch = dispatch
         self._throttle = Throttle(subscription.rate)
         self._cause = Cause.STARTING
         """Other threads may read it. It determines the state."""
@@ -106,7 +107,8 @@ class RunningSubscription:
             self._breaker,
         )
         self._supervisor = Supervisor(name, dispatch, limits, subscription=name)
-        self._restarts, self._outage_timeout = 0, limits.outage_timeout
+        self._restarts = 0
+        self._outage_timeout = limits.outage_timeout
         self._session: LinkActor | None = None
         self._gate: trio.Event | None = None
         self._loop_scope = trio.CancelScope()
@@ -246,7 +248,8 @@ class RunningSubscription:
         """Decide the state from the facts, and act on it. Call this whenever one of them has changed."""
         if self._gate is None:
             return
-        link, throttle = self._link, self._throttle
+        link = self._link
+        throttle = self._throttle
         facts = Facts(
             link=link if isinstance(link, LinkState) else link.facts,
             started=self._gate.is_set(),
@@ -337,7 +340,8 @@ class RunningSubscription:
     @property
     def statistics(self) -> Statistics:
         """A snapshot of the subscription's state."""
-        cause, session = self._cause, self._session
+        cause = self._cause
+        session = self._session
         return Statistics(
             attached=is_attached(cause),
             degraded=tuple(f"{what}: {why}" for what, why in self.recorder.degraded.copy().items()),

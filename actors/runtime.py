@@ -449,7 +449,8 @@ class Runtime:
         dependents: dict[Broker, list[str]] = {broker: [] for broker in self.brokers}
         for name, running in self._subscriptions.items():
             dependents[running.source.broker].append(name)
-        context, stopped = copy_context(), trio.Event()
+        context = copy_context()
+        stopped = trio.Event()
         trio_token = trio.lowlevel.current_trio_token()
         async with trio.open_nursery() as nursery:
 

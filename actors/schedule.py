@@ -19,7 +19,8 @@ __all__ = ["Schedule"]
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MAX_NAME: Final = 200
-_SHORTEST, _LONGEST = 0.001, 366 * 86_400
+_SHORTEST = 0.001
+_LONGEST = 366 * 86_400
 
 
 class Schedule:
@@ -73,7 +74,10 @@ class Schedule:
         check_unique_key(name)
         if not isinstance(overlap, bool):
             raise TypeError(f"schedule {name!r}: overlap must be True or False, not {overlap!r}")
-        self.name, self._zone, self._body, self.overlap = name, _time_zone(zone), body, overlap
+        self.name = name
+        self._zone = _time_zone(zone)
+        self._body = body
+        self.overlap = overlap
         self.target: SchedulingPublisher | Callable[[], Awaitable[object]] = _checked(name, target)
         self._message = OutgoingMessage(b"" if callable(body) else body, headers, priority=priority)
         check_message(self._message, priorities=True)

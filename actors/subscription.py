@@ -325,7 +325,8 @@ class OfJob:
 
 def in_flight_limit(subscription: AnySubscription) -> int:
     """Return the most deliveries that a subscription has in flight. Raises `ValueError` as `Source.limit` does."""
-    source, concurrency = subscription.source, subscription.concurrency
+    source = subscription.source
+    concurrency = subscription.concurrency
     if isinstance(subscription, BatchSubscription):
         return source.limit(concurrency, subscription.size)
     if subscription.serial_by is not None and concurrency > 1:

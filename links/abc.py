@@ -837,7 +837,8 @@ class QueueAdmin:
     releases_to_back = False
 
     def __init__(self, queue: Source[Any] | Publisher) -> None:
-        self.queue, self.name = queue, queue.name
+        self.queue = queue
+        self.name = queue.name
 
     async def resolved(self) -> QueueAdmin:
         """Return the admin to use once connected, if finding or naming the queue needs I/O. Raises `ValueError`."""

@@ -110,7 +110,9 @@ class Job(Generic[T]):
             raise ValueError(f"job {name!r} has a table, so set {next(iter(self.options))} in its Table instead")
         if priority and ordered:
             raise ValueError(f"job {name!r} can have priority or ordered, but not both")
-        self.name, self.model, self.source = name, model, source
+        self.name = name
+        self.model = model
+        self.source = source
         self.broker = broker if source is None else source.broker
         self.decode = from_json(model, lax=lax)
         self._encode = encoder_for(model, self.decode)

@@ -80,12 +80,14 @@ def _summary(failures: Mapping[int, LinkError], started: int) -> LinkError:
     """Return the error of the whole call. It is `LinkBroken` if any message is in doubt."""
     doubtful = [index for index, each in failures.items() if not isinstance(each, PublishNotAccepted | NotConnected)]
     first = min(doubtful or failures)
-    cause, confirmed = failures[first], frozenset(index for index in range(started) if index not in failures)
+    cause = failures[first]
+    confirmed = frozenset(index for index in range(started) if index not in failures)
     kind = LinkBroken if doubtful else NotConnected if isinstance(cause, NotConnected) else PublishNotAccepted
     error = kind(
         f"publish_many() failed at message {first + 1}: {cause}. The broker confirmed {len(confirmed)} message(s), "
         f"whose indexes are in this error's `confirmed`. The others "
         f"{'may or may not have been' if doubtful else 'were not'} published; publish them again in their order"
     )
-    error.confirmed, error.__cause__ = confirmed, cause
+    error.confirmed = confirmed
+    error.__cause__ = cause
     return error

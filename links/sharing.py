@@ -141,7 +141,8 @@ class SharedConnection:
             await self.changed()
 
     def _notify(self) -> None:
-        changed, self._changed = self._changed, trio.Event()
+        changed = self._changed
+        self._changed = trio.Event()
         changed.set()
 
     def join(self, user: object, role: Role) -> None:
@@ -198,7 +199,8 @@ class SharedConnection:
 
         Cancellation: if the broker has no other user, its connection is closed within `close_timeout`.
         """
-        user, entered = object(), trio.Event()
+        user = object()
+        entered = trio.Event()
 
         async def hold(task_status: trio.TaskStatus[None]) -> None:
             def connected() -> None:
@@ -258,7 +260,8 @@ class SharedConnection:
         if self._attempt is not None and self._attempt.ended and self._attempt.scope.cancel_called:
             self._attempt = None
         if self._attempt is None and not self._users and self._opened is not None:
-            opened, self._opened = self._opened, None
+            opened = self._opened
+            self._opened = None
             opened.close()
         self._notify()
 

@@ -169,7 +169,9 @@ def _adapter(model: Any) -> Any:
 
 
 def _pydantic_decoder(model: Any, lax: bool) -> Callable[[object], Any]:
-    pydantic, adapter, strict = importlib.import_module("pydantic"), _adapter(model), False if lax else None
+    pydantic = importlib.import_module("pydantic")
+    adapter = _adapter(model)
+    strict = False if lax else None
 
     def decode(message: object) -> Any:
         try:
@@ -323,7 +325,8 @@ def _compare(sent: Any, received: Any, generic: _Dump | None = None) -> None:
                 return
     kind, names = _layout(_class(sent))
     if (names is not None or kind in (list, dict)) and kind is _layout(_class(received))[0]:
-        ours, theirs = _parts(sent), _parts(received)
+        ours = _parts(sent)
+        theirs = _parts(received)
         for key, part in ours.items():
             other = theirs.get(key, _MISSING)
             if type(part) is type(other) and type(part) in _EXACT and part == other:  # only for speed

@@ -121,7 +121,8 @@ def renamed_field(released: str, current: str) -> Callable[[C], C]:
 
     def decorate(cls: C) -> C:
         members = vars(cls)
-        initialize, represent = members["__init__"], members["__repr__"]
+        initialize = members["__init__"]
+        represent = members["__repr__"]
 
         @wraps(initialize)
         def with_either_keyword(*arguments: Any, **keywords: Any) -> None:

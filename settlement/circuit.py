@@ -161,13 +161,15 @@ class Circuit:
         if self.end(ticket):
             acked = [*acked] if self.has_opened else acked
             outage = self.has_opened and (self._unknown_fail or not any(map(self._is_new, acked)))
-            bad_during, self.has_opened = None if outage else self._openings, False
+            bad_during = None if outage else self._openings
+            self.has_opened = False
             for key, failing in self._failing.items():
                 self._known.pop(key, None)
                 self._known[key] = _Known(failing.since, bad_during)
             _trim(self._known)
             self._failing, self._streak, self._alone = {}, 0, ((), math.inf)
-            self._unknown_fail, self._doubtful_fail = False, 0
+            self._unknown_fail = False
+            self._doubtful_fail = 0
             if self.phase is not Phase.CLOSED:
                 self._recover(now)
         for key in acked if self._known else ():
@@ -226,11 +228,13 @@ class Circuit:
         self._wait = min(longer or self.breaker.wait, self.breaker.max_wait)
         self.phase, self.due, self.has_opened = Phase.OPEN, now + self._wait, True
         self._openings += 1
-        self._running, self._allowed = 0, 1
+        self._running = 0
+        self._allowed = 1
 
     def _probe(self, calls: int, now: float) -> None:
         self.phase, self.due = Phase.PROBING, now + self.breaker.max_wait
-        self._round, self._tried = calls, False
+        self._round = calls
+        self._tried = False
 
     def _recover(self, now: float) -> None:
         self._allowed *= 2

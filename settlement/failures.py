@@ -84,7 +84,8 @@ class FailureRecord:
 
 def failure_of(delivery: Delivery[Any], outcome: Outcome, error: Exception | None, now: datetime) -> FailureRecord:
     """Build the record for a delivery that `outcome` dead-letters."""
-    error_type, reason = "", outcome.reason if isinstance(outcome, DeadLetter) else ""
+    error_type = ""
+    reason = outcome.reason if isinstance(outcome, DeadLetter) else ""
     if error is not None:
         first, *others = leaves(error)
         error_type = type(first).__name__

@@ -91,7 +91,8 @@ def check(facts: Facts, policy: Policy) -> None:
         ValueError: If only one of `max_attempts` and `dead_letter` is set, `max_attempts` is outside 5 to 100, or
             `dead_letter` is a publisher rather than a topic name.
     """
-    cap, to = policy.max_attempts, policy.dead_letter
+    cap = policy.max_attempts
+    to = policy.dead_letter
     name = facts.subscription
     if to is not None and not isinstance(to, str):
         raise ValueError(

@@ -405,9 +405,11 @@ def _with_custom_statement(
     """Replace the plan's settlement action with the custom statement for its event, if there is one."""
     delay = group = None
     if plan.line is FinalStatus.DEAD_LETTERED:
-        event, group = "dead_letter", policy.dead_letter_name
+        event = "dead_letter"
+        group = policy.dead_letter_name
     elif isinstance(outcome, RetryAfter):
-        event, delay = "retry_after", outcome.delay
+        event = "retry_after"
+        delay = outcome.delay
     else:
         event = {FinalStatus.ACKED: "ack", FinalStatus.DROPPED: "drop"}.get(plan.line, "retry")
     text = facts.custom.get(event)
@@ -510,5 +512,6 @@ def former_id(headers: Mapping[str, bytes], current: str) -> str | None:
     """Return the id that a renumbered dead letter had in its queue. A header copied from another row is ignored."""
     if (change := headers.get(ID_HEADER)) is None:
         return None
-    text, suffix = change.decode(errors="replace"), f" -> {current}"
+    text = change.decode(errors="replace")
+    suffix = f" -> {current}"
     return text.removesuffix(suffix) if text.endswith(suffix) else None

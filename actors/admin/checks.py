@@ -162,7 +162,9 @@ async def _review_ticks(queue: SchedulingPublisher, schedules: list[Schedule]) -
         log.warning(
             "%d tick(s) will run although no schedule of %r has their name: %s; if a schedule was removed, run "
             "`trio-settlement cancel-ticks MODULE:APP NAME` once no process has it",
-            *(len(keys), queue.name, ", ".join([*keys[:_TICKS_SHOWN], "…"][: len(keys)])),
+            len(keys),
+            queue.name,
+            ", ".join([*keys[:_TICKS_SHOWN], "…"][: len(keys)]),
         )
 
 
@@ -191,9 +193,12 @@ def _retries_uncounted(subscription: AnySubscription) -> bool:
 
 async def _start(subscription: AnySubscription, stack: AsyncExitStack) -> bool:
     """Connect, and attach unless that would have side effects. Return whether a link was attached."""
-    source, name, policy = subscription.source, subscription.name, subscription.policy
+    source = subscription.source
+    name = subscription.name
+    policy = subscription.policy
     size = subscription.size if isinstance(subscription, BatchSubscription) else 1
-    limit, admin = in_flight_limit(subscription), source.broker.admin(source)
+    limit = in_flight_limit(subscription)
+    admin = source.broker.admin(source)
     await stack.enter_async_context(reaching(source, policy.dead_letter))
     can_attach = await admin.inspect(name, policy)
     if isinstance(admin, _ChecksUncounted) and _retries_uncounted(subscription):
@@ -207,7 +212,8 @@ async def _start(subscription: AnySubscription, stack: AsyncExitStack) -> bool:
 
 async def _check_dead_letters(subscription: AnySubscription, *, attached: bool) -> None:
     """Test a destination that the source does not. It has validated a name, in `inspect` or when it attached."""
-    source, policy = subscription.source, subscription.policy
+    source = subscription.source
+    policy = subscription.policy
     to = policy.dead_letter
     if isinstance(to, Publisher) and isinstance(to, _ChecksAccess):
         await check_access(to, "publish dead letters to")

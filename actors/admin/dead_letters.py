@@ -66,7 +66,9 @@ class DeadLetters:
         own = subscription.source
         if source is not None and (source.broker.name, source.name) == (own.broker.name, own.name):
             raise ValueError(f"source must hold the dead letters, but is the subscription's own queue {own.name!r}")
-        self._subscription, self._source, self._target = subscription, source, own.broker.admin(own)
+        self._subscription = subscription
+        self._source = source
+        self._target = own.broker.admin(own)
         self._max_held = positive("max_held", max_held)
         self._idle = None if idle is None else seconds("idle", idle, zero=False)
         self._warned: set[str] = set()
@@ -74,7 +76,8 @@ class DeadLetters:
     @asynccontextmanager
     async def _located(self) -> AsyncGenerator[tuple[QueueAdmin, QueueAdmin], None]:
         """Connect, and yield the admins of the dead letters and of the subscription's own queue."""
-        source, policy = self._source, self._subscription.policy
+        source = self._source
+        policy = self._subscription.policy
         async with reaching(self._subscription.source, source or policy.dead_letter):
             target = await self._target.resolved()
             try:

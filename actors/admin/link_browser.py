@@ -59,7 +59,10 @@ class _LinkBrowser(Browser):
     link: Link[Any]
 
     def __init__(self, admin: QueueAdmin, source: Source[Any], depth: Depth, max_held: int, idle: float) -> None:
-        self._admin, self._source, self._max_held, self._idle = admin, source, max_held, idle
+        self._admin = admin
+        self._source = source
+        self._max_held = max_held
+        self._idle = idle
         self.held: dict[Received[Any], None] = {}
         self._bytes = self._count = 0
         self._latest: Sequence[Received[Any]] = ()
@@ -154,7 +157,8 @@ class _LinkBrowser(Browser):
                     log.warning(
                         "the order of the dead letters in %r may have changed, because only %d could be held; raise "
                         "max_held (--max-held)",
-                        *(self._admin.name, len(self.held)),
+                        self._admin.name,
+                        len(self.held),
                     )
                 return
 

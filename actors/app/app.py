@@ -126,7 +126,8 @@ class App(Generic[S]):
         if unknown := sorted(options.keys() - RuntimeOptions.__annotations__.keys()):
             raise TypeError(f"App() has no option {', '.join(unknown)}; pass those of a job to handle()")
         self.broker = broker
-        self._lifespan, self._on_dead_letter = lifespan, on_dead_letter
+        self._lifespan = lifespan
+        self._on_dead_letter = on_dead_letter
         self._loop: Loop = loop
         self._pauses = pauses
         self._options: dict[str, Any] = {**options}

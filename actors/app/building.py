@@ -163,7 +163,9 @@ class DeclaredSchedule:
 
     def build(self, placement: Placement) -> Schedule:
         """Make the schedule. Raises `ValueError` and `TypeError`."""
-        job, message, publisher = self.job, self.message, placement.queue(self.job).publisher
+        job = self.job
+        message = self.message
+        publisher = placement.queue(self.job).publisher
         check_message_options(job, publisher.broker, ["unique_key", *(["priority"] * ("priority" in self.options))])
 
         def body(tick: datetime) -> bytes:

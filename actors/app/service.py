@@ -59,7 +59,8 @@ class Service:
         self.brokers: Sequence[Broker] = ()
         self.value: object = None
         self.consuming = False
-        self._lifespan, self._while_open = lifespan, while_open
+        self._lifespan = lifespan
+        self._while_open = while_open
         self._options = {name: value for name, value in (options or {}).items() if name in _CONNECTION_OPTIONS}
         self._portal: Any = None
 

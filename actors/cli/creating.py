@@ -32,8 +32,11 @@ def create(terminal: Terminal, application: Application, *, dry_run: bool) -> in
 
 
 def _create(terminal: Terminal, subscription: str, creation: Creation, *, dry_run: bool) -> int:
-    broker, kind, name = creation.broker.name, creation.kind, creation.name
-    code, error = 0, None
+    broker = creation.broker.name
+    kind = creation.kind
+    name = creation.name
+    code = 0
+    error = None
     if not dry_run:
         try:
             trio.run(creation.run)

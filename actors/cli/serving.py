@@ -71,7 +71,8 @@ def run(
         raise click.UsageError("--grace does not apply to a Runtime; pass grace= when you create it")
     if (only or excepted) and isinstance(application, Runtime):
         raise click.UsageError("--only and --except do not apply to a Runtime; name an App or a list of subscriptions")
-    status, metrics = None, None if port is None else _metrics(application)
+    status = None
+    metrics = None if port is None else _metrics(application)
     if metrics is not None and metrics not in (instruments := _instruments(application)):
         options["instruments"] = [metrics, *instruments]
     service = _service(application, Choice(only, excepted), options)

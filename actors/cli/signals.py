@@ -33,7 +33,8 @@ def escalating(
     A step receives the signal's exit code. `report` is called in another thread with the number of signals so far, even
     if trio is blocked. Enter this under trio, in the main thread.
     """
-    token, pid = trio.lowlevel.current_trio_token(), os.getpid()
+    token = trio.lowlevel.current_trio_token()
+    pid = os.getpid()
     reader, writer = socket.socketpair()
     writer.setblocking(False)
 
@@ -42,7 +43,8 @@ def escalating(
         for number in _requests(reader):
             call: Callable[[], object] = int  # trio's own use of the descriptor is to be woken for any signal
             if number in _SIGNALS:
-                count, code = count + 1, 128 + number
+                count = count + 1
+                code = 128 + number
                 _briefly(partial(report, count))
                 if count > len(steps):
                     os._exit(code)

@@ -24,7 +24,11 @@ from links.abc import log
 from links.errors import LinkError
 from settlement.groups import leaves
 
-FAILED, USAGE, BROKER, INCOMPLETE, INTERRUPTED = 1, 2, 3, 4, 130
+FAILED = 1
+USAGE = 2
+BROKER = 3
+INCOMPLETE = 4
+INTERRUPTED = 130
 _UNLIMITED: Final = 10_000
 
 
@@ -39,7 +43,8 @@ class Terminal(logging.Handler):
 
     def __init__(self, *, as_json: bool, debug: bool, log_level: str) -> None:
         super().__init__()
-        self.as_json, self.debug = as_json, debug
+        self.as_json = as_json
+        self.debug = debug
         self.serving = False
         """Whether the application has begun to run, so that a `ValueError` no longer means wrong usage."""
         self._threshold = logging.getLevelNamesMapping()[log_level.upper()]
@@ -120,10 +125,12 @@ class Terminal(logging.Handler):
             sys.exit(max(self._report(error) for error in leaves(group)))
 
     def _report(self, error: BaseException) -> int:
-        text, expected = str(error), True
+        text = str(error)
+        expected = True
         match error:
             case KeyboardInterrupt() | click.Abort():
-                code, text = INTERRUPTED, "interrupted"
+                code = INTERRUPTED
+                text = "interrupted"
             case BrokenPipeError():
                 raise error  # click exits quietly
             case click.UsageError() | ValueError() if isinstance(error, click.UsageError) or not self.serving:
@@ -131,7 +138,8 @@ class Terminal(logging.Handler):
             case LinkError() | LinkGaveUp():
                 code = BROKER
             case _:  # a bug in a handler or the library
-                code, expected = FAILED, False
+                code = FAILED
+                expected = False
         self.note("error", text, "" if expected and not self.debug else "".join(traceback.format_exception(error)))
         return code
 
@@ -151,7 +159,8 @@ class Terminal(logging.Handler):
                 stack.callback(logging.disable, root.manager.disable)
                 logging.disable(logging.NOTSET)
                 stack.callback(vars(log).update, handlers=log.handlers, propagate=log.propagate)
-                log.handlers, log.propagate = [self], False
+                log.handlers = [self]
+                log.propagate = False
             elif not log.propagate and not _has_handlers(log):
                 stack.callback(log.removeHandler, self)
                 log.addHandler(self)

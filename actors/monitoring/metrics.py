@@ -182,7 +182,8 @@ class Metrics(Instrument, Collector):
             if name not in runtimes:
                 for key, _, _, value in _counts(name, sampler):
                     families[key].add_sample(families[key].name, {"subscription": name}, value)
-        degraded, skipped = families["schedule_degraded"], families["schedule_ticks_skipped"]
+        degraded = families["schedule_degraded"]
+        skipped = families["schedule_ticks_skipped"]
         for name, running in self._schedules.copy().items():
             degraded.add_sample(degraded.name, {"schedule": name}, int(running.problem is not None))
             for reason, count in running.skipped.items():
@@ -190,7 +191,8 @@ class Metrics(Instrument, Collector):
         return list(families.values())
 
     def _samples(self, name: str, runtime: Runtime, statistics: Statistics) -> Iterator[_Sample]:
-        ledger, calls = runtime.ledger(name), self._calls[name]
+        ledger = runtime.ledger(name)
+        calls = self._calls[name]
         yield "received", "_total", {}, ledger.received
         for status in (each.name.lower() for each in FinalStatus):
             yield "deliveries", "_total", {"status": status}, getattr(ledger, status)

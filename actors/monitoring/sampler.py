@@ -129,7 +129,9 @@ class Sampler:
 
     async def _take(self, key: _Key, subscription: AnySubscription) -> bool:
         """Replace a sample, or else make it unknown. Return whether a count was tried and failed."""
-        to, start, depth = subscription.policy.dead_letter, trio.current_time(), Depth()
+        to = subscription.policy.dead_letter
+        start = trio.current_time()
+        depth = Depth()
         broker = to.broker if key.dead and isinstance(to, Publisher) else subscription.source.broker
         if connection_of(broker).state is not ConnectionState.UP:
             self._samples.pop(key, None)
@@ -146,7 +148,8 @@ class Sampler:
         return False
 
     async def _count(self, subscription: AnySubscription, *, dead: bool) -> Depth:
-        source, policy = subscription.source, subscription.policy
+        source = subscription.source
+        policy = subscription.policy
         admin = source.broker.admin(source)
         if dead:
             to = policy.dead_letter

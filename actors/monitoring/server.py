@@ -128,10 +128,8 @@ class Server:
 
         async def send(message: dict[str, Any]) -> None:
             if message["type"] == "http.response.start":
-                status, headers = (
-                    HTTPStatus(message["status"]),
-                    [*message.get("headers", ()), (b"connection", b"close")],
-                )
+                status = HTTPStatus(message["status"])
+                headers = [*message.get("headers", ()), (b"connection", b"close")]
                 parts.append(connection.send(h11.Response(status_code=status, reason=status.phrase, headers=headers)))
             elif message.get("body") and scope["method"] != "HEAD":
                 parts.append(connection.send(h11.Data(data=message["body"])))

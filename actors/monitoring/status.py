@@ -126,7 +126,8 @@ class StatusApp(Instrument):
             await send({"type": "http.response.body", "body": b"" if scope["method"] == "HEAD" else body})
 
     def _respond(self, scope: Mapping[str, Any]) -> tuple[int, bytes, str]:
-        path, root = scope["path"], scope.get("root_path", "")
+        path = scope["path"]
+        root = scope.get("root_path", "")
         if path.startswith(f"{root}/"):  # some servers have already removed the prefix
             path = path.removeprefix(root)
         if scope["method"] not in ("GET", "HEAD"):

@@ -109,8 +109,10 @@ class Tracing(Instrument):
                 f"{subscription.name}: dead_letter cannot be a traced publisher; pass broker.publisher(…) itself, "
                 "since a dead letter keeps its trace context anyway"
             )
-        source, batched = subscription.source, isinstance(subscription, BatchSubscription)
-        name, common = f"process {source.name}", self._attributes("process", source.broker, source.name)
+        source = subscription.source
+        batched = isinstance(subscription, BatchSubscription)
+        name = f"process {source.name}"
+        common = self._attributes("process", source.broker, source.name)
         common["trio_settlement.subscription"] = subscription.name
         if pubsub := source.broker.name.startswith(_PUBSUB):
             common["messaging.destination.subscription.name"] = source.name.rpartition("/")[2]
@@ -131,7 +133,8 @@ class Tracing(Instrument):
                 own = {"messaging.batch.message_count": len(argument)}
                 links = [link for each in argument for link in _links(self._extract(each.headers), describe(each))]
             else:
-                parent, own = self._extract(argument.headers), describe(argument)
+                parent = self._extract(argument.headers)
+                own = describe(argument)
                 links = _links(parent)
             span = self._tracer.start_span(name, parent, trace.SpanKind.CONSUMER, common | own, links)
             return await _process(span, parent, handler, argument)
@@ -184,7 +187,8 @@ class Tracing(Instrument):
             (self._propagator or propagate.get_global_textmap()).inject(text)  # pyright: ignore[reportArgumentType]
         except Exception as error:  # noqa: BLE001 -- baggage comes from outside, and must not stop a message
             self._warn(f"the propagator raised {type(error).__name__}, so messages are sent with part of it or none")
-        own, added = publishable(headers), {name: value.encode(errors="replace") for name, value in text.items()}
+        own = publishable(headers)
+        added = {name: value.encode(errors="replace") for name, value in text.items()}
         if (fitting := _fit(added, len(own))) != added:
             self._warn(
                 f"what exceeds {_MAX_VALUE} bytes per header or {_MAX_HEADERS - _SPARE_HEADERS} headers per message is "
@@ -232,8 +236,10 @@ class TracedPublisher(Publisher):
     def __init__(self, publisher: Publisher, tracing: Tracing) -> None:
         if not isinstance(publisher, Publisher):
             raise TypeError(f"publisher must be a Publisher, as returned by broker.publisher(…), not {publisher!r}")
-        self.broker, self.name = publisher.broker, publisher.name
-        self._publisher, self._tracing = publisher, tracing
+        self.broker = publisher.broker
+        self.name = publisher.name
+        self._publisher = publisher
+        self._tracing = tracing
         self._warned = False
 
     async def publish(
@@ -275,7 +281,8 @@ class TracedPublisher(Publisher):
                     self._warned = True
                     log.warning(
                         "a message was published to %r without its trace context, because it was refused with it: %s",
-                        *(self.name, refusal),
+                        self.name,
+                        refusal,
                     )
             if message_id is not None:
                 span.set_attribute("messaging.message.id", message_id)

@@ -145,7 +145,8 @@ class BarePortal(AsyncioPortal):
 
         Cancellation: the runtime is cancelled and waited for, as it is after an exception.
         """
-        started, scope = Future[None](), trio.CancelScope()
+        started = Future[None]()
+        scope = trio.CancelScope()
 
         async def run() -> None:
             RUN_IN_ASYNCIO.set(self._handler_tasks.call)

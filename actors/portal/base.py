@@ -160,7 +160,8 @@ class BasePortal:
     def _submit(self, function: Callable[[], object]) -> Future[Any]:
         """Run a function in a trio task, with the caller's context. Cancelling the future cancels the task."""
         self._check_caller()
-        future, context = Future[Any](), copy_context()
+        future = Future[Any]()
+        context = copy_context()
 
         def refuse() -> None:
             error = PortalClosed("the portal is not running, so the call was not made")

@@ -66,7 +66,9 @@ class BlockingWatch(trio.abc.Instrument):
                 "the event loop was blocked for at least %.1f s %s. The leases of %s were renewed late, so another "
                 "consumer may handle the same messages. Move blocking code to actors.in_thread or to "
                 "trio.to_thread.run_sync",
-                *(seconds, cause, subscription),
+                seconds,
+                cause,
+                subscription,
                 extra=log_fields(blamed or subscription),
             )
         if self._until is None:
@@ -86,10 +88,12 @@ class BlockingWatch(trio.abc.Instrument):
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         """Add the step to the current pass."""
-        duration, current = trio.current_time() - self._step_began, self._pass
+        duration = trio.current_time() - self._step_began
+        current = self._pass
         current.total += duration
         if duration > current.longest:
-            current.longest, current.slowest = duration, task
+            current.longest = duration
+            current.slowest = task
 
     def before_io_wait(self, timeout: float) -> None:  # noqa: ARG002 -- trio passes it
         """Begin a new pass."""

@@ -31,9 +31,14 @@ class HandlerProblems:
         paused: Callable[[], bool],
         was_busy_since: Callable[[float], bool],
     ) -> None:
-        self.degrade, self.withdraw, self.recover = recorder.degrade, recorder.withdraw, recorder.recover
-        self._recorder, self._nursery = recorder, nursery
-        self._outage_timeout, self._paused, self._was_busy_since = outage_timeout, paused, was_busy_since
+        self.degrade = recorder.degrade
+        self.withdraw = recorder.withdraw
+        self.recover = recorder.recover
+        self._recorder = recorder
+        self._nursery = nursery
+        self._outage_timeout = outage_timeout
+        self._paused = paused
+        self._was_busy_since = was_busy_since
         self._outages: dict[str, tuple[float, float]] = {}
         """For each operation that lacks connections, since when it has had none, and when it last failed."""
         self._timers: dict[str, trio.CancelScope] = {}

@@ -28,7 +28,8 @@ class RapidRetries:
         """Note an exception to which the default `on_error` applied."""
         if self._warned:
             return
-        now, first_failed = trio.current_time(), self._first_failed
+        now = trio.current_time()
+        first_failed = self._first_failed
         # A message without an id is numbered per delivery, so only its body identifies it.
         key = hash(delivery.body) if delivery.id.startswith("#") else delivery.id
         if now - self._latest > WINDOW:
@@ -43,6 +44,8 @@ class RapidRetries:
                 "%s: exceptions used up all %d attempts of delivery %s within a second, because retries do not wait "
                 "by default. To outlast a short outage, set on_error=Backoff() in the Policy; to retry at once "
                 "without this warning, set on_error=Retry()",
-                *(self._subscription, max_attempts, delivery.id),
+                self._subscription,
+                max_attempts,
+                delivery.id,
                 extra=log_fields(self._subscription, delivery),
             )

@@ -197,7 +197,10 @@ class LedgerRecorder:
             self._logged_causes[operation] = {without_numbers(reason): trio.current_time()}
             log.warning(
                 "%s is degraded: %s: %s%s",
-                *(self.subscription, operation, reason, " (retrying automatically)" if retrying else ""),
+                self.subscription,
+                operation,
+                reason,
+                " (retrying automatically)" if retrying else "",
                 extra=log_fields(self.subscription),
             )
             if self._dispatch:
@@ -206,7 +209,8 @@ class LedgerRecorder:
             self._log_changed_cause(operation, str(reason))
 
     def _log_changed_cause(self, operation: str, cause: str) -> None:
-        logged, now = self._logged_causes[operation], trio.current_time()
+        logged = self._logged_causes[operation]
+        now = trio.current_time()
         recent = {each: when for each, when in logged.items() if now - when < _CAUSE_PERIOD}
         kind = without_numbers(cause)
         if kind == next(reversed(logged)) or kind in recent or len(recent) >= _LOGGED_CAUSES:
@@ -214,7 +218,9 @@ class LedgerRecorder:
         self._logged_causes[operation] = {**recent, kind: now}
         log.warning(
             "%s is still degraded, with a different cause: %s: %s",
-            *(self.subscription, operation, cause),
+            self.subscription,
+            operation,
+            cause,
             extra=log_fields(self.subscription),
         )
 

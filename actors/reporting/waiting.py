@@ -77,7 +77,8 @@ async def wait_for(
         )
 
     def describe() -> str:
-        wanted, now = ", ".join(f"{name}={count}" for name, count in counts.items()), ledger()
+        wanted = ", ".join(f"{name}={count}" for name, count in counts.items())
+        now = ledger()
         return f"the ledger reached {wanted}: {now.deliveries}" + (f"; {now.copies}" if now.owed else "")
 
     with trio.move_on_after(limit):

@@ -33,7 +33,8 @@ class Backlog:
     def __init__(
         self, *, spreads: bool, throttle: Throttle | None = None, batch_size: int = 1, keys: SerialKeys | None = None
     ) -> None:
-        self._batch_size, self._keys = batch_size, keys
+        self._batch_size = batch_size
+        self._keys = keys
         self._throttle = throttle or Throttle()
         self._ready: deque[Received[Any]] = deque()
         self._lot = trio.lowlevel.ParkingLot()
@@ -170,7 +171,8 @@ class RateLimitedBacklog(Backlog):
         keys: SerialKeys | None = None,
     ) -> None:
         super().__init__(spreads=False, throttle=throttle, keys=keys)
-        self._starved, self._still_open = starved, still_open
+        self._starved = starved
+        self._still_open = still_open
         self._taken = trio.Event()
 
     def put(self, batch: Iterable[Received[Any]]) -> None:

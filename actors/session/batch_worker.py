@@ -106,7 +106,8 @@ class BatchWorker(Worker):
     async def _acknowledge(self, held: list[Received[Any]], ack: Ack) -> None:
         """Do what `_apply_outcomes` would, with fewer objects for each delivery."""
         self._end_report_unless_committing(held)
-        decide, policy = self._source.decide, self._policy
+        decide = self._source.decide
+        policy = self._policy
         settlements = [Settlement(received, decide(ack, received.delivery, policy)) for received in held]
         if all(each.plan.plain for each in settlements):
             await self._until_unblocked(self._submit(settlements))
@@ -129,7 +130,9 @@ class BatchWorker(Worker):
         self._report.handler_context().run(
             log.warning,
             "%s: %s for %s; each is now handled alone, without using an attempt",
-            *(name, why, describe(batch)),
+            name,
+            why,
+            describe(batch),
             exc_info=failure,
             extra=log_fields(name),
         )
@@ -171,7 +174,8 @@ class BatchWorker(Worker):
             log.error,
             "%s: %s. Deliveries without an outcome are retried and extra outcomes are ignored; return one outcome per "
             "delivery, or a single one for all",
-            *(name, error),
+            name,
+            error,
             extra=log_fields(name),
         )
         return [*results[:count], *[Retry()] * (count - len(results))]

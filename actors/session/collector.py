@@ -69,7 +69,9 @@ class BatchCollector:
         return now < self._due
 
     def _complete(self, batch: list[Received[Any]]) -> list[Received[Any]]:
-        backlog, claim, alone = self._backlog, batch[0].claim, self._alone or None
+        backlog = self._backlog
+        claim = batch[0].claim
+        alone = self._alone or None
         if alone is not None and batch[0] in alone:
             return batch
         while len(batch) < self._size and not (alone is not None and backlog.first in alone):

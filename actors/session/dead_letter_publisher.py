@@ -79,7 +79,8 @@ class DeadLetterPublisher:
 
     async def _publish(self, pending: PendingSettlement[Publish]) -> bool:
         """Publish until the broker confirms. Return False if the original must be returned instead."""
-        received, recorder = pending.settlement.received, self._recorder
+        received = pending.settlement.received
+        recorder = self._recorder
         operation = f"publishing to {name_of(pending.step.to)}"
         failures = 0
         try:
@@ -94,7 +95,10 @@ class DeadLetterPublisher:
                 if self._drain.grace_over.is_set():
                     log.warning(
                         "%s: delivery %s is returned to its queue, because %s was still failing at shutdown: %s",
-                        *(recorder.subscription, received.delivery.id, operation, error),
+                        recorder.subscription,
+                        received.delivery.id,
+                        operation,
+                        error,
                         extra=log_fields(recorder.subscription, received.delivery),
                     )
                     return False
@@ -108,7 +112,10 @@ class DeadLetterPublisher:
                 return False
             log.warning(
                 "%s: delivery %s is returned for the broker to dead-letter at its retry limit, because %s failed: %s",
-                *(recorder.subscription, received.delivery.id, operation, refusal),
+                recorder.subscription,
+                received.delivery.id,
+                operation,
+                refusal,
                 extra=log_fields(recorder.subscription, received.delivery),
             )
             return False

@@ -22,7 +22,9 @@ class Decoder:
     """The decoder of one link session. `counts_crashes` returns `Link.counts_crashes`, which can change."""
 
     def __init__(self, subscription: AnySubscription, counts_crashes: Callable[[], bool]) -> None:
-        self._name, self._policy, self._counts_crashes = subscription.name, subscription.policy, counts_crashes
+        self._name = subscription.name
+        self._policy = subscription.policy
+        self._counts_crashes = counts_crashes
         self._decode: Callable[..., Any] | None = subscription.decode
         self._with_headers = takes_headers(self._decode)
         self._last_attempt = self._policy.max_attempts or math.inf
@@ -33,7 +35,8 @@ class Decoder:
 
     def read(self, received: Received[Any]) -> Delivery[Any] | Exception:
         """Return the decoded delivery, the decoder's exception, or `HandlerCrashed`. Raises `HandlerFailed`."""
-        delivery, decode = received.delivery, self._decode
+        delivery = received.delivery
+        decode = self._decode
         if delivery.attempt > self._last_attempt and self._policy.overrun(delivery) > 1 and self._counts_crashes():
             return HandlerCrashed(
                 f"attempt {delivery.attempt} exceeds max_attempts={self._last_attempt} and the one extra attempt in "

@@ -58,7 +58,8 @@ class InFlight:
         self.capacity = capacity
         self.default_status = default_status
         self.needs_confirmation = link.proves
-        self._link, self._recorder = link, recorder
+        self._link = link
+        self._recorder = recorder
         self._spared_from = spared_from or math.inf
         self._states: dict[Received[Any], Holder | Settlement | None] = {}
         """The state of each delivery: None in the backlog, then its holder, then the settlement that was sent."""

@@ -59,8 +59,12 @@ class Intake:
         self.activity = Activity.ALONE if session.isolated else Activity.RECEIVING
         self.end: SessionEnd | None = None
         """Set when the session stops receiving."""
-        self._services, self._subscription, self._session = services, services.subscription, session
-        self._link, self._backlog, self._capacity = session.link, session.backlog, session.in_flight.capacity
+        self._services = services
+        self._subscription = services.subscription
+        self._session = session
+        self._link = session.link
+        self._backlog = session.backlog
+        self._capacity = session.in_flight.capacity
         self._changed = changed
         self._link_stopped = False
         self._scope = trio.CancelScope()
@@ -109,7 +113,9 @@ class Intake:
         await self.release([*self._unstarted, *self._backlog.take_all()])
 
     async def _receive(self, progressed: Callable[[], None]) -> None:
-        session, capacity, failures = self._session, self._capacity, 0
+        session = self._session
+        capacity = self._capacity
+        failures = 0
         throttle = self._services.throttle
         # A link that attaches only to keep its queue alive takes no messages, since its loss would cost them attempts.
         while session.traits.needs_consumer and throttle.paused:
@@ -158,7 +164,9 @@ class Intake:
             log.warning(
                 "%s: could not release %d unsettled message(s); they will be redelivered when the link closes or "
                 "their lease ends: %s",
-                *(name, len(unsettled), error),
+                name,
+                len(unsettled),
+                error,
                 extra=log_fields(name),
             )
         finally:

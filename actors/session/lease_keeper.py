@@ -51,7 +51,8 @@ class LeaseKeeper:
         *,
         link_actor: trio.MemorySendChannel[LeasesLost],
     ) -> None:
-        self._blocking, self._link_actor = blocking, link_actor
+        self._blocking = blocking
+        self._link_actor = link_actor
         self._subscription = subscription
         self._margin = margin(lease)
         self._renewal = renewal
@@ -127,7 +128,9 @@ class LeaseKeeper:
             except OperationFailed as error:
                 log.warning(
                     "%s: could not renew %d lease(s); trying again at the next renewal: %s",
-                    *(self._subscription, len(held), error),
+                    self._subscription,
+                    len(held),
+                    error,
                     extra=log_fields(self._subscription),
                 )
         await self._report(lost, confirmed=True)

@@ -77,11 +77,16 @@ class LinkActor:
     def __init__(
         self, services: Services, changed: Callable[[], None], failing: Callable[[LinkError], None], *, isolated: bool
     ) -> None:
-        self._services, self._subscription, self._drain = services, services.subscription, services.drain
-        self._changed, self._failing, self._failed = changed, failing, False
+        self._services = services
+        self._subscription = services.subscription
+        self._drain = services.drain
+        self._changed = changed
+        self._failing = failing
+        self._failed = False
         self._isolated = isolated
         self._for_probe = services.throttle.phase is Phase.PROBING and services.throttle.postpones
-        single, subscription = isolated or self._for_probe, services.subscription
+        single = isolated or self._for_probe
+        subscription = services.subscription
         self._size = subscription.size if isinstance(subscription, BatchSubscription) and not single else 1
         self._limit = 1 if single else in_flight_limit(subscription)
         self._pool = WorkerPool(services)
@@ -139,11 +144,16 @@ class LinkActor:
         Calls `attached` once, and `progressed` whenever deliveries arrive and after `HEALTHY_AFTER` seconds. Raises
         the link's errors and `HandlerFailed`.
         """
-        subscription, recorder = self._subscription, self._services.recorder
+        subscription = self._subscription
+        recorder = self._services.recorder
         link: Link[Any] | None = None
         try:
             async with attach(
-                *(subscription.source, subscription.name, self._lost, self._drain.step_timeout, subscription.policy),
+                subscription.source,
+                subscription.name,
+                self._lost,
+                self._drain.step_timeout,
+                subscription.policy,
                 limit=self._limit,
                 size=self._size,
             ) as link:
@@ -170,7 +180,9 @@ class LinkActor:
 
     def _prepare(self, link: Link[Any]) -> Decoder | SerialKeys:
         """Create the session's parts, and return the one that decodes."""
-        services, subscription, source = self._services, self._subscription, self._subscription.source
+        services = self._services
+        subscription = self._subscription
+        source = self._subscription.source
         traits = Traits(source, link)
         services.throttle.postpones = traits.can_detach and traits.refunds
         services.throttle.needs_consumer = traits.needs_consumer
@@ -188,7 +200,8 @@ class LinkActor:
                 services.blocking,
                 link_actor=self._mailbox,
             )
-        decoder, keys = Decoder(subscription, lambda: traits.counts_crashes), None
+        decoder = Decoder(subscription, lambda: traits.counts_crashes)
+        keys = None
         if not isinstance(subscription, BatchSubscription) and subscription.serial_by is not None:
             keys = SerialKeys(subscription.serial_by, decoder)
         backlog = self._new_backlog(link, self._in_flight, keys)
@@ -202,7 +215,9 @@ class LinkActor:
         return keys or decoder
 
     def _new_backlog(self, link: Link[Any], in_flight: InFlight, keys: SerialKeys | None) -> Backlog:
-        rate, source, throttle = self._subscription.rate, self._subscription.source, self._services.throttle
+        rate = self._subscription.rate
+        source = self._subscription.source
+        throttle = self._services.throttle
         if rate is None:
             return Backlog(spreads=link.spreads, throttle=throttle, batch_size=min(self._size, self._limit), keys=keys)
         if source.settles is SettlementMode.TOGETHER and (
@@ -219,9 +234,14 @@ class LinkActor:
 
     async def _consume(self, reader: Decoder | SerialKeys, progressed: Callable[[], None]) -> None:
         """Start the tasks that have no end of their own, and cancel them when the others have finished."""
-        services, session = self._services, self._session
+        services = self._services
+        session = self._session
         dead_letters = DeadLetterPublisher(
-            *(services.publishers, session.in_flight, session.keeper, services.recorder, self._drain),
+            services.publishers,
+            session.in_flight,
+            session.keeper,
+            services.recorder,
+            self._drain,
             return_refused=session.traits.broker_dead_letters,
         )
         async with trio.open_nursery() as background:
@@ -241,9 +261,16 @@ class LinkActor:
     async def _work(
         self, reader: Decoder | SerialKeys, dead_letters: DeadLetterPublisher, progressed: Callable[[], None]
     ) -> None:
-        services, subscription, session = self._services, self._subscription, self._session
-        link, traits, in_flight, backlog = session.link, session.traits, session.in_flight, session.backlog
-        serial, source, recorder = subscription.concurrency == 1, subscription.source, services.recorder
+        services = self._services
+        subscription = self._subscription
+        session = self._session
+        link = session.link
+        traits = session.traits
+        in_flight = session.in_flight
+        backlog = session.backlog
+        serial = subscription.concurrency == 1
+        source = subscription.source
+        recorder = services.recorder
         to_confirmer, unconfirmed = trio.open_memory_channel[AwaitingConfirmation](math.inf)
         settler = Settler(
             link, in_flight, recorder, self._drain, to_confirmer, traits=traits, mode=source.settles, serial=serial
@@ -253,7 +280,14 @@ class LinkActor:
             source if services.throttle.postpones else None, in_flight, backlog, pre_settlement, settler
         )
         context = WorkerContext(
-            *(subscription, recorder, in_flight, backlog, session.keeper, settler, self._drain, pre_settlement),
+            subscription,
+            recorder,
+            in_flight,
+            backlog,
+            session.keeper,
+            settler,
+            self._drain,
+            pre_settlement,
             release=self._intake.release,
             awaits_settlement=serial and not traits.pipelines,
             outcomes=Outcomes(subscription, recorder, reader.read, pre_settlement.tentative, refunds=traits.refunds),
@@ -329,7 +363,8 @@ class LinkActor:
 
     def _supersede(self, message: LeasesLost) -> None:
         """End the deliveries as superseded, which cancels their handlers, unless a settlement will decide."""
-        in_flight, name = self._session.in_flight, self._subscription.name
+        in_flight = self._session.in_flight
+        name = self._subscription.name
         end = partial(in_flight.lose, FinalStatus.SUPERSEDED) if message.confirmed else in_flight.expire
         lost = [each for each in message.deliveries if end(each)]
         message.done.set()
@@ -338,7 +373,8 @@ class LinkActor:
                 "%s: the lease of delivery %s was lost, so its processing is cancelled and the message may be handled "
                 "again. If this recurs while the broker is reachable, use a longer lease and check that no handler "
                 "blocks the event loop",
-                *(name, received.delivery.id),
+                name,
+                received.delivery.id,
                 extra=log_fields(name, received.delivery),
             )
         if more := len(lost[LOGGED_AT_ONCE:]):

@@ -73,9 +73,14 @@ class Outcomes:
         *,
         refunds: bool,
     ) -> None:
-        self._subscription, self._recorder = subscription, recorder
-        self._source, self._policy, self._breaker = subscription.source, subscription.policy, subscription.breaker
-        self._read, self._tentative, self._refunds = read, tentative, refunds
+        self._subscription = subscription
+        self._recorder = recorder
+        self._source = subscription.source
+        self._policy = subscription.policy
+        self._breaker = subscription.breaker
+        self._read = read
+        self._tentative = tentative
+        self._refunds = refunds
         self.records_retries = isinstance(subscription, OfJob) and self._policy.record_failure
         """Whether `decide` adds the cause to the plan of a retry."""
 
@@ -131,7 +136,10 @@ class Outcomes:
         report.handler_context().run(
             log.error,
             "%s: %s failed for %s; %s",
-            *(name, stage, describe(batch), _consequences(outcomes)),
+            name,
+            stage,
+            describe(batch),
+            _consequences(outcomes),
             exc_info=error,
             extra=fields_of(self._subscription.name, batch),
         )
@@ -156,7 +164,8 @@ class Outcomes:
 
     def after_rollback(self, received: Received[Any]) -> list[Handled]:
         """Return the outcome that replaces an `Ack` that the link has rolled back. Raises `HandlerFailed`."""
-        verdict, received.rolled_back = received.rolled_back, None
+        verdict = received.rolled_back
+        received.rolled_back = None
         if verdict is None:
             return []
         if verdict.failure is None:
@@ -168,7 +177,9 @@ class Outcomes:
         CALL_REPORT.get().handler_context().run(
             log.warning,
             "%s: %s will be tried again without using an attempt: %s",
-            *(self._subscription.name, describe(batch), reason),
+            self._subscription.name,
+            describe(batch),
+            reason,
             extra=fields_of(self._subscription.name, batch),
         )
         return [Handled(received, RetryAfter(delay, counted=False), spared=True) for received in batch]

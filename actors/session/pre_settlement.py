@@ -33,7 +33,8 @@ class PreSettlement:
         self, link: Link[Any], in_flight: InFlight, settler: Settler, timer: DelayTimer, publisher: DeadLetterPublisher
     ) -> None:
         self._link = link
-        self._in_flight, self._capacity = in_flight, in_flight.capacity
+        self._in_flight = in_flight
+        self._capacity = in_flight.capacity
         self._settler = settler
         self._timer = timer
         self._publisher = publisher
@@ -98,7 +99,8 @@ class PreSettlement:
 
     def _advance(self, reply: StepFinished, nursery: trio.Nursery) -> None:
         pending = reply.pending
-        settlement, received = pending.settlement, pending.settlement.received
+        settlement = pending.settlement
+        received = pending.settlement.received
         self._capacity.end_hold(received)
         if pending.scope.cancel_called:
             self._abandon(received)
@@ -113,7 +115,8 @@ class PreSettlement:
             nursery.start_soon(self._settle, settlement)
 
     def _route(self, settlement: Settlement, steps: tuple[Step, ...]) -> None:
-        step, remaining = steps[0], steps[1:]
+        step = steps[0]
+        remaining = steps[1:]
         scope = self._scopes[settlement.received] = trio.CancelScope()
         if isinstance(step, Wait):
             self._timer.mailbox.send_nowait(PendingSettlement(settlement, step, remaining, scope, self._reply_to))

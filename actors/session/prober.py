@@ -38,7 +38,9 @@ async def probe(
     """Run until the backlog is closed. `handle` must call the handler before its first checkpoint."""
     circuit = breaker.circuit
     while not backlog.closed:
-        first, now, start = backlog.first, trio.current_time(), math.inf
+        first = backlog.first
+        now = trio.current_time()
+        start = math.inf
         if first is not None and circuit.wants_probe and not (throttle.paused or drain.requested.is_set()):
             key = breaker.key(first)
             start = max(circuit.offer_at(key), throttle.next_start, now + BUSY_CHECK if is_full() else now)

@@ -69,11 +69,14 @@ def obstacle(load: Load, stuck_after: float, crowded_for: float) -> str | None:
 
 def _load(services: Services, session: Session, intake: Intake) -> Load | None:
     """Return None if the session is stopped on purpose."""
-    backlog, capacity, pool = session.backlog, session.in_flight.capacity, session.pool
+    backlog = session.backlog
+    capacity = session.in_flight.capacity
+    pool = session.pool
     idle_workers = 0 if pool.is_probing else backlog.idle_workers
     if services.drain.requested.is_set() or (backlog.stopped and idle_workers):
         return None
-    now, room = capacity.now(), min(capacity.limit, session.traits.prefetch or math.inf)
+    now = capacity.now()
+    room = min(capacity.limit, session.traits.prefetch or math.inf)
     return Load(
         idle_workers=idle_workers,
         running=pool.running,
@@ -93,14 +96,17 @@ def _log_long_calls(services: Services, session: Session, began_after: float, be
             log.warning(
                 "%s: the handler for %s is still running after %g s, and is left to run. Set within= to cancel "
                 "handlers that hang, or raise stuck_after= if they take this long",
-                *(subscription.name, describe(worker.deliveries), subscription.stuck_after),
+                subscription.name,
+                describe(worker.deliveries),
+                subscription.stuck_after,
                 extra=fields_of(subscription.name, worker.deliveries),
             )
 
 
 async def watch_progress(services: Services, session: Session, intake: Intake) -> None:
     """Keep the subscription degraded while it is stuck. Cancellation: the report is withdrawn."""
-    recorder, capacity = services.recorder, session.in_flight.capacity
+    recorder = services.recorder
+    capacity = session.in_flight.capacity
     stuck_after = services.subscription.stuck_after or math.inf
     crowded_since = math.inf
     last_check = -math.inf

@@ -24,7 +24,8 @@ class SerialKeys:
     """The keys of one link session. Every method is synchronous."""
 
     def __init__(self, serial_by: Callable[[Delivery[Any]], Hashable], decoder: Decoder) -> None:
-        self._serial_by, self._decoder = serial_by, decoder
+        self._serial_by = serial_by
+        self._decoder = decoder
         self._keys: dict[Received[Any], Hashable] = {}
         """The key or None of each delivery that has not finished, in arrival order."""
         self._followers: dict[Hashable, deque[Received[Any]] | None] = {}
@@ -92,7 +93,8 @@ class SerialKeys:
         waiting = {each for followers in self._followers.values() for each in followers or ()}
         unstarted = waiting.union(ready)
         in_order = [each for each in self._keys if each in unstarted]
-        self._followers, self.waiting = dict.fromkeys(self._followers), 0
+        self._followers = dict.fromkeys(self._followers)
+        self.waiting = 0
         self._keys.update(dict.fromkeys(waiting))
         self.free(in_order)
         return in_order

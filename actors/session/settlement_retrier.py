@@ -47,7 +47,8 @@ class SettlementRetrier:
         drain: Drain,
     ) -> None:
         self._settle = settle
-        self._in_flight, self._capacity = in_flight, in_flight.capacity
+        self._in_flight = in_flight
+        self._capacity = in_flight.capacity
         self._recorder = recorder
         self._drain = drain
         self._retries: dict[Received[Any], _Retry] = {}
@@ -56,7 +57,8 @@ class SettlementRetrier:
 
     def add(self, settlement: Settlement, error: object) -> float:
         """Schedule a retry, and return the seconds until it is due."""
-        received, previous = settlement.received, self._retries.get(settlement.received)
+        received = settlement.received
+        previous = self._retries.get(settlement.received)
         wait = FIRST if previous is None else min(2 * previous.wait, MOST)
         if self._drain.requested.is_set():
             wait = min(wait, DRAIN_RETRY_DELAY)
@@ -111,7 +113,8 @@ class SettlementRetrier:
 
     def _abandon_stale(self) -> None:
         """Abandon revoked deliveries, those that were set aside once closed, and all once the grace period is over."""
-        over, in_flight = self._drain.grace_over.is_set(), self._in_flight
+        over = self._drain.grace_over.is_set()
+        in_flight = self._in_flight
         if over and self._retries:
             in_flight.interrupt()  # the link actor may not have woken yet
         unwanted = self._capacity.aside if self._closed else ()
@@ -131,5 +134,6 @@ class SettlementRetrier:
         self._wake()
 
     def _wake(self) -> None:
-        changed, self._changed = self._changed, trio.Event()
+        changed = self._changed
+        self._changed = trio.Event()
         changed.set()

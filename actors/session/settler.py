@@ -60,8 +60,10 @@ class Settler:
     ) -> None:
         self._alone = mode is SettlementMode.ALONE
         self._link = link
-        self._traits, self._slow = traits, traits.settle_alone
-        self._in_flight, self._capacity = in_flight, in_flight.capacity
+        self._traits = traits
+        self._slow = traits.settle_alone
+        self._in_flight = in_flight
+        self._capacity = in_flight.capacity
         self._recorder = recorder
         self._confirmer = confirmer
         self._serial = serial
@@ -130,7 +132,8 @@ class Settler:
         """Send settlements, record the verdicts and free the slots. Raises the link's errors."""
         # a cancelled session sends nothing, even if its handlers have returned outcomes
         await trio.lowlevel.checkpoint_if_cancelled()
-        in_flight, opened = self._in_flight, self._in_flight.open
+        in_flight = self._in_flight
+        opened = self._in_flight.open
         outgoing: list[Settlement] = []
         ended: _ByStatus = {}
         for settlement in settlements:
@@ -208,7 +211,8 @@ class Settler:
 
     def _warn(self, failures: Sequence[_Failure]) -> None:
         """Log a few failures, beginning with one for each cause, and count the others."""
-        name, seen = self._recorder.subscription, set[tuple[str, str]]()
+        name = self._recorder.subscription
+        seen = set[tuple[str, str]]()
         firsts: list[_Failure] = []
         repeats: list[_Failure] = []
         for failure in failures:
@@ -220,12 +224,19 @@ class Settler:
             delivery = settlement.received.delivery
             log.warning(
                 "%s: the settlement (%s) of delivery %s from %s failed; %s. Cause: %s",
-                *(name, settlement.plan.verb, delivery.id, delivery.source, consequence, verdict),
+                name,
+                settlement.plan.verb,
+                delivery.id,
+                delivery.source,
+                consequence,
+                verdict,
                 extra=log_fields(name, delivery),
             )
         for consequence, count in Counter(consequence for *_, consequence in ordered[LOGGED_AT_ONCE:]).items():
             log.warning(
                 "%s: %d more settlement(s) failed at the same time; for each, %s",
-                *(name, count, consequence),
+                name,
+                count,
+                consequence,
                 extra=log_fields(name),
             )

@@ -28,7 +28,8 @@ class SuspectIntake(Intake):
 
     def _screen(self, batch: Sequence[Received[Any]]) -> None:
         """End a normal session at a suspect, and an isolated one at a message that need not wait its turn."""
-        policy, isolation = self._subscription.policy, self._services.isolation
+        policy = self._subscription.policy
+        isolation = self._services.isolation
         if self.end is not None or not self._session.traits.counts_crashes:
             return
         if not self._session.isolated:
@@ -48,7 +49,9 @@ class SuspectIntake(Intake):
         if self.end is not SessionEnd.SUSPECT:
             await super()._wind_down()
             return
-        subscription, backlog, busy = self._subscription, self._backlog, self._session.pool.running > 0
+        subscription = self._subscription
+        backlog = self._backlog
+        busy = self._session.pool.running > 0
         parts = split(backlog.take_all(), subscription.policy, concurrency=subscription.concurrency, busy=busy)
         self._suspects, self._scope = parts.keep, trio.CancelScope()
         await self.release(parts.release)
@@ -56,12 +59,14 @@ class SuspectIntake(Intake):
         if self._suspects:
             with self._scope:
                 await self._isolate_here()
-            unstarted, self._suspects = [*backlog.take_all(), *self._suspects], ()
+            unstarted = [*backlog.take_all(), *self._suspects]
+            self._suspects = ()
             await self.release(unstarted)
 
     async def _isolate_here(self) -> None:
         """Handle the first suspect once nothing else is in flight. Cancellation: the caller releases what is left."""
-        backlog, isolation = self._backlog, self._services.isolation
+        backlog = self._backlog
+        isolation = self._services.isolation
         await trio.sleep(QUIET)  # the stopped link releases the messages that were on their way
         await isolation.wait_for(self._until_handlers_have_ended, "the running handlers have finished")
         with trio.move_on_after(WIND_DOWN):

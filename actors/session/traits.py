@@ -33,7 +33,8 @@ class Traits:
     """The attributes of `Source` and `Link` that have the same names. The properties are those that can change."""
 
     def __init__(self, source: Source[Any], link: Link[Any]) -> None:
-        self._link, self._at_most_once = link, source.at_most_once
+        self._link = link
+        self._at_most_once = source.at_most_once
         self.held = _count(source.held)
         self.refunds = source.refunds is True
         self.needs_consumer = link.needs_consumer is True

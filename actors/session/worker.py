@@ -99,7 +99,8 @@ class Worker:
         self._source = context.subscription.source
         self._policy = context.subscription.policy
         self._recorder = context.recorder
-        self._in_flight, self._capacity = context.in_flight, context.in_flight.capacity
+        self._in_flight = context.in_flight
+        self._capacity = context.in_flight.capacity
         self._keeper = context.keeper
         self._settler = context.settler
         self._drain = context.drain
@@ -110,7 +111,8 @@ class Worker:
         self._awaits_settlement = context.awaits_settlement
         self._last_attempt = self._policy.max_attempts or math.inf
         self._outcomes = context.outcomes
-        self._breaker, self._postponer = context.breaker, context.postponer
+        self._breaker = context.breaker
+        self._postponer = context.postponer
         self._charges: dict[Received[Any], Charge] = {}
         """The breaker's decisions about the latest call, if that raised a matching exception."""
         self.in_handler = False
@@ -163,7 +165,9 @@ class Worker:
                 "%s: the grace period of %g s ended, but the handler for %s runs in a thread, so the drain waits for "
                 "it and its outcome counts. Killing the process now uses an attempt. To stop sooner, call "
                 "trio.from_thread.check_cancelled() between the handler's steps",
-                *(self._subscription.name, self._drain.grace, describe(self._current)),
+                self._subscription.name,
+                self._drain.grace,
+                describe(self._current),
                 extra=fields_of(self._subscription.name, self._current),
             )
             self.thread_calls.ask_to_stop(self._cancel_scope)
@@ -172,7 +176,9 @@ class Worker:
             log.warning(
                 "%s: the grace period of %g s ended, so the processing of %s is cancelled; %s. "
                 "Increase grace to let such handlers finish",
-                *(self._subscription.name, self._drain.grace, describe(self._current)),
+                self._subscription.name,
+                self._drain.grace,
+                describe(self._current),
                 CONSEQUENCES[self._in_flight.default_status],
                 extra=fields_of(self._subscription.name, self._current),
             )
@@ -240,7 +246,8 @@ class Worker:
 
     async def _announce(self, handled: Handled) -> bool:
         """Call `on_dead_letter` if this is a dead letter. Return False if it is cancelled, ending the delivery."""
-        received, function = handled.received, self._subscription.on_dead_letter
+        received = handled.received
+        function = self._subscription.on_dead_letter
         if function is None or (arguments := self._outcomes.dead_letter(handled)) is None:
             return True
         self._pre_settlement.defer(received)
@@ -254,7 +261,8 @@ class Worker:
             name_remedy(error)
             log.exception(
                 "%s: on_dead_letter failed for %s, which does not keep it from being dead-lettered",
-                *(self._subscription.name, describe(self._current)),
+                self._subscription.name,
+                describe(self._current),
                 extra=fields_of(self._subscription.name, self._current),
             )
         self._current = ()
@@ -322,7 +330,8 @@ class Worker:
         """Return the handler's result and exception. Cancellation: an exception raised along with it is logged."""
         for received in batch:
             self._in_flight.start(received, self)
-        self.since, self.in_handler = self._capacity.now(), True
+        self.since = self._capacity.now()
+        self.in_handler = True
         try:
             try:
                 return await self._wrapped(handler)(argument), None
@@ -344,7 +353,8 @@ class Worker:
             return limited
 
         async def reported(argument: Any) -> object:
-            batch, ticket = self._current, breaker.begin()
+            batch = self._current
+            ticket = breaker.begin()
             self._charges = {}
             try:
                 result = await limited(argument)
@@ -373,7 +383,8 @@ class Worker:
 
     def _with_time_limit(self, handler: Callable[[Any], Awaitable[object]]) -> Callable[[Any], Awaitable[object]]:
         """Wrap the handler in the subscription's time limit."""
-        name, within = self._subscription.name, self._subscription.within
+        name = self._subscription.name
+        within = self._subscription.within
         if within is None:
             return handler
 
@@ -416,7 +427,8 @@ class Worker:
             self._report.handler_context().run(
                 log.error,
                 "%s: the handler for %s failed while it was being cancelled; no settlement is sent",
-                *(self._subscription.name, describe(batch)),
+                self._subscription.name,
+                describe(batch),
                 exc_info=error,
                 extra=fields_of(self._subscription.name, batch),
             )
@@ -455,7 +467,10 @@ class SingleWorker(Worker):
 
         Return the delivery, if any, that was taken from the backlog but not started.
         """
-        opened, decide, policy, keeper = self._in_flight.open, self._source.decide, self._policy, self._keeper
+        opened = self._in_flight.open
+        decide = self._source.decide
+        policy = self._policy
+        keeper = self._keeper
         delivery = self._outcomes.decode(received)
         called: tuple[object, Exception | None] | None = None
         plan: Plan[Any] | None = None
@@ -464,7 +479,8 @@ class SingleWorker(Worker):
                 called = plan = None
                 self._current = (received,)
                 self._in_flight.start(received, self)
-                self.since, self.in_handler = self._capacity.now(), True
+                self.since = self._capacity.now()
+                self.in_handler = True
                 try:
                     try:
                         result = await self._handler(delivery)

@@ -25,7 +25,8 @@ class WorkerPool:
     """Runs as many workers as the subscription's concurrency. Any thread may read the properties."""
 
     def __init__(self, services: Services) -> None:
-        self._services, self._subscription = services, services.subscription
+        self._services = services
+        self._subscription = services.subscription
         self.workers: list[Worker] = []
 
     @property
@@ -45,7 +46,8 @@ class WorkerPool:
 
     async def run(self, context: WorkerContext, batch_size: int) -> None:
         """Run until the backlog is closed and empty. Cancellation: as for a worker."""
-        services, concurrency = self._services, self._subscription.concurrency
+        services = self._services
+        concurrency = self._subscription.concurrency
         self.workers = self._new_workers(context, concurrency, batch_size)
         threads = in_background(context.threads.run) if isinstance(self._subscription, OfJob) else nullcontext()
         async with threads, trio.open_nursery() as nursery:
@@ -53,7 +55,10 @@ class WorkerPool:
                 nursery.start_soon(worker.run, name=services.task_name("worker"))
             if services.breaker is not None:
                 await probe(
-                    *(services.breaker, context.backlog, services.throttle, services.drain),
+                    services.breaker,
+                    context.backlog,
+                    services.throttle,
+                    services.drain,
                     is_full=lambda: self.running >= concurrency,
                     handle=partial(self._handle_alone, context),
                     postpone=context.postponer.postpone,

@@ -57,7 +57,10 @@ class BreakerMember:
         changed: Callable[[], None],
     ) -> None:
         self.breaker = breaker
-        self._subscription, self._throttle, self._recorder, self._changed = subscription, throttle, recorder, changed
+        self._subscription = subscription
+        self._throttle = throttle
+        self._recorder = recorder
+        self._changed = changed
 
     @property
     def circuit(self) -> Circuit:
@@ -120,7 +123,8 @@ class BreakerMember:
                 member._follow()  # noqa: SLF001 -- the same class
 
     def _follow(self) -> None:
-        circuit, before = self.circuit, self._throttle.phase
+        circuit = self.circuit
+        before = self._throttle.phase
         self._throttle.set_breaker(circuit.phase, admits=circuit.admits)
         if circuit.phase is before:
             return

@@ -49,14 +49,16 @@ class Connection:
         needed: Callable[[], bool] = lambda: True,
         paused: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._broker, self._role = broker, role
+        self._broker = broker
+        self._role = role
         self._shared = connection_of(broker)
         self._close_timeout = close_timeout
         self._drain = drain
         self._supervisor = supervisor
         self._dependents = dependents
         self._on_failure = on_failure
-        self._needed, self._paused = needed, paused
+        self._needed = needed
+        self._paused = paused
         self._scope = trio.CancelScope(shield=True)
         self._finished = trio.Event()
 

@@ -180,7 +180,8 @@ class DelayTimer:
             name = self._recorder.subscription
             log.warning(
                 "%s: shutting down, so %d message(s) awaiting retry are republished now, possibly before they are due",
-                *(name, len(self._waiting)),
+                name,
+                len(self._waiting),
                 extra=log_fields(name),
             )
             # Keep their order. Include those that failed, whose backoff may be longer than the time left.
@@ -194,7 +195,8 @@ class DelayTimer:
             log.error(
                 "%s: %d message(s) awaiting republishing were lost: the runtime stopped before the broker confirmed "
                 "them. Increase close_timeout, or choose a delays= mode other than Copies()",
-                *(name, lost),
+                name,
+                lost,
                 extra=log_fields(name),
             )
             self._recorder.copies_lost(lost)

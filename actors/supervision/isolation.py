@@ -83,7 +83,9 @@ class Isolation:
     def __init__(self, recorder: LedgerRecorder, policy: Policy) -> None:
         self.quiet = QUIET
         """Seconds for which a session with room for one delivery waits for a suspect."""
-        self._name, self._recorder, self._policy = recorder.subscription, recorder, policy
+        self._name = recorder.subscription
+        self._recorder = recorder
+        self._policy = policy
         self._saw_suspect = False
         self._outwaited: object = None
         """The turn of another subscription for which this one has stopped waiting."""
@@ -92,7 +94,8 @@ class Isolation:
     async def turn(self) -> AsyncGenerator[None, None]:
         """Run the block after the isolation of the other subscriptions in this process. Cancellation: no effect."""
         _TURNS.set(turns := _TURNS.get(_Turns()))
-        lock, self._saw_suspect = turns.lock, False
+        lock = turns.lock
+        self._saw_suspect = False
         try:
             if not (lock.locked() and turns.current is self._outwaited):  # or one long job would stop every queue
                 with trio.move_on_after(LOCK_TIMEOUT):
@@ -134,6 +137,8 @@ class Isolation:
             log.warning(
                 "%s: delivery %s is past max_attempts=%d, probably after a crash, so it is handled alone; if this "
                 "attempt does not finish either, the message will be dead-lettered",
-                *(self._name, delivery.id, self._policy.max_attempts),
+                self._name,
+                delivery.id,
+                self._policy.max_attempts,
                 extra=log_fields(self._name, delivery),
             )

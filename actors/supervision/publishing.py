@@ -75,7 +75,9 @@ async def _send(publisher: Publisher, step: Publish) -> None:
         await publisher.send(message)
         log.warning(
             "%s: a dead letter was published to %s without its failure record, because it was refused with it: %s",
-            *(step.failure.source, publisher.name, refusal),
+            step.failure.source,
+            publisher.name,
+            refusal,
         )
 
 

@@ -125,7 +125,8 @@ class RestartPolicy:
 
     def progressed(self) -> None:
         """Note that the current session has received a delivery, or has been idle without failing."""
-        self._progressed, self._stalled = True, False
+        self._progressed = True
+        self._stalled = False
 
     def connection_lost(self, now: float) -> None:
         """Note that the current session ended with its connection, which does not count against the link."""
@@ -139,7 +140,8 @@ class RestartPolicy:
 
     def failed(self, now: float, *, jitter: float, excused: bool = False) -> Decision:
         """Note that the current session failed, and decide what follows. If `excused`, that is a restart."""
-        attached, progressed = self._attached, self._progressed
+        attached = self._attached
+        progressed = self._progressed
         self._attached = self._progressed = False
         self._stalled = attached and not progressed
         if excused:

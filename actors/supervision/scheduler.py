@@ -18,9 +18,12 @@ from actors.supervision.tick_plans import MOST_COUNTED, TickPlan, TickPlanner, a
 from links.abc import SchedulingPublisher, log
 from links.errors import LinkError, LinkRefused, PublishNotAccepted
 
-_PUBLISHING, _CANCELLING = "publishing the next message", "cancelling the tick of another definition"
-_READING, _CALLING = "reading the waiting ticks", "the scheduled call"
-_FIRST_PAUSE, _LONGEST_PAUSE = 0.125, 4.0
+_PUBLISHING = "publishing the next message"
+_CANCELLING = "cancelling the tick of another definition"
+_READING = "reading the waiting ticks"
+_CALLING = "the scheduled call"
+_FIRST_PAUSE = 0.125
+_LONGEST_PAUSE = 4.0
 _PATIENCE: Final = 30.0
 """The seconds after which an attempt to publish is reported and repeated, and for which a call can overrun a tick."""
 _SKIPPED: Final = {
@@ -42,7 +45,8 @@ class RunningSchedule:
     """
 
     def __init__(self, schedule: Schedule) -> None:
-        self.schedule, self.name = schedule, schedule.name
+        self.schedule = schedule
+        self.name = schedule.name
         self.problem: tuple[str, str] | None = None
         self.skipped = dict.fromkeys(_SKIPPED, 0)
         self.last_tick: tuple[datetime, str] | None = None
@@ -53,7 +57,8 @@ class RunningSchedule:
             return
         self.skipped[reason] += len(ticks)
         self.last_tick = ticks[-1], reason
-        first, more = ticks[0].isoformat(), " or more" if len(ticks) >= MOST_COUNTED else ""
+        first = ticks[0].isoformat()
+        more = " or more" if len(ticks) >= MOST_COUNTED else ""
         which = f"the tick {first}" if len(ticks) == 1 else f"{len(ticks)}{more} ticks from {first} on"
         log.warning("schedule %r: %s", self.name, _SKIPPED[reason] % which)
 
@@ -91,9 +96,12 @@ class _Entry:
     """One schedule of a `Scheduler`."""
 
     def __init__(self, running: RunningSchedule, publisher: SchedulingPublisher) -> None:
-        self.running, self.schedule, self.publisher = running, running.schedule, publisher
+        self.running = running
+        self.schedule = running.schedule
+        self.publisher = publisher
         self.planner = TickPlanner(running.schedule)
-        self.wake, self.pause = -math.inf, _FIRST_PAUSE
+        self.wake = -math.inf
+        self.pause = _FIRST_PAUSE
         self._next_tick: datetime | None = None
 
     def report_ticks(self, plan: TickPlan, now: datetime) -> None:
@@ -117,13 +125,15 @@ class Scheduler:
     """
 
     def __init__(self, queue: SchedulingPublisher) -> None:
-        self._queue, self.broker = queue, queue.broker
+        self._queue = queue
+        self.broker = queue.broker
         self.entries: list[_Entry] = []
         self._sleep = trio.CancelScope()
 
     async def check(self) -> None:
         """Raise `LinkRefused` if the queue cannot take the messages. Cancellation: nothing is published."""
-        schedule, tried = self.entries[0].schedule, set[object]()
+        schedule = self.entries[0].schedule
+        tried = set[object]()
         try:
             now = await self._queue.current_time()
             past = now - timedelta(days=1)
@@ -164,7 +174,8 @@ class Scheduler:
             for entry in entries:
                 self._failed(entry, _READING, error)
             return
-        ticks, clock = ticks_by_name(keys or ()), trio.current_time()
+        ticks = ticks_by_name(keys or ())
+        clock = trio.current_time()
         for entry in entries:
             try:
                 plan = entry.planner.plan(None if keys is None else ticks.get(entry.schedule.name, ()), now, clock)
@@ -179,7 +190,9 @@ class Scheduler:
                 self._succeeded(entry, plan)
 
     async def _write(self, entry: _Entry, plan: TickPlan) -> None:
-        schedule, publisher, operation = entry.schedule, entry.publisher, _PUBLISHING
+        schedule = entry.schedule
+        publisher = entry.publisher
+        operation = _PUBLISHING
         try:
             with trio.fail_after(_PATIENCE):
                 if tick := plan.publish:
@@ -198,7 +211,8 @@ class Scheduler:
     @staticmethod
     def _succeeded(entry: _Entry, plan: TickPlan) -> None:
         entry.running.recovered()
-        entry.wake, entry.pause = plan.wake, _FIRST_PAUSE
+        entry.wake = plan.wake
+        entry.pause = _FIRST_PAUSE
 
     @staticmethod
     def _failed(entry: _Entry, operation: str, error: Exception) -> None:
@@ -212,16 +226,19 @@ class Caller:
     """Calls the function of one schedule at each tick."""
 
     def __init__(self, running: RunningSchedule, function: Callable[[], Awaitable[object]]) -> None:
-        self._running, self._function = running, function
+        self._running = running
+        self._function = function
 
     async def run(self) -> None:
         """Run forever. Cancellation: a running call is cancelled."""
-        schedule, now = self._running.schedule, datetime.now(UTC)
+        schedule = self._running.schedule
+        now = datetime.now(UTC)
         while True:
             tick = schedule.next_tick(now)
             await trio.sleep((tick - now).total_seconds())
             # Under a mock clock, only trio's time advances.
-            began, started = max(datetime.now(UTC), tick), trio.current_time()
+            began = max(datetime.now(UTC), tick)
+            started = trio.current_time()
             self._running.skip("late", ticks_between(schedule, tick, began))
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._report_overrun, (schedule.next_tick(tick) - tick).total_seconds())

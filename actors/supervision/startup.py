@@ -63,7 +63,8 @@ class StartUp:
 
     def _reported(self, participant: Hashable) -> None:
         self._unreported.discard(participant)
-        changed, self._changed = self._changed, trio.Event()
+        changed = self._changed
+        self._changed = trio.Event()
         changed.set()
 
     async def complete(self) -> None:

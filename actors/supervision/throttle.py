@@ -39,12 +39,14 @@ class Throttle:
 
     def set_breaker(self, phase: Phase, *, admits: bool) -> None:
         """Note the breaker's phase, and whether it lets a worker start."""
-        self.phase, self._admits = phase, admits
+        self.phase = phase
+        self._admits = admits
         self._notify()
 
     def _notify(self) -> None:
         self.stopped = self.paused or not self._admits
-        changed, self.changed = self.changed, trio.Event()
+        changed = self.changed
+        self.changed = trio.Event()
         changed.set()
 
     def count_delivery(self) -> None:

@@ -27,7 +27,8 @@ cancel it."""
 _GIVE_WAY: Final = 120.0
 _LEAD: Final = 600.0
 """The seconds without a rival after which a process no longer counts as the newer one."""
-_SHORTEST_PAUSE, _LONGEST_PAUSE = 4.0, 256.0
+_SHORTEST_PAUSE = 4.0
+_LONGEST_PAUSE = 256.0
 MOST_COUNTED: Final = 1000
 
 
@@ -58,7 +59,8 @@ class TickPlanner:
         self._tick: datetime | None = None
         self._stored = self._held_back = False
         self._tick_since = self._due = self._quiet_since = 0.0
-        self._disputed_since, self._leads_until = math.inf, -math.inf
+        self._disputed_since = math.inf
+        self._leads_until = -math.inf
 
     def offered(self, clock: float, *, written: bool) -> None:
         """Note the result of publishing the tick. One that was not written is either there already or too late."""
@@ -66,17 +68,21 @@ class TickPlanner:
 
     def plan(self, unfinished: Collection[datetime] | None, now: datetime, clock: float) -> TickPlan:
         """Decide from the queue's ticks, or None if it cannot list them, and its time, which was read after them."""
-        schedule, previous = self._schedule, self._tick
+        schedule = self._schedule
+        previous = self._tick
         if unfinished is None:
             unfinished = [previous] if previous and self._stored else []
-        tick, skipped, missed = previous, list[datetime](), list[datetime]()
+        tick = previous
+        skipped = list[datetime]()
+        missed = list[datetime]()
         if tick is None or tick <= now:
             if previous is not None:
                 missed = ticks_between(schedule, previous, now)
                 if not self._stored and previous not in unfinished:
                     (skipped if self._held_back else missed).insert(0, previous)
             tick = self._tick = schedule.next_tick(now)
-            self._stored, self._tick_since = False, clock
+            self._stored = False
+            self._tick_since = clock
         remaining = (tick - now).total_seconds()
         self._due = clock + remaining
         if self._stored and tick not in unfinished:  # a newer process may have cancelled it
@@ -98,7 +104,8 @@ class TickPlanner:
         self._held_back = not schedule.overlap and any(each < tick and each not in cancel for each in unfinished)
         wake = self._next_look(clock, remaining)
         if wanted and self._held_back:
-            wanted, waited = False, clock - self._tick_since
+            wanted = False
+            waited = clock - self._tick_since
             if remaining > min(0.2, waited / 4):
                 wake = min(wake, clock + min(remaining / 2, max(waited, 1.0)))
         elif wanted and not schedule.overlap and tick != previous:

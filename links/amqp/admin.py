@@ -41,7 +41,8 @@ class AmqpAdmin(QueueAdmin):
 
     def __init__(self, broker: BaseBroker, source: AmqpSource) -> None:
         super().__init__(source)
-        self._broker, self._source = broker, source
+        self._broker = broker
+        self._source = source
         self._artemis_name = source.address.name.rpartition("::")[2]
         self._unmanaged: LinkRefused | None = None
         """Why this user cannot ask Artemis's management. It is not tried again."""
@@ -85,7 +86,8 @@ class AmqpAdmin(QueueAdmin):
 
         Return False for a queue that detaching a receiver would delete or purge.
         """
-        info, broker = await self._info(), self._broker
+        info = await self._info()
+        broker = self._broker
         traits = await self._source._find_traits(broker.connection, info)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
         self._source.review(info, subscription, policy)
         if broker.durable is None and not isinstance(self._source, JobSource):  # a job's messages are durable
@@ -197,7 +199,8 @@ class AmqpAdmin(QueueAdmin):
         return None
 
     async def _read_limits(self) -> None:
-        info, connection = await self._info(), self._broker.connection
+        info = await self._info()
+        connection = self._broker.connection
         if info is not None:
             self._capacity = RabbitCapacity(connection, info)
             log.info(
@@ -265,7 +268,8 @@ class AmqpAdmin(QueueAdmin):
 
     def is_named(self, origin: str) -> bool:
         """Accept every spelling of the queue's name."""
-        peer, address = self._broker.connection.peer, self._source.address
+        peer = self._broker.connection.peer
+        address = self._source.address
         if peer.is_artemis and origin.rpartition("::")[2] == self._artemis_name:
             return True
         with suppress(ValueError):  # not a valid name

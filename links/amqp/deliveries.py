@@ -41,17 +41,16 @@ def received(
     header_name = retry_header.encode()
     header_length = len(header_name)
     for number, arrival in enumerate(arrivals, before + 1):
-        raw, unreadable = arrival.raw, None
+        raw = arrival.raw
+        unreadable = None
         if (parsed := quick(raw)) is not None:
             count, properties, app_properties, end = parsed
             body = raw[end + 5 :] if raw[end] == LONG_BINARY else raw[end + 2 :]
         else:
             sections, body, unreadable = _read(raw)
-            count, properties, app_properties = (
-                sections.delivery_count,
-                sections.properties_at,
-                sections.app_properties_at,
-            )
+            count = sections.delivery_count
+            properties = sections.properties_at
+            app_properties = sections.app_properties_at
             end = len(raw)
         if not counts and unreadable is None:
             count = None

@@ -36,7 +36,8 @@ _TYPES: Final[Mapping[str, tuple[type, ...]]] = {
 }
 """The accepted types of each attribute that belongs to the properties section."""
 _INDEXES: Final = {name: index for index, name in enumerate(attrs.fields_dict(Properties))}
-_PRIORITY, _TTL = 1, 2
+_PRIORITY = 1
+_TTL = 2
 _MAX_TTL: Final = 0xFFFFFFFF // 1000
 
 

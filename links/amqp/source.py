@@ -218,7 +218,8 @@ class AmqpSource(Source[bytes]):
         Returns:
             The settlement action, and the steps before and after it.
         """
-        facts, retry = self._facts, None
+        facts = self._facts
+        retry = None
         if isinstance(outcome, (Retry, RetryAfter)):
             if isinstance(outcome, RetryAfter) and not outcome.counted and (why := self._why_counted(delivery)):
                 return counted_anyway(self.decide(RetryAfter(outcome.delay), delivery, policy), why)
@@ -561,7 +562,8 @@ class AmqpSource(Source[bytes]):
 
     def _check_overflow(self, subscription: str, policy: Policy) -> None:
         """`Copies` is never refused, because a subscription that has no delayed retries has it too."""
-        most, length = self._most_waiting(), self._traits.max_length
+        most = self._most_waiting()
+        length = self._traits.max_length
         if self._hurries(policy):
             effect = (
                 "so delayed retries wait unsettled in this process, for at most 10 minutes. Once they would fill half "

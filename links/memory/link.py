@@ -83,7 +83,8 @@ class MemoryLink(Link[bytes]):
         Cancellation:
             Nothing is settled, because the actions are applied after any simulated latency.
         """
-        store, faults = self.store, self.store.faults
+        store = self.store
+        faults = self.store.faults
         if faults.slow_settlements:
             await self._settle_slowly(settlements, faults.slow_settlements)
         else:
@@ -98,7 +99,8 @@ class MemoryLink(Link[bytes]):
             return [self._unknown(settlement) for settlement in settlements]
         if faults.refused_settlements:
             return [self._maybe_refused(settlement) for settlement in settlements]
-        release, plain = self.unsettled.pop, store.log is None and not store.unique
+        release = self.unsettled.pop
+        plain = store.log is None and not store.unique
         put_back = False
         for index, settlement in enumerate(settlements):
             message = release(settlement.received, None)
@@ -243,7 +245,8 @@ class MemoryLink(Link[bytes]):
                 await self.store.changed.park()
 
     def _deliver(self, messages: Sequence[MemoryMessage]) -> Sequence[Received[bytes]]:
-        store, unsettled = self.store, self.unsettled
+        store = self.store
+        unsettled = self.unsettled
         source = store.name
         expires = None if self.lease is None else trio.current_time() + self.lease
         deliveries: list[Received[bytes]] = []
@@ -279,7 +282,8 @@ class MemoryLink(Link[bytes]):
         return isinstance(action, PutBack)
 
     def _not_held(self, received: Received[bytes]) -> Verdict:
-        name, broker = self.store.name, self.store.broker.name
+        name = self.store.name
+        broker = self.store.broker.name
         what = f"message {received.delivery.id} of {name!r} on {broker}"
         if received in self._severed_while_settling:
             self._severed_while_settling.discard(received)
@@ -290,7 +294,8 @@ class MemoryLink(Link[bytes]):
         return LeaseLost(f"{what} is no longer held by this link; the settlement had no effect")
 
     def _maybe_refused(self, settlement: Settlement) -> Verdict:
-        received, faults = settlement.received, self.store.faults
+        received = settlement.received
+        faults = self.store.faults
         if received not in self.unsettled:
             return self._not_held(received)
         if not faults.refused_settlements:

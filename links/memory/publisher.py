@@ -27,7 +27,8 @@ class MemoryPublisher(SchedulingPublisher):
         if not name:
             raise ValueError("the queue name must not be empty")
         self.broker = self._broker = broker
-        self.name, self.place = name, (broker, name)
+        self.name = name
+        self.place = (broker, name)
 
     def __repr__(self) -> str:
         return f"<MemoryPublisher to {self.name!r} on {self.broker.name}>"

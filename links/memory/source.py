@@ -102,7 +102,8 @@ class MemoryQueue(Source[bytes]):
             If entry is cancelled, nothing is attached. Exit has no checkpoint.
         """
         await trio.lowlevel.checkpoint()
-        broker, store = self._broker, self._broker.store(self.name)
+        broker = self._broker
+        store = self._broker.store(self.name)
         if broker.severed.is_set():
             raise ConnectionBroken(f"{subscription}: cannot attach because {broker.name} is {broker.state.value}")
         if store.faults.refusing:

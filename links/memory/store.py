@@ -297,7 +297,8 @@ class MemoryStore:
 
     def take(self, limit: int, link: HoldingLink) -> list[MemoryMessage]:
         """Remove up to `limit` ready messages in order. A link never reclaims its own expired deliveries."""
-        fresh, returned = self.fresh, self.returned
+        fresh = self.fresh
+        returned = self.returned
         if self.lapsed:
             self._take_over(limit, link)
         if not returned:

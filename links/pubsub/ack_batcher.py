@@ -119,11 +119,13 @@ class AckBatcher:
     async def _call(self, ids: Sequence[str], seconds: int | None) -> Failure | None:
         """Set the ack deadlines to `seconds` from now (0 is a nack), or acknowledge if `seconds` is None."""
         if seconds is None:
-            method, request = ACKNOWLEDGE, ACKNOWLEDGE.request(subscription=self._name, ack_ids=ids)
+            method = ACKNOWLEDGE
+            request = ACKNOWLEDGE.request(subscription=self._name, ack_ids=ids)
         else:
             method = MODIFY_ACK_DEADLINE
             request = method.request(subscription=self._name, ack_ids=ids, ack_deadline_seconds=seconds)
-        began, failure = trio.current_time(), None
+        began = trio.current_time()
+        failure = None
         try:
             await self._connection.call(method, request, within=_CALL_TIMEOUT)
         except CallFailed as error:
@@ -156,7 +158,8 @@ class AckBatcher:
     def _finish_extending(self, extended: Iterable[Received[bytes]]) -> None:
         """Wake the nacks that are waiting for these extensions."""
         self._extending.difference_update(each.token for each in extended)
-        changed, self._extended = self._extended, trio.Event()
+        changed = self._extended
+        self._extended = trio.Event()
         changed.set()
 
     async def _extend(
@@ -197,5 +200,6 @@ class AckBatcher:
             ]
             if not retry:
                 return lost
-            chunk, ids = [chunk[index] for index in retry], [ids[index] for index in retry]
+            chunk = [chunk[index] for index in retry]
+            ids = [ids[index] for index in retry]
             self._extending.update(each.token for each in chunk)

@@ -128,12 +128,14 @@ def chunks(ids: Sequence[str]) -> Iterator[Sequence[str]]:
     if 0 < len(ids) <= MAX_IDS and sum(map(len, ids)) + len(ids) * _ID_OVERHEAD <= _MAX_BYTES:
         yield ids
         return
-    start, size = 0, 0
+    start = 0
+    size = 0
     for index, ack_id in enumerate(ids):
         cost = len(ack_id) + _ID_OVERHEAD
         if index > start and (index - start == MAX_IDS or size + cost > _MAX_BYTES):
             yield ids[start:index]
-            start, size = index, 0
+            start = index
+            size = 0
         size += cost
     if start < len(ids):
         yield ids[start:]

@@ -57,7 +57,8 @@ class TopicAdmin(QueueAdmin):
 
     def __init__(self, broker: BaseBroker, publisher: PubSubPublisher) -> None:
         super().__init__(publisher)
-        self._broker, self._topic = broker, publisher.topic
+        self._broker = broker
+        self._topic = publisher.topic
 
     async def resolved(self) -> PubSubAdmin:
         """Choose the subscription that is named like the topic, or else its only one."""
@@ -78,7 +79,8 @@ class PubSubAdmin(QueueAdmin):
 
     def __init__(self, broker: BaseBroker, source: PubSubSource) -> None:
         super().__init__(source)
-        self._broker, self._source = broker, source
+        self._broker = broker
+        self._source = source
         self._ordered = True
         self._delay_warning: str | None = None
         self.elsewhere: str | None = None
@@ -89,7 +91,8 @@ class PubSubAdmin(QueueAdmin):
 
     async def inspect(self, subscription: str, policy: Policy) -> bool:
         """Only ask. Attaching would receive messages, create resources and write the dead-letter policy."""
-        broker, creates = self._broker, self._source.creates
+        broker = self._broker
+        creates = self._source.creates
         settings = await self._settings("PERMISSION_DENIED", *["NOT_FOUND"] * creates)
         if settings is None:
             why = "does not exist yet, or cannot be read" if creates else "cannot be read without roles/pubsub.viewer"
@@ -109,7 +112,8 @@ class PubSubAdmin(QueueAdmin):
                 log.warning(
                     "%s: this account cannot publish to dead-letter topic %r, so DeadLetter() and undecodable messages "
                     "are nacked until Pub/Sub moves them; check that it exists, and grant roles/pubsub.publisher on it",
-                    *(subscription, topic),
+                    subscription,
+                    topic,
                 )
         if settings is not None or not creates:
             await self._require("pubsub.subscriptions.consume", "receive from", "roles/pubsub.subscriber")

@@ -74,7 +74,8 @@ def encode(message: OutgoingMessage, topic: str) -> Fields:
 
 
 def _attributes_and_key(message: OutgoingMessage, topic: str) -> tuple[dict[str, str], str | None]:
-    headers, key = dict(message.headers), message.key
+    headers = dict(message.headers)
+    key = message.key
     counted = headers.pop(ATTEMPT_HEADER, None) is not None
     if message.original is None or not counted:  # a dead letter from Pub/Sub keeps all its attributes
         for name in _SCHEMA_HEADERS:

@@ -125,7 +125,9 @@ class Channel:
         if not ready or not self.quiet or (self._probe is not None and self._probe.done()):
             if self._probe is not None:
                 self._probe.cancel()
-            self.quiet, self._probe, self._probed_at = 0, None, None
+            self.quiet = 0
+            self._probe = None
+            self._probed_at = None
         if ready and (self.calls or self.streams or self._probe is not None):
             self.quiet += 1
             sizes = () if self._probe is None else (each.ByteSize() for each in self.calls.values())
@@ -216,7 +218,8 @@ class PubSubConnection:
                     log.warning(
                         "%s: %s, so it is being replaced. Its calls and streams are repeated, which can duplicate a "
                         "publish. If this recurs, check the network and the source of the access token",
-                        *(self.name, SILENT.reason),
+                        self.name,
+                        SILENT.reason,
                     )
                 await trio.sleep(1)
 

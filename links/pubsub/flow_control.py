@@ -47,7 +47,8 @@ class FlowControl:
         self._allowance = self._byte_allowance = 0
         self._gap_start = -math.inf
         """When the previous stream was given up, if the handlers were busy and the next has not responded yet."""
-        self._kept_rate, self._rate_kept_until = 0, -math.inf
+        self._kept_rate = 0
+        self._rate_kept_until = -math.inf
         self._stream_kept_until = -math.inf
 
     def record_handled(self, count: int, now: float) -> None:
@@ -57,7 +58,8 @@ class FlowControl:
     def begin_gap(self, now: float) -> None:
         """Note that the current stream is ending."""
         if now - self._gap_start > _LONGEST_GAP and (rate := self._pace.rate(now)):
-            self._gap_start, self._kept_rate = now, rate
+            self._gap_start = now
+            self._kept_rate = rate
             self._rate_kept_until = self._stream_kept_until = now + _LONGEST_GAP
 
     def record_response(self, now: float, *, delivered: bool) -> None:
@@ -78,7 +80,8 @@ class FlowControl:
             return None
         for each in self._outstanding.held.values():
             each.token.carried = True
-        self._allowance, self._byte_allowance = messages, size
+        self._allowance = messages
+        self._byte_allowance = size
         return messages, size
 
     @property

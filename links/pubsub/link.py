@@ -216,7 +216,8 @@ class PubSubLink(Link[bytes]):
         while redelivered := [index for index, received in enumerate(batch) if received.token.redelivery is not None]:
             for index in redelivered:  # already handled, so acknowledge the redelivery too
                 token: MessageState = batch[index].token
-                token.ack_id, token.redelivery = token.redelivery.ack_id, None
+                token.ack_id = token.redelivery.ack_id
+                token.redelivery = None
             later = await self._batcher.acknowledge([batch[index] for index in redelivered])
             for index, verdict in zip(redelivered, later, strict=True):
                 verdicts[index] = verdict
@@ -238,7 +239,8 @@ class PubSubLink(Link[bytes]):
 
         Cancellation: `close` repeats the nack.
         """
-        now, retry_limit = trio.current_time(), self._retry_limit()
+        now = trio.current_time()
+        retry_limit = self._retry_limit()
         for received in batch:  # a message on its last attempt is dead-lettered, so its key must not wait
             self.outstanding.finish(
                 [received], now, expect_redelivery=retry_limit is None or received.token.attempt < retry_limit
@@ -290,7 +292,8 @@ class PubSubLink(Link[bytes]):
     def will_handle_again(self, received: Received[bytes]) -> None:
         """Count `max_lease` from the next handler call, and prefetch past the message, which a breaker may keep."""
         token: MessageState = received.token
-        token.lease_limit, token.delayed = math.inf, True
+        token.lease_limit = math.inf
+        token.delayed = True
         self._load_changed.set()
 
     @trio.lowlevel.enable_ki_protection
@@ -353,7 +356,8 @@ class PubSubLink(Link[bytes]):
                 await self._buffer_changed.wait()
             self._buffer_changed = trio.Event()
             if self._stale:
-                stale, self._stale = self._stale, []
+                stale = self._stale
+                self._stale = []
                 with trio.move_on_after(self._renewal()), suppress(ConnectionBroken):  # or their leases expire
                     await self._batcher.nack(stale)
             if self._stopped:

@@ -82,7 +82,8 @@ class StreamRecord:
     def review(self, now: float) -> None:
         """Account for the time since the previous review."""
         if self.reviewed_at is not None:
-            elapsed, self.reviewed_at = now - self.reviewed_at, now
+            elapsed = now - self.reviewed_at
+            self.reviewed_at = now
             self.age += elapsed
             if self.unanswered is not None:
                 self.unanswered += min(elapsed, _LONGEST_STEP)

@@ -86,7 +86,8 @@ class OrderingQueues(Generic[T]):
         stale: list[T] = []
         if self._deadlines and self._deadlines[0][0] <= now:
             for key in {key for deadline, key in self._deadlines if deadline <= now} & self._queues.keys():
-                waiting, overdue = self._queues[key].waiting, False
+                waiting = self._queues[key].waiting
+                overdue = False
                 for message_id, item in list(waiting.items()):
                     if isinstance(item, _Placeholder):
                         overdue = overdue or item.deadline <= now

@@ -91,7 +91,8 @@ class Outstanding:
     def add(self, messages: Iterable[Any], now: float) -> list[Received[bytes]]:
         """Add received messages and return the new ones, which the caller later passes to `mark_ready`."""
         expires = now + self._lease
-        held, source = self.held, self._source
+        held = self.held
+        source = self._source
         fresh: list[Received[bytes]] = []
         for each in messages:
             message = each.message
@@ -103,7 +104,8 @@ class Outstanding:
             body = message.data
             size = len(body)
             delivery_attempt = each.delivery_attempt
-            headers, attempts = NO_HEADERS, delivery_attempt or 1
+            headers = NO_HEADERS
+            attempts = delivery_attempt or 1
             if delivery_attempt or message.attributes:
                 headers = headers_of(message.attributes, delivery_attempt)
                 size += sum(map(len, headers)) + sum(map(len, headers.values()))
@@ -123,7 +125,8 @@ class Outstanding:
                 PublishedAt(published.seconds * 1_000_000_000 + published.nanos),
             )
             if previous is not None:
-                previous.delivery, previous.expires = delivery, expires
+                previous.delivery = delivery
+                previous.expires = expires
                 previous.token.ack_id, previous.token.attempt = each.ack_id, attempts
                 continue
             held[message_id] = received = Received(delivery, MessageState(each.ack_id, size, attempts), expires)
@@ -313,5 +316,6 @@ def _record_redelivery(previous: Received[bytes], redelivery: Any, expires: floa
     if token.acking:
         token.redelivery = redelivery
         return
-    token.ack_id, previous.expires = redelivery.ack_id, expires
+    token.ack_id = redelivery.ack_id
+    previous.expires = expires
     token.attempt = max(token.attempt, redelivery.delivery_attempt)

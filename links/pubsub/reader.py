@@ -162,10 +162,13 @@ class Reader:
             self.ended.set()
 
     async def _read_streams(self) -> LinkError | None:
-        failures, authentication_retries, failing_since = 0, 0, 0.0
+        failures = 0
+        authentication_retries = 0
+        failing_since = 0.0
         while not self._stopping:
             if (request := self._request()) is None:
-                failures, self._failed = 0, None
+                failures = 0
+                self._failed = None
                 self._on_degraded(None)
                 await self._resumed.park()
                 continue
@@ -174,7 +177,8 @@ class Reader:
             failure: Failure | None = _MUTE
             with trio.CancelScope() as self._abort:
                 failure = await self._connection.bridge.run(self._read(request))
-            replaced, self.streaming = not self.streaming, False
+            replaced = not self.streaming
+            self.streaming = False
             if self._stopping:
                 break
             stream.review(now := trio.current_time())
@@ -188,13 +192,15 @@ class Reader:
             elif failure is not None and failure.code in _PERMANENT_CODES:
                 return link_error(self._name, failure)
             if worked:
-                failures, self._failed = 0, None
+                failures = 0
+                self._failed = None
                 self._on_degraded(None)
                 if replaced:
                     continue
             else:
                 if not failures or (stream.silent and stream.responded):  # it worked until it went silent
-                    failures, failing_since = 0, now
+                    failures = 0
+                    failing_since = now
                 failures += 1
                 self._failed, self._reason = stream, str(failure or "Pub/Sub closed the stream immediately")
                 self._on_degraded(self._reason)
@@ -255,7 +261,8 @@ class Reader:
             stream.delivered = True
         elif stream.unanswered is not None:
             self._connection.answers_heartbeats = True
-        stream.responded, stream.unanswered = True, None
+        stream.responded = True
+        stream.unanswered = None
         self.opened.set()
         if self._failed is not None:
             self._report_recovery()

@@ -108,7 +108,8 @@ class Sender:
             await self._opened.wait()
         if self._connection.closed.is_set():
             raise self._closed_error()
-        key, size = message.ordering_key, message.ByteSize() + _MESSAGE_OVERHEAD
+        key = message.ordering_key
+        size = message.ByteSize() + _MESSAGE_OVERHEAD
         if (queue := self._queues.get((topic, key))) is None:
             queue = self._queues[topic, key] = _SendQueue(topic, key)
         if not queue.waiting or not queue.waiting[-1].fits(size):
@@ -192,7 +193,8 @@ class Sender:
 
     async def _call_with_retries(self, request: Any) -> Any:
         """Retry transient failures. Once an attempt may have taken effect, any final failure is ambiguous too."""
-        deadline, failures = trio.current_time() + _RETRY_TIME, 0
+        deadline = trio.current_time() + _RETRY_TIME
+        failures = 0
         ambiguous: Failure | None = None
         while True:
             try:

@@ -218,7 +218,8 @@ class PubSubSource(Source[bytes]):
         if isinstance(close_timeout, timedelta):
             close_timeout = seconds("close_timeout", close_timeout)
         await self._broker.until_up()
-        connection, declared = self._broker.connection, self._dead_letter_policy(policy)
+        connection = self._broker.connection
+        declared = self._dead_letter_policy(policy)
         with connection.keep_open(), self._broker.declares(self.subscription, declared):
             settings = await self._prepare(connection, policy, subscription)
             link = self._link(connection, limit, close_timeout, subscription, policy)
@@ -249,7 +250,8 @@ class PubSubSource(Source[bytes]):
         subscription: str,
         policy: Policy = Policy(),
     ) -> PubSubLink:
-        lease, max_lease = self.lease or 0.0, self._facts.max_lease
+        lease = self.lease or 0.0
+        max_lease = self._facts.max_lease
         outstanding = Outstanding(
             self.name,
             lease=lease,

@@ -485,7 +485,8 @@ class SqlBroker(Broker):
         if isinstance(table, Job) and dead_since is not None:
             table, group = self._dead_letters_of(table, group, dead_since)
         table = table.queue_table if isinstance(table, OutboxTable) else table
-        catalog, age = self._database.dialect.catalog, seconds("older_than", older_than)
+        catalog = self._database.dialect.catalog
+        age = seconds("older_than", older_than)
         purge: Purge | InboxPurge
         if isinstance(table, InboxTable):
             purge = InboxPurge(catalog, table, age, group, dead_since)
@@ -494,7 +495,8 @@ class SqlBroker(Broker):
             purge = Purge(catalog, table, age, group, dead_since)
         if not self.is_open:
             keep_open(self)
-        total, after = 0, None
+        total = 0
+        after = None
         while True:  # each batch continues after the previous one
             doing = f"purge of table {table.name!r} failed after deleting {total} row(s)"
             deleted, after = await self._database.call(

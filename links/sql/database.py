@@ -47,7 +47,8 @@ class Database:
     connections: Connections
 
     def __init__(self, broker: Broker, dialect: Dialect, pool_size: int) -> None:
-        self.broker, self.dialect = broker, dialect
+        self.broker = broker
+        self.dialect = dialect
         self.pool = TransactionPool(dialect, 1 if dialect.single_writer else pool_size, durable=True)
         """For inboxes and `SqlBroker.transaction`."""
         self._canonical = lru_cache(maxsize=1024)(dialect.canonical)
@@ -142,8 +143,11 @@ class Database:
 
         Raises `NotConnected` if the broker is closed, or gives up. Cancellation: as for `begin`.
         """
-        problems, reporter, pause = PROBLEMS.get(), object(), 0.0
-        started, reported = trio.current_time(), False
+        problems = PROBLEMS.get()
+        reporter = object()
+        pause = 0.0
+        started = trio.current_time()
+        reported = False
         try:
             while True:
                 await self.broker.until_up()
@@ -182,8 +186,10 @@ class Database:
     @contextmanager
     def attached(self, store: QueueStore[Any], schedule: PollSchedule) -> Generator[None, None, None]:
         """Register a queue's consumer for the block. Raises `LinkRefused` if this broker already has one."""
-        spec, connections = store.queue.spec, self.connections
-        name, group = self.dialect.canonical(spec.table.name), spec.group
+        spec = store.queue.spec
+        connections = self.connections
+        name = self.dialect.canonical(spec.table.name)
+        group = spec.group
         checking = CHECKING.get()
         attached: _Attached = self._attached if checking is None else checking.setdefault(self, {})
         for other, _ in _consumers(attached, name, group):

@@ -55,10 +55,8 @@ class Call(NamedTuple):
             dialect = _DIALECTS[connection.driver]
         elif "django" in packages and hasattr(connection, "vendor"):
             lasting = connection.ops.connection  # the object behind Django's proxy outlives reconnections
-            dialect, connection = (
-                connection.vendor,
-                ProxyConnection(connection, partial(_run_in_django, connection), lasting),
-            )
+            dialect = connection.vendor
+            connection = ProxyConnection(connection, partial(_run_in_django, connection), lasting)
         elif "sqlalchemy" in packages and hasattr(connection, "begin_nested"):  # an engine has no transaction
             return self._on_sqlalchemy(connection() if callable(connection) else connection)  # a scoped session
         supported = self._supported(kind, dialect)

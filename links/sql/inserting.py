@@ -481,7 +481,8 @@ def insert_many(
     Cancellation:
         With an async connection, the same as for any other statement on it.
     """
-    to, when = _destination(table, group, priority=priority is not None), due_time(delay, due)
+    to = _destination(table, group, priority=priority is not None)
+    when = due_time(delay, due)
     if isinstance(messages, bytes | bytearray | str | Mapping) or not isinstance(messages, Iterable):
         raise TypeError("messages must be a list or another iterable, so nothing was written; use insert(…) for one")
     rows: list[ApplicationRow] = []
@@ -647,7 +648,8 @@ def cancel(connection: Any, table: Table[Any] | Job[Any], unique_key: str, *, gr
     Cancellation:
         With an async connection, the same as for any other statement on it.
     """
-    to, action = _destination(table, group, unique_key=True), KeyAction.CANCEL
+    to = _destination(table, group, unique_key=True)
+    action = KeyAction.CANCEL
     row = application_row(to.table, b"", NO_HEADERS, key=None, group=to.group, unique_key=unique_key, action=action)
     return _named(insert_row(connection, row), "cancel")
 

@@ -60,8 +60,10 @@ class SqlPublisher(SchedulingPublisher):
 
     @accepts_broker
     def __init__(self, database: Database, table: Table[Any], group: str | None) -> None:
-        self.broker, self.database = database.broker, database
-        self.table, self.group = table, group
+        self.broker = database.broker
+        self.database = database
+        self.table = table
+        self.group = group
         self.name = group if group is not None else table.name
         self.place = database.identify(table.name, group)
 
@@ -438,7 +440,8 @@ def _content(delivery: Delivery[Any]) -> bytes:
 
 def _id_headers(delivery: Delivery[Any], header: str | None, publisher: Publisher) -> dict[str, bytes]:
     """Return the ids and origins to set. A row gets a new id if it has none, or one that was made for another row."""
-    headers, handle = delivery.headers, handle_of(delivery)
+    headers = delivery.headers
+    handle = handle_of(delivery)
     names = {name.removeprefix(_ORIGIN) for name in headers if name.startswith(_ORIGIN)}
     if header is None and not names:
         return {}
@@ -446,7 +449,8 @@ def _id_headers(delivery: Delivery[Any], header: str | None, publisher: Publishe
     queue = _digest(owner and [owner.dialect.name, owner.table.name, delivery.source])
     content = _content(delivery)
     here, there = (_digest(name.rpartition(".")[2]) for name in (delivery.source, publisher.name))  # without a schema
-    changes, inherited = dict[str, bytes](), set[str]()
+    changes = dict[str, bytes]()
+    inherited = set[str]()
     for name in names:
         made, maker, sent, sent_to, *_ = headers[_ORIGIN + name].split() + [b""] * 4
         if made != _digest(None, headers.get(name, b"")):

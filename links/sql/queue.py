@@ -147,8 +147,10 @@ class SqlQueue(Source[R]):
         check_table(table)
         table.check_group(group)
         strategy = _choose_strategy(database.dialect, claim, table)
-        self.broker, self._database = database.broker, database
-        self.table, self.group = table, group
+        self.broker = database.broker
+        self._database = database
+        self.table = table
+        self.group = group
         self.name = group if group is not None else table.name
         self.decodes = table.row is not None
         self.lease = strategy.duration if isinstance(strategy, sql.Lease) else None
@@ -365,7 +367,8 @@ class SqlQueue(Source[R]):
 
     async def _refuse_loop(self, spec: QueueSpec, policy: Policy) -> None:
         """Raise `LinkRefused` if dead letters would return to this queue. Cancellation: the thread is abandoned."""
-        to, dialect = policy.dead_letter, self._database.dialect
+        to = policy.dead_letter
+        dialect = self._database.dialect
         if (
             not isinstance(to, SqlPublisher)
             or not self._is_fed_by(to)
@@ -383,7 +386,8 @@ class SqlQueue(Source[R]):
 
     async def _validate(self, store: Store, connections: Connections, policy: Policy, claims: int) -> None:
         """Inspect the tables. `claims` is how many claims can be held at once."""
-        queue, spec = store.queue, store.queue.spec
+        queue = store.queue
+        spec = store.queue.spec
         dedicated = 0 if isinstance(store, LeaseStore) else claims
 
         async def inspect(session: Session) -> None:
@@ -452,18 +456,22 @@ class SqlQueue(Source[R]):
         Cancellation:
             Claimed rows are released in a shielded scope, within `close_timeout`.
         """
-        database, dialect, facts = self._database, self._database.dialect, self._facts
+        database = self._database
+        dialect = self._database.dialect
+        facts = self._facts
         dead_letter = policy.dead_letter_name if moves_dead_letters(self.table, policy, facts.custom) else None
         spec = QueueSpec(self.table, self.group, facts.claim, subscription, dead_letter, facts.custom)
         await self._refuse_loop(spec, policy)
         await self.broker.until_up()  # last, because the connections may be replaced during any wait
-        connections, store = database.connections, dialect.store(spec)
+        connections = database.connections
+        store = dialect.store(spec)
         checking = CHECKING.get() is not None
         schedule = PollSchedule(self._poll_interval, None if checking else self._schedule, handover=self._stores)
         if not checking:
             self._schedule = schedule
         reader = RowReader(self.table, self.name, policy)
-        closing_in, warn = as_seconds(close_timeout), self._first_warning
+        closing_in = as_seconds(close_timeout)
+        warn = self._first_warning
         context = LinkContext(store, connections, schedule, database.wake, reader, closing_in, limit, size, warn)
         async with AsyncExitStack() as stack:
             stack.enter_context(database.attached(store, schedule))

@@ -60,7 +60,8 @@ def declare(metadata: Any, layouts: Mapping[str, Sequence[Layout]]) -> Any:
 
 
 def _add(metadata: Any, layouts: Mapping[str, Layout]) -> Any:
-    sa, layout = import_module("sqlalchemy"), layouts["postgresql"]
+    sa = import_module("sqlalchemy")
+    layout = layouts["postgresql"]
     *schema, name = layout.name
     columns: list[Any] = []
     for column in layout.columns:
@@ -89,7 +90,8 @@ def _parse(declaration: str) -> re.Match[str]:
 
 def _type(parts: re.Match[str], dialect: str) -> Any:
     types = import_module(f"sqlalchemy.dialects.{'mysql' if dialect == 'mariadb' else dialect}")
-    name, size = parts["type"].upper(), parts["size"] and int(parts["size"])
+    name = parts["type"].upper()
+    size = parts["size"] and int(parts["size"])
     if name == "TIMESTAMPTZ":
         return types.TIMESTAMP(timezone=True)
     options = {
@@ -125,7 +127,8 @@ def _fit(table: Any, dialect: str, inspector: Any) -> None:
     sa, (layouts, fitted) = import_module("sqlalchemy"), _DECLARED[table]
     layout, exact = layouts[dialect], sa.schema.conv  # the metadata's naming convention must not apply
     for column in layout.columns:
-        parts, declared = _parse(column.declaration), table.c[column.name]
+        parts = _parse(column.declaration)
+        declared = table.c[column.name]
         declared.type = _type(parts, dialect)
         declared.nullable = not (parts["key"] or parts["required"])
         if parts["rowid"] and inspector is not None:  # it is never NULL, but only SQLAlchemy declares that

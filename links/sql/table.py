@@ -482,7 +482,8 @@ def time_format(table: Table[Any], column: str) -> TimeFormat | None:
 
 def defaults_of(table: Table[Any]) -> Mapping[str, Any]:
     """Return `defaults`, with the id and the due time if the database's could be missing, too coarse or wrong."""
-    due, own_ids = table.retry_after, table.id_type != "integer"
+    due = table.retry_after
+    own_ids = table.id_type != "integer"
     added: dict[str, Any] = {table.id: new_text_id} if own_ids else {}
     if due and due not in table.generated and (own_ids or time_format(table, due)):
         added[due] = NOW

@@ -217,7 +217,8 @@ async def enter_block(argument: object) -> tuple[Delivery[Any], ClaimHandle, Tra
         problems.available(_BEGINNING)
     if handle.callbacks is None:
         for each in batch or [handle]:
-            each.callbacks, each.forgiven = [], False
+            each.callbacks = []
+            each.forgiven = False
     if isinstance(current, PooledTransaction) and current.dialect.single_writer and current not in held():
         current.hold()
     return delivery, handle, current
@@ -243,7 +244,8 @@ async def own_transaction(database: Database, isolation: str | None) -> AsyncGen
         "broker.transaction()",
         "under asyncio or in a thread, use a transaction of your own driver, which insert(…) accepts too",
     )
-    current, name = PooledTransaction(database.pool, isolation), database.dialect.name
+    current = PooledTransaction(database.pool, isolation)
+    name = database.dialect.name
     keep_open(database.broker)
     try:
         try:

@@ -57,7 +57,8 @@ def dialect_name(url: str) -> str | None:
 
 def dialect_for(url: str) -> Dialect:
     """Raises `ValueError`, which shows only the URL's scheme, since the rest may contain a password."""
-    scheme, name = _SCHEME.match(url), dialect_name(url)
+    scheme = _SCHEME.match(url)
+    name = dialect_name(url)
     if name is None:
         given = f"a URL with the scheme {scheme[1]!r}" if scheme else "a value without a scheme"
         raise ValueError(

@@ -49,7 +49,8 @@ def _batches_unsupported(context: CheckContext, broker: Broker, name: str) -> bo
 @check("K-50")
 async def batches_are_of_one_to_size_in_order(context: CheckContext) -> None:
     """A batch has 1 to `size` deliveries in order of arrival, and a partial batch is eventually handled."""
-    name, broker = await context.queue(), context.harness.broker()
+    name = await context.queue()
+    broker = context.harness.broker()
     if _batches_unsupported(context, broker, name):
         return
     batches = _Batches(Recorder(context))
@@ -66,7 +67,8 @@ async def batches_are_of_one_to_size_in_order(context: CheckContext) -> None:
 @check("K-50")
 async def each_element_is_settled_for_itself(context: CheckContext) -> None:
     """Each delivery in a batch is settled according to its own outcome."""
-    name, broker = await context.queue(), context.harness.broker()
+    name = await context.queue()
+    broker = context.harness.broker()
     if _batches_unsupported(context, broker, name):
         return
     batches = _Batches(Recorder(context, {b"m1": [Retry()], b"m2": [Drop("conformance")]}))
@@ -85,7 +87,8 @@ async def each_element_is_settled_for_itself(context: CheckContext) -> None:
 @check("K-50", "K-13", bounded=False)
 async def a_batch_is_fed_through_the_portal(context: CheckContext) -> None:
     """Messages that a worker thread publishes through `trio.from_thread.run` reach a batch handler."""
-    name, broker = await context.queue(), context.harness.broker()
+    name = await context.queue()
+    broker = context.harness.broker()
     if _batches_unsupported(context, broker, name):
         return
     batches = _Batches(Recorder(context))

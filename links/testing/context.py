@@ -15,7 +15,9 @@ _SET_BY: ContextVar[str] = ContextVar("set_by", default="nobody")
 @check("K-60")
 async def each_call_starts_from_the_runtimes_context(context: CheckContext) -> None:
     """Handlers, decoders and policy functions see the context in which the runtime was opened, not each other's."""
-    broker, recorder, bodies = context.harness.broker(), Recorder(context), numbered(4)
+    broker = context.harness.broker()
+    recorder = Recorder(context)
+    bodies = numbered(4)
     seen: set[tuple[str, str]] = set()
 
     def enter(caller: str) -> None:

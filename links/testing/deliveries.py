@@ -25,7 +25,9 @@ HEADERS: Mapping[str, Mapping[str, bytes]] = {
 @check("K-1")
 async def arrives_in_order(context: CheckContext) -> None:
     """With one subscription at concurrency 1, messages arrive in publication order, unless `ordered` is False."""
-    name, broker, recorder = await context.queue(), context.harness.broker(), Recorder(context)
+    name = await context.queue()
+    broker = context.harness.broker()
+    recorder = Recorder(context)
     bodies = numbered(20)
     async with open_runtime(context.subscription(broker, name, recorder)):
         await context.publish(broker, name, *bodies)
@@ -36,7 +38,9 @@ async def arrives_in_order(context: CheckContext) -> None:
 @check("K-2")
 async def backlog_arrives(context: CheckContext) -> None:
     """A message published before any subscription exists is delivered if, and only if, `backlog` is True."""
-    name, broker, recorder = await context.stored(b"early"), context.harness.broker(), Recorder(context)
+    name = await context.stored(b"early")
+    broker = context.harness.broker()
+    recorder = Recorder(context)
     async with open_runtime(context.subscription(broker, name, recorder)):
         await context.quiet(broker, name, recorder)
     context.bodies(
@@ -47,7 +51,9 @@ async def backlog_arrives(context: CheckContext) -> None:
 @check("K-3")
 async def ack_consumes(context: CheckContext) -> None:
     """After `Ack`, the message is not redelivered to the subscription."""
-    name, broker, recorder = await context.queue(), context.harness.broker(), Recorder(context)
+    name = await context.queue()
+    broker = context.harness.broker()
+    recorder = Recorder(context)
     bodies = numbered(5)
     async with open_runtime(context.subscription(broker, name, recorder)):
         await context.publish(broker, name, *bodies)
@@ -59,7 +65,8 @@ async def ack_consumes(context: CheckContext) -> None:
 @check("K-4")
 async def retry_brings_it_again(context: CheckContext) -> None:
     """After `Retry`, the message is redelivered exactly once, with the redelivery count that the harness declares."""
-    name, broker = await context.queue(), context.harness.broker()
+    name = await context.queue()
+    broker = context.harness.broker()
     recorder = Recorder(context, {b"again": [Retry()]})
     async with open_runtime(context.subscription(broker, name, recorder)):
         await context.publish(broker, name, b"again")
@@ -74,7 +81,8 @@ async def retry_brings_it_again(context: CheckContext) -> None:
 @check("K-5")
 async def drop_does_not_bring_it_again(context: CheckContext) -> None:
     """After `Drop`, the message is not redelivered to the subscription."""
-    name, broker = await context.queue(), context.harness.broker()
+    name = await context.queue()
+    broker = context.harness.broker()
     recorder = Recorder(context, {b"gone": [Drop("conformance")]})
     async with open_runtime(context.subscription(broker, name, recorder)):
         await context.publish(broker, name, b"gone")
@@ -86,7 +94,9 @@ async def drop_does_not_bring_it_again(context: CheckContext) -> None:
 @check("K-6")
 async def headers_arrive(context: CheckContext) -> None:
     """The body, header names and header values arrive unchanged."""
-    name, broker, recorder = await context.queue(), context.harness.broker(), Recorder(context)
+    name = await context.queue()
+    broker = context.harness.broker()
+    recorder = Recorder(context)
     headers = {"content-type": b"application/json", "correlation-id": b"42", "tenant": "ö".encode()}
     async with open_runtime(context.subscription(broker, name, recorder)):
         await context.harness.publisher(broker, name).publish(b'{"id": 1}\x00', headers)
@@ -98,7 +108,9 @@ async def headers_arrive(context: CheckContext) -> None:
 @check("K-7")
 async def every_confirmed_publish_is_there(context: CheckContext) -> None:
     """When two publishers alternate, every confirmed message arrives in order and with its own headers."""
-    name, broker, recorder = await context.queue(), context.harness.broker(), Recorder(context)
+    name = await context.queue()
+    broker = context.harness.broker()
+    recorder = Recorder(context)
     publishers = [context.harness.publisher(broker, name) for _ in range(2)]
     bodies = numbered(10)
     async with open_runtime(context.subscription(broker, name, recorder)):
@@ -113,12 +125,16 @@ async def every_confirmed_publish_is_there(context: CheckContext) -> None:
 @check("K-8")
 async def two_subscriptions_share_or_both_get(context: CheckContext) -> None:
     """Two subscriptions to one queue either share its messages or both receive them, as `routing` declares."""
-    name, broker = await context.queue(), context.harness.broker()
+    name = await context.queue()
+    broker = context.harness.broker()
     both = Recorder(context)
-    one, two, second = Recorder(context, parent=both), Recorder(context, parent=both), broker
+    one = Recorder(context, parent=both)
+    two = Recorder(context, parent=both)
+    second = broker
     if not context.capabilities.twice:
         await _expect_second_subscription_refused(context, broker, name)
-        broker, second = context.harness.broker(), context.harness.broker()
+        broker = context.harness.broker()
+        second = context.harness.broker()
     bodies = numbered(20)
     async with open_runtime(
         context.subscription(broker, name, one, name="one"), context.subscription(second, name, two, name="two")
@@ -155,7 +171,8 @@ async def _expect_second_subscription_refused(context: CheckContext, broker: Bro
 @check("K-9")
 async def books_balance(context: CheckContext) -> None:
     """After a mix of all four outcomes, the ledger balances and nothing is in flight or waiting."""
-    name, broker = await context.queue(), context.harness.broker()
+    name = await context.queue()
+    broker = context.harness.broker()
     bodies = numbered(12)
     recorder = Recorder(
         context, {b"m0": [Retry()], b"m1": [RetryAfter(0.2)], b"m2": [Drop()], b"m3": [Retry(), RetryAfter(0), Drop()]}
@@ -180,7 +197,9 @@ async def headers_arrive_whole_or_not_at_all(context: CheckContext) -> None:
 
     The cases are 24 headers, an empty value, a value that is not UTF-8, and a retry count with a trace header.
     """
-    name, broker, recorder = await context.queue(), context.harness.broker(), Recorder(context)
+    name = await context.queue()
+    broker = context.harness.broker()
+    recorder = Recorder(context)
     cases = {case: dict(headers) for case, headers in HEADERS.items()}
     cases["traced"][context.capabilities.retry_header] = b"2"
     accepted: list[bytes] = []
@@ -209,7 +228,9 @@ async def headers_arrive_whole_or_not_at_all(context: CheckContext) -> None:
 @check("K-12")
 async def messages_without_a_key_all_arrive(context: CheckContext) -> None:
     """With four concurrent handlers, each of 32 messages without a key is delivered exactly once."""
-    name, broker, recorder = await context.queue(), context.harness.broker(), Recorder(context)
+    name = await context.queue()
+    broker = context.harness.broker()
+    recorder = Recorder(context)
     bodies = numbered(32)
     async with open_runtime(Subscription(context.harness.source(broker, name), recorder, concurrency=4)):
         await context.publish(broker, name, *bodies)

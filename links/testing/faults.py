@@ -49,7 +49,9 @@ async def a_cut_connection_raises_link_errors(context: CheckContext) -> None:
 @check("F-1")
 async def work_resumes_after_a_cut(context: CheckContext) -> None:
     """If `Harness.cut` breaks the connections of an idle runtime, it reconnects and handles new messages."""
-    name, broker, recorder = await context.queue(), context.harness.broker(), Recorder(context)
+    name = await context.queue()
+    broker = context.harness.broker()
+    recorder = Recorder(context)
     async with open_runtime(context.subscription(broker, name, recorder)):
         await _inject(context.harness.cut)
         with trio.move_on_after(context.capabilities.patience):
@@ -121,8 +123,11 @@ async def _call_after(
     context: CheckContext, fault: _Fault, call: Callable[[_Calls], Awaitable[None]], limit: float
 ) -> None:
     """Make one call on a connection of its own, so that the failure of another call cannot end it."""
-    name, broker, what = await context.queue(), context.harness.broker(), f"{call.__name__}()"
-    calls, waiting = None, trio.CancelScope()
+    name = await context.queue()
+    broker = context.harness.broker()
+    what = f"{call.__name__}()"
+    calls = None
+    waiting = trio.CancelScope()
     try:
         async with broker.connect(), context.attached(broker, name) as (source, link):
             await context.publish(broker, name, b"held")
@@ -189,7 +194,9 @@ async def a_refused_dead_letter_is_kept(context: CheckContext) -> None:
 @check("F-4")
 async def a_malformed_message_stops_nothing(context: CheckContext) -> None:
     """A message from `Harness.put_malformed` sets `Received.unreadable`, and so reaches `Policy.on_undecodable`."""
-    name, broker, recorder = await context.queue(), context.harness.broker(), Recorder(context)
+    name = await context.queue()
+    broker = context.harness.broker()
+    recorder = Recorder(context)
     subscription = context.subscription(broker, name, recorder, name="malformed", policy=Policy(on_undecodable=Drop()))
     async with open_runtime(subscription) as runtime:
         await _inject(partial(context.harness.put_malformed, name))

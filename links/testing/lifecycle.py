@@ -41,7 +41,9 @@ async def constructing_needs_no_loop(context: CheckContext) -> None:
 @check("K-13", bounded=False)
 async def other_threads_come_through_the_portal(context: CheckContext) -> None:
     """Another thread can publish through `trio.from_thread.run`, but a second `trio.run` gets a `RuntimeError`."""
-    name, broker, recorder = await context.queue(), context.harness.broker(), Recorder(context)
+    name = await context.queue()
+    broker = context.harness.broker()
+    recorder = Recorder(context)
     async with open_runtime(context.subscription(broker, name, recorder)):
         publisher = context.harness.publisher(broker, name)
 
@@ -61,7 +63,8 @@ async def other_threads_come_through_the_portal(context: CheckContext) -> None:
 @check("K-14")
 async def a_delayed_retry_comes_in_time(context: CheckContext) -> None:
     """`RetryAfter(1.5)` redelivers after 1.5 to 11.5 seconds, or within 10 seconds if `delays` is False."""
-    name, broker = await context.queue(), context.harness.broker()
+    name = await context.queue()
+    broker = context.harness.broker()
     recorder = Recorder(context, {b"later": [RetryAfter(1.5)]})
     async with open_runtime(context.subscription(broker, name, recorder)):
         await context.publish(broker, name, b"later")
@@ -79,7 +82,9 @@ async def a_delayed_retry_comes_in_time(context: CheckContext) -> None:
 async def shutdown_ends(context: CheckContext) -> None:
     """The runtime shuts down within 10 seconds when idle, after handling a message, and after an exception."""
     for scenario in ("idle", "after work", "by an exception"):
-        name, broker, recorder = await context.queue(), context.harness.broker(), Recorder(context)
+        name = await context.queue()
+        broker = context.harness.broker()
+        recorder = Recorder(context)
         exit_started = trio.current_time()
         try:
             async with open_runtime(context.subscription(broker, name, recorder), close_timeout=CLOSE_TIMEOUT):
@@ -102,8 +107,10 @@ class _ExitBlockError(Exception):
 @check("K-17")
 async def publishing_needs_an_open_broker(context: CheckContext) -> None:
     """`publish` raises `NotConnected` before the broker is opened and after it is closed, and works in between."""
-    name, broker = await context.queue(), context.harness.broker()
-    used, unused = context.harness.publisher(broker, name), context.harness.publisher(broker, name)
+    name = await context.queue()
+    broker = context.harness.broker()
+    used = context.harness.publisher(broker, name)
+    unused = context.harness.publisher(broker, name)
     await _expect_error(context, partial(used.publish, b"before"), NotConnected)
     async with broker.connect():
         await used.publish(b"while")
@@ -123,7 +130,8 @@ async def _expect_error(context: CheckContext, call: Callable[[], Awaitable[obje
 @check("K-18")
 async def nothing_is_settled_after_the_detach(context: CheckContext) -> None:
     """After a link detaches, `settle` raises or returns an error, and the message is redelivered."""
-    name, broker = await context.stored(), context.harness.broker()
+    name = await context.stored()
+    broker = context.harness.broker()
     async with broker.connect():
         async with context.attached(broker, name) as (source, link):
             await context.publish(broker, name, b"held")
@@ -144,7 +152,8 @@ async def _expect_settlement_failure(context: CheckContext, settle: Callable[[],
 @check("K-19")
 async def a_publish_before_the_shutdown_is_kept(context: CheckContext) -> None:
     """A message published just before the connection closes is available to a new connection."""
-    name, broker = await context.queue(), context.harness.broker()
+    name = await context.queue()
+    broker = context.harness.broker()
     async with broker.connect():
         await context.publish(broker, name, b"last")
     await context.remains(name, b"last")

@@ -21,7 +21,8 @@ _RENEWALS = 3
 @check("K-24", "K-26")
 async def settling_out_of_order(context: CheckContext) -> None:
     """Deliveries can be settled in any order, each gets one result, and the unsettled ones are redelivered."""
-    name, broker = await context.queue(), context.harness.broker()
+    name = await context.queue()
+    broker = context.harness.broker()
     async with broker.connect(), context.attached(broker, name) as (source, link):
         await context.publish(broker, name, *numbered(5))
         held = {each.delivery.body: each for each in await context.take(link, 5)}
@@ -35,7 +36,8 @@ async def settling_out_of_order(context: CheckContext) -> None:
 @check("K-25", "L-6", "K-26")
 async def a_link_that_ends_gives_back(context: CheckContext) -> None:
     """Closing a link requeues each unsettled message exactly once, and no settled message."""
-    name, broker = await context.queue(), context.harness.broker()
+    name = await context.queue()
+    broker = context.harness.broker()
     async with broker.connect(), context.attached(broker, name) as (source, link):
         await context.publish(broker, name, *numbered(4))
         held = await context.take(link, 4, limit=2)
@@ -47,8 +49,10 @@ async def a_link_that_ends_gives_back(context: CheckContext) -> None:
 @check("L-1")
 async def receive_is_all_or_nothing(context: CheckContext) -> None:
     """Cancelling `receive` at any point neither loses nor duplicates a message."""
-    name, broker = await context.queue(), context.harness.broker()
-    rounds, taken = 20, list[Received[Any]]()
+    name = await context.queue()
+    broker = context.harness.broker()
+    rounds = 20
+    taken = list[Received[Any]]()
     async with broker.connect(), context.attached(broker, name) as (source, link):
         publisher = context.harness.publisher(broker, name)
         for number in range(rounds):
@@ -81,7 +85,8 @@ async def giving_back(context: CheckContext) -> None:
 
     If `gives_back` is False, the delivery is requeued when the link detaches.
     """
-    name, broker = await context.queue(), context.harness.broker()
+    name = await context.queue()
+    broker = context.harness.broker()
     async with broker.connect(), context.attached(broker, name) as (source, link):
         await context.publish(broker, name, *numbered(2))
         held = await context.take(link, 2)
@@ -103,7 +108,9 @@ async def extending(context: CheckContext) -> None:
 
     Without leases, `Received.expires` is None.
     """
-    name, broker, lease = await context.queue(), context.harness.broker(), context.capabilities.lease
+    name = await context.queue()
+    broker = context.harness.broker()
+    lease = context.capabilities.lease
     async with broker.connect(), context.attached(broker, name, lease=lease) as (source, link):
         await context.publish(broker, name, b"held")
         held = await context.take(link, 1)
@@ -139,7 +146,8 @@ async def a_renewal_uses_no_attempt(context: CheckContext) -> None:
     """A delivery that is renewed and then retried returns with attempt 2, or with 1 if retries are not counted."""
     if context.capabilities.lease is None:
         return
-    name, broker = await context.queue(), context.harness.broker()
+    name = await context.queue()
+    broker = context.harness.broker()
     async with broker.connect(), context.attached(broker, name) as (source, link):
         await context.publish(broker, name, b"renewed")
         (held,) = await context.take(link, 1)
@@ -192,7 +200,9 @@ async def losing_a_lease(context: CheckContext) -> None:
 
     The new delivery can be settled, even if `refuses_late` is False. Without leases, a delivery never expires.
     """
-    name, broker, lease = await context.queue(), context.harness.broker(), context.capabilities.lease
+    name = await context.queue()
+    broker = context.harness.broker()
+    lease = context.capabilities.lease
     async with broker.connect(), context.attached(broker, name, lease=lease) as (source, link):
         await context.publish(broker, name, b"slow")
         late = await context.take(link, 1)
@@ -210,7 +220,9 @@ async def letting_a_lease_lapse(context: CheckContext) -> None:
 
     Its link does not receive the message again, unless `forget` was called for the delivery.
     """
-    name, broker, lease = await context.queue(), context.harness.broker(), context.capabilities.lease
+    name = await context.queue()
+    broker = context.harness.broker()
+    lease = context.capabilities.lease
     async with broker.connect(), context.attached(broker, name, lease=lease) as (source, link):
         await context.publish(broker, name, b"slow")
         (late,) = await context.take(link, 1)
@@ -254,7 +266,8 @@ async def _expect_lease_lost(
 @check("L-5")
 async def stopping(context: CheckContext) -> None:
     """After `stop`, in-flight deliveries can be settled, and new messages wait for the next link at attempt 1."""
-    name, broker = await context.queue(), context.harness.broker()
+    name = await context.queue()
+    broker = context.harness.broker()
     async with broker.connect(), context.attached(broker, name) as (source, link):
         await context.publish(broker, name, b"before")
         held = await context.take(link, 1)
@@ -272,7 +285,9 @@ async def a_limit_and_what_left_without_a_verb(context: CheckContext) -> None:
 
     Messages passed to `give_back` or `forget` are requeued when the link closes or their leases expire, if not sooner.
     """
-    name, broker, lease = await context.queue(), context.harness.broker(), context.capabilities.lease
+    name = await context.queue()
+    broker = context.harness.broker()
+    lease = context.capabilities.lease
     async with broker.connect(), context.attached(broker, name, lease=lease, limit=3) as (source, link):
         await context.publish(broker, name, *numbered(5))
         one, two, three = await context.take(link, 3)
@@ -290,7 +305,9 @@ async def a_limit_and_what_left_without_a_verb(context: CheckContext) -> None:
 @check("L-8")
 async def renewing_in_time(context: CheckContext) -> None:
     """For a source with a lease, `renewal` returns more than 0 and at most 60% of the lease."""
-    name, broker, lease = await context.queue(), context.harness.broker(), context.capabilities.lease
+    name = await context.queue()
+    broker = context.harness.broker()
+    lease = context.capabilities.lease
     source = context.harness.source(broker, name, lease=lease)
     if source.lease is not None:
         renewals = [source.renewal() for _ in range(100)]
@@ -303,8 +320,10 @@ async def renewing_in_time(context: CheckContext) -> None:
 @check("L-9")
 async def a_handle_is_kept(context: CheckContext) -> None:
     """Decoding preserves the transport's private handle, which retry copies and dead letters depend on."""
-    name, broker = await context.queue(), context.harness.broker()
-    plain, decoded = Recorder(context), Recorder(context)
+    name = await context.queue()
+    broker = context.harness.broker()
+    plain = Recorder(context)
+    decoded = Recorder(context)
     policy = Policy(on_undecodable=FailFast())
     for recorder, decode in ((plain, None), (decoded, repr)):
         async with open_runtime(context.subscription(broker, name, recorder, decode=decode, policy=policy)):

@@ -19,7 +19,9 @@ from settlement.ledger import Ledger
 @check("K-21", "K-26")
 async def ack_consumes_for_good(context: CheckContext) -> None:
     """After `Ack`, the message is not delivered to a new connection."""
-    name, broker, recorder = await context.queue(), context.harness.broker(), Recorder(context)
+    name = await context.queue()
+    broker = context.harness.broker()
+    recorder = Recorder(context)
     async with open_runtime(context.subscription(broker, name, recorder)):
         await context.publish(broker, name, b"done")
         await recorder.sees(b"done")
@@ -29,7 +31,8 @@ async def ack_consumes_for_good(context: CheckContext) -> None:
 @check("K-22", "K-15", "K-26")
 async def drop_drops_for_good(context: CheckContext) -> None:
     """After `Drop`, the message is not delivered to a new connection."""
-    name, broker = await context.queue(), context.harness.broker()
+    name = await context.queue()
+    broker = context.harness.broker()
     recorder = Recorder(context, {b"gone": repeat(Drop("conformance"))})
     async with open_runtime(context.subscription(broker, name, recorder)):
         await context.publish(broker, name, b"gone")
@@ -40,7 +43,8 @@ async def drop_drops_for_good(context: CheckContext) -> None:
 @check("K-23", "K-15", "K-26")
 async def retry_returns_to_a_new_connection(context: CheckContext) -> None:
     """After `Retry` during shutdown, a new connection receives the message once, with the attempt counted."""
-    name, broker = await context.queue(), context.harness.broker()
+    name = await context.queue()
+    broker = context.harness.broker()
     again = _DrainThenRetry(context)
     async with open_runtime(context.subscription(broker, name, again)) as runtime:
         again.start_drain = runtime.drain
@@ -73,7 +77,8 @@ class _DrainThenRetry(Recorder):
 @check("K-25", "K-26")
 async def what_has_no_outcome_returns(context: CheckContext) -> None:
     """If a handler is cancelled, its delivery stays unsettled and a new connection receives the message."""
-    name, broker = await context.queue(), context.harness.broker()
+    name = await context.queue()
+    broker = context.harness.broker()
     hangs = _Hangs(context)
     runtime = None
     try:
@@ -104,7 +109,8 @@ async def a_delayed_message_comes_once(context: CheckContext) -> None:
 
     If `native_delay` is False, that delivery is a retry copy whose retry-count header is 1.
     """
-    name, broker = await context.queue(), context.harness.broker()
+    name = await context.queue()
+    broker = context.harness.broker()
     recorder = Recorder(context, {b"copied": [RetryAfter(0.1)]})
     headers = {"tenant": b"7", "traceparent": b"00-1-2-01"}
     async with open_runtime(context.subscription(broker, name, recorder, name="copies")) as runtime:
@@ -132,7 +138,8 @@ async def attempts_are_counted(context: CheckContext) -> None:
 
     If the broker does not count redeliveries, this applies with `max_attempts` set, which makes each retry a copy.
     """
-    name, broker = await context.queue(), context.harness.broker()
+    name = await context.queue()
+    broker = context.harness.broker()
     mixes: dict[bytes, Sequence[Outcome]] = {
         b"rr": [Retry(), Retry()],
         b"rd": [Retry(), RetryAfter(0.05)],
@@ -160,7 +167,8 @@ async def a_cap_moves_the_message_once(context: CheckContext) -> None:
     max_attempts = max(3, context.capabilities.least_cap)
     policy = Policy(max_attempts=max_attempts, dead_letter=dead)
     mix: list[Outcome] = [Retry() if call % 2 else RetryAfter(0.05) for call in range(max_attempts + 2)]
-    recorder, dead_letters = Recorder(context, {b"poison": mix}), Recorder(context)
+    recorder = Recorder(context, {b"poison": mix})
+    dead_letters = Recorder(context)
     if context.capabilities.caps is RetryLimitSupport.NONE:
         make = partial(context.subscription, broker, name, recorder, policy=policy)
         context.refuses(make, "a ValueError for a retry limit", "max_attempts")
@@ -190,7 +198,8 @@ async def a_dead_letter_arrives_once(context: CheckContext) -> None:
         return
     name, dead, broker = await context.queue(), await context.queue(), context.harness.broker()
     policy = Policy(max_attempts=max(3, context.capabilities.least_cap), dead_letter=dead)
-    recorder, dead_letters = Recorder(context, {b"poison": [DeadLetter()]}), Recorder(context)
+    recorder = Recorder(context, {b"poison": [DeadLetter()]})
+    dead_letters = Recorder(context)
     headers = {"tenant": b"7"}
     async with open_runtime(
         context.subscription(broker, name, recorder, name="live", policy=policy),
@@ -247,7 +256,8 @@ async def an_uncounted_delay_uses_no_attempt(context: CheckContext) -> None:
     If `Source.refunds` is False, the message only has to return.
     """
     name, dead, broker = await context.queue(), await context.queue(), context.harness.broker()
-    can, wait = context.capabilities, RetryAfter(0.2, counted=False)
+    can = context.capabilities
+    wait = RetryAfter(0.2, counted=False)
     refunds = context.harness.source(broker, name).refunds is True
     capped = refunds and can.delays and can.counts and can.caps is not RetryLimitSupport.NONE
     last = max(2, can.least_cap)
@@ -274,7 +284,8 @@ async def nothing_comes_before_its_delay(context: CheckContext) -> None:
 
     If `delays` is False, it is redelivered immediately.
     """
-    name, broker = await context.queue(), context.harness.broker()
+    name = await context.queue()
+    broker = context.harness.broker()
     recorder = Recorder(context, {b"later": [RetryAfter(3 * context.capabilities.patience)]})
     async with open_runtime(context.subscription(broker, name, recorder), grace=0.0) as runtime:
         await context.publish(broker, name, b"later")

@@ -23,11 +23,14 @@ async def no_plan_loses_a_message(context: CheckContext) -> None:
     `instead` that keeps the message.
     """
     can = context.capabilities
-    policies, last = [Policy()], max(3, can.least_cap)
+    policies = [Policy()]
+    last = max(3, can.least_cap)
     if can.caps is not RetryLimitSupport.NONE:
         policies.append(Policy(max_attempts=last, dead_letter=await context.queue()))
     for policy in policies:
-        name, broker, recorder = await context.queue(), context.harness.broker(), Recorder(context)
+        name = await context.queue()
+        broker = context.harness.broker()
+        recorder = Recorder(context)
         source = context.harness.source(broker, name)
         async with open_runtime(Subscription(source, recorder, policy=policy)):  # `decide` may need a real delivery
             await context.publish(broker, name, b"planned")
@@ -36,7 +39,8 @@ async def no_plan_loses_a_message(context: CheckContext) -> None:
         outcomes += [] if policy.dead_letter is None else [DeadLetter()]
         for outcome, attempt in product(outcomes, (1, last - 1, last)):
             delivery = attrs.evolve(recorder.deliveries[0], attempt=attempt)
-            plan, removal = source.decide(outcome, delivery, policy), source.decide(Ack(), delivery, policy).verb
+            plan = source.decide(outcome, delivery, policy)
+            removal = source.decide(Ack(), delivery, policy).verb
             case = f"{outcome!r} on attempt {attempt} with max_attempts={policy.max_attempts}"
             for expected in _broken_laws(plan, outcome, delivery, policy, removal):
                 context.fail(f"{expected}, for {case}", repr(plan))

@@ -175,14 +175,16 @@ class CheckContext:
 
     async def stored(self, *bodies: bytes) -> str:
         """Create a queue, publish `bodies` to it on a separate connection, and return its name."""
-        name, broker = await self.queue(), self.harness.broker()
+        name = await self.queue()
+        broker = self.harness.broker()
         async with broker.connect():
             await self.publish(broker, name, *bodies)
         return name
 
     async def remaining(self, name: str) -> list[Delivery[Any]]:
         """Consume queue `name` on a new connection, and return the deliveries."""
-        broker, recorder = self.harness.broker(), Recorder(self)
+        broker = self.harness.broker()
+        recorder = Recorder(self)
         async with open_runtime(Subscription(self.harness.source(broker, name), recorder)):
             await self.quiet(broker, name, recorder)
         return [delivery for delivery in recorder.deliveries if delivery.body != MARKER]
@@ -362,7 +364,8 @@ class Recorder:
         Cancellation:
             Has no effect on the recorder.
         """
-        expected, timeout = Counter(bodies), self._context.capabilities.patience + as_seconds(within)
+        expected = Counter(bodies)
+        timeout = self._context.capabilities.patience + as_seconds(within)
         with trio.move_on_after(timeout):
             while expected - Counter(self.bodies):
                 await self._changed.wait()
@@ -466,7 +469,8 @@ async def expect_return(context: CheckContext, name: str, *bodies: bytes) -> Non
     Cancellation:
         Messages may be left in the queue.
     """
-    broker, recorder = context.harness.broker(), Recorder(context)
+    broker = context.harness.broker()
+    recorder = Recorder(context)
     async with open_runtime(context.subscription(broker, name, recorder)):
         await recorder.sees(*bodies, within=context.capabilities.lease or 0.0)
         await context.quiet(broker, name, recorder)

@@ -163,7 +163,8 @@ class BaseBroker(Broker):
             task_status.started()
 
         for _ in self._targets:
-            index, self._next_index = self._next_index, (self._next_index + 1) % len(self._targets)
+            index = self._next_index
+            self._next_index = (self._next_index + 1) % len(self._targets)
             try:
                 await self._run_at(index, close_timeout, on_open)
             except (ConnectionBroken, LinkRefused) as error:
@@ -183,7 +184,8 @@ class BaseBroker(Broker):
             container += f"-{secrets.token_hex(8)}"
         settings = attrs.evolve(self._settings, container=container, hostname=target.hostname, login=credentials)
         client = ClientConnection(stream, Engine(settings))
-        io_scope, dialled_at = trio.CancelScope(shield=True), trio.current_time()
+        io_scope = trio.CancelScope(shield=True)
+        dialled_at = trio.current_time()
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(partial(_run_io, client, io_scope))

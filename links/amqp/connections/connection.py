@@ -270,7 +270,8 @@ class AmqpConnection:
                 "cannot ask Artemis for the address of queue %r (%s). If the two names differ, it discards what is "
                 "published to the queue; name each queue as 'address::queue', or grant the permissions to manage and "
                 "to create a temporary queue",
-                *(address.name, self._refusal),
+                address.name,
+                self._refusal,
             )
         return None
 

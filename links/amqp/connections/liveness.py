@@ -36,10 +36,14 @@ async def watch(client: ClientConnection, heartbeat: float) -> None:
         A session that was begun still ends when the peer answers.
     """
     timeout = heartbeat if heartbeat > DEFAULT_HEARTBEAT else REPLY_TIMEOUT
-    missed, replies, read, written = 0, client.replies, client.bytes_read, client.bytes_written
+    missed = 0
+    replies = client.replies
+    read = client.bytes_read
+    written = client.bytes_written
     buffered = 0.0
     while missed <= _CHECKS:
-        asked, written_before = True, client.bytes_written
+        asked = True
+        written_before = client.bytes_written
         with trio.move_on_after(timeout / _CHECKS):
             try:
                 if missed:  # `begin` waits while an earlier request is unanswered, so few are ever outstanding
@@ -55,5 +59,8 @@ async def watch(client: ClientConnection, heartbeat: float) -> None:
         buffered = min(earlier + client.bytes_written - written_before, _MAX_BUFFERED)
         moving = client.bytes_read + client.bytes_written >= read + written + _BUSY_BYTES
         if not asked or replied or moving or (missed > _CHECKS and earlier and client.bytes_read > read):
-            missed, replies, read, written = 0, client.replies, client.bytes_read, client.bytes_written
+            missed = 0
+            replies = client.replies
+            read = client.bytes_read
+            written = client.bytes_written
     client.abort(f"the broker did not respond for {timeout:g} s; check it and the network, or raise heartbeat=")

@@ -108,7 +108,8 @@ async def keep_token_valid(connection: AmqpConnection, name: str, token: str, fe
     problem: str | None = None
     while True:
         await trio.sleep(renewal_delay(expiry - time.time(), failed=problem is not None))
-        previous, problem = problem, None
+        previous = problem
+        problem = None
         try:
             token = await fetch()
             if (later := expiry_of(token)) is None:

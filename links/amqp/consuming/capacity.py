@@ -58,7 +58,8 @@ class RabbitCapacity:
     """Follows a RabbitMQ queue through one replay. The methods are those of `QueueAdmin`, and only read."""
 
     def __init__(self, connection: AmqpConnection, info: QueueInfo) -> None:
-        self._connection, self._info = connection, info
+        self._connection = connection
+        self._info = info
         self._sizes: list[int] = []
         """The sizes of the messages for which `room` last found room."""
         self._own_count = self._own_bytes = 0
@@ -116,7 +117,9 @@ class ArtemisCapacity:
     """Follows an Artemis queue through one replay. The methods are those of `QueueAdmin`, and only read."""
 
     def __init__(self, connection: AmqpConnection, queue: ArtemisQueue, settings: Mapping[str, Any]) -> None:
-        self._connection, self._queue, self._settings = connection, queue, settings
+        self._connection = connection
+        self._queue = queue
+        self._settings = settings
         self._drops = drops_when_full(settings)
         self._stops = settings.get("addressFullMessagePolicy") in ("DROP", "FAIL", "BLOCK")
         """Whether a full address takes no more messages, instead of paging them."""
@@ -139,7 +142,8 @@ class ArtemisCapacity:
         async with artemis_management(self._connection) as client:
             if (queue := await client.queue(self._queue.name)) is None:
                 return 1 if self.bounded or self._stops else count
-            self._queue, self._counted = queue, True
+            self._queue = queue
+            self._counted = True
             if self._stops:
                 count = 1 if self._drops else count
                 for limit, operation in (("maxSizeBytes", "getAddressSize"), ("maxSizeMessages", "getMessageCount")):

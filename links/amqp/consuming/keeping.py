@@ -100,7 +100,9 @@ class KeptMessages:
         self, receiver: Receiver, copies: CopyPublisher | None, has_room: Callable[[int, int], bool] | None = None
     ) -> None:
         """`has_room` says whether so many messages, with so many bytes, may wait. By default any number may."""
-        self._receiver, self._copies, self._has_room = receiver, copies, has_room
+        self._receiver = receiver
+        self._copies = copies
+        self._has_room = has_room
         self._size = 0
         """The bytes of the waiting messages."""
         self._hurried_at = -math.inf
@@ -119,7 +121,8 @@ class KeptMessages:
 
     def add(self, received: Received[bytes], action: Kept) -> None:
         """Keep a message until its delay is over. One that uses no attempt always waits, or it could spin for ever."""
-        arrival, now = received.token, trio.current_time()
+        arrival = received.token
+        now = trio.current_time()
         self.attempts[arrival] = received.delivery.attempt + action.counted
         size = self._size + len(arrival.raw)
         if action.delay and action.counted and self._has_room and not self._has_room(len(self._waiting) + 1, size):
@@ -149,7 +152,8 @@ class KeptMessages:
         """Return all messages to their queue now."""
         for _, _, arrival, counted in sorted(self._waiting):
             self._receiver.settle(arrival, FAILED if counted else RELEASED)
-        self._waiting, self._size = [], 0
+        self._waiting = []
+        self._size = 0
 
     async def run(self, degraded: Callable[[str, str | None], None]) -> NoReturn:
         """Hand out the messages when they are due, and report why there are any. Cancellation: they stay kept."""

@@ -95,11 +95,13 @@ class AmqpLink(Link[bytes]):
         self._slot_freed = trio.lowlevel.ParkingLot()
         self._replenished = True
         """False if a link that reads ahead has granted no credit since its latest settlement."""
-        self._may_lock, self._lock_losses = may_lock, LockLosses()
+        self._may_lock = may_lock
+        self._lock_losses = LockLosses()
         self._confirm_by = math.inf
         """The earliest lock expiry, as Unix time, among the deliveries settled since the last confirmation began."""
         self._receiver = receiver
-        self._source, self._subscription = source, subscription
+        self._source = source
+        self._subscription = subscription
         self._retry_header = retry_header
         self.counts = counts
         """Whether the broker counts deliveries. False until the queue type is known, so it can change."""
@@ -137,7 +139,8 @@ class AmqpLink(Link[bytes]):
             Consumes no deliveries. If some were already accepted, they are returned after a shielded wait of up to one
             second.
         """
-        receiver, ahead = self._receiver, self._ahead
+        receiver = self._receiver
+        ahead = self._ahead
         self._check()
         await trio.lowlevel.checkpoint_if_cancelled()  # do not grant credit just before closing
         while ahead is not None and self._room() <= 0:
@@ -236,7 +239,9 @@ class AmqpLink(Link[bytes]):
             "%s: the broker took back %d delivery(s), first %s, so they are cancelled and will be redelivered. A "
             "consumer timeout includes the time spent waiting for a handler or a batch. If this recurs, lengthen that "
             "timeout, or lower the source's credit= or the subscription's wait= or within=",
-            *(self._source, len(superseded), superseded[0].delivery.id),
+            self._source,
+            len(superseded),
+            superseded[0].delivery.id,
             extra=log_fields(self._subscription, superseded[0].delivery),
         )
         for held in superseded:
@@ -272,7 +277,8 @@ class AmqpLink(Link[bytes]):
             This method has no checkpoint.
         """
         self._check()
-        receiver, held = self._receiver, self._in_flight
+        receiver = self._receiver
+        held = self._in_flight
         expired = self._check_locks(settlements) if self._may_lock else ()
         arrivals: list[Arrival] = []
         accepted = True
@@ -292,7 +298,8 @@ class AmqpLink(Link[bytes]):
             # At concurrency 1 no other disposition can share this write, and with reading ahead, credit seldom does.
             skipped = receiver.accept_all(arrivals, at_once=self.serial and self._ahead is not None)
         else:
-            wall, settle = time.time(), receiver.settle
+            wall = time.time()
+            settle = receiver.settle
             skipped = [
                 arrival
                 for arrival, settlement in zip(arrivals, settlements, strict=True)
@@ -428,7 +435,8 @@ class AmqpLink(Link[bytes]):
             LinkBroken: If there is no confirmation within 60 seconds, or before a message lock expires. The result of
                 the settlements is then unknown.
         """
-        confirm_by, self._confirm_by = self._confirm_by, math.inf
+        confirm_by = self._confirm_by
+        self._confirm_by = math.inf
         if not self._replenished:  # only new credit tells the echo from the reply to an earlier flow
             self._top_up(math.inf, postpone=False)
         with trio.move_on_after(CONFIRM_TIMEOUT):

@@ -33,8 +33,10 @@ class StoringPublisher(Publisher):
     """Writes messages to the store `into`, for `to` to publish later on the broker with this `identity`."""
 
     def __init__(self, into: Publisher, to: AmqpPublisher, identity: str | None = None) -> None:
-        self.broker, self.name = into.broker, into.name
-        self._into, self._to = into, to
+        self.broker = into.broker
+        self.name = into.name
+        self._into = into
+        self._to = to
         kind = next(name for name, each in _KINDS.items() if type(to.address) is each)
         self._headers = {kind: to.address.name.encode(), _BROKER: to.broker.name.encode()}
         if identity is not None:

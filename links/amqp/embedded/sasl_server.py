@@ -16,8 +16,11 @@ from links.amqp.wire.values import Undecodable, symbol, text
 __all__ = ["SaslServer"]
 
 _HEADER: Final = b"AMQP\x03\x01\x00\x00"
-_MECHANISMS, _INIT, _OUTCOME = 0x40, 0x41, 0x44
-_OK, _AUTH = b"\x50\x00", b"\x50\x01"
+_MECHANISMS = 0x40
+_INIT = 0x41
+_OUTCOME = 0x44
+_OK = b"\x50\x00"
+_AUTH = b"\x50\x01"
 _SASL = 1
 _MAX_FRAME = 512
 """The maximum size of a SASL frame (AMQP 1.0 §5.3.1)."""
@@ -65,7 +68,8 @@ class SaslServer:
 
     def data_to_send(self) -> bytes:
         """Return pending SASL output, which must be written before any AMQP output."""
-        out, self._out = self._out, b""
+        out = self._out
+        self._out = b""
         return out
 
     def _mechanisms(self) -> bytes:

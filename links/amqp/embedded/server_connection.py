@@ -128,7 +128,8 @@ class ServerConnection(Driver):
     def on_written(self) -> None:
         """Resume deliveries after a write, unless the client's session window still holds some back."""
         if self.buffered and not any(self.engine.queued(consumer.link) for consumer in self.consumers.values()):
-            full, self.buffered = not self.has_capacity, 0
+            full = not self.has_capacity
+            self.buffered = 0
             if full:
                 self.broker.dispatch(consumer.queue for consumer in self.consumers.values())
 
@@ -191,7 +192,9 @@ class ServerConnection(Driver):
             self.write_now()
 
     def _on_link_requested(self, event: LinkRequested) -> None:
-        link, source, target = event.link, event.source, event.target
+        link = event.link
+        source = event.source
+        target = event.target
         self.write_now()
         end = source if link.is_sender else target
         address = None if end is None else end.address

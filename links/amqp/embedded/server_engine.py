@@ -80,7 +80,8 @@ class ServerEngine(Engine):
             self.fail(Condition("amqp:decode-error", f"the client sent invalid AMQP data: {error}"))
 
     def _receive(self, data: bytes) -> None:
-        buffered, consumed = len(self._frames_in.buffered), 0
+        buffered = len(self._frames_in.buffered)
+        consumed = 0
         for frame in self._frames_in.feed(data):
             code = frame.code
             if code == TRANSFER:
@@ -131,7 +132,8 @@ class ServerEngine(Engine):
                 self._track_begin(frame)
             elif frame.code == ATTACH:
                 self._track_attach(frame)
-        replies, self._echo_requests = dict.fromkeys(self._echo_requests, False), []
+        replies = dict.fromkeys(self._echo_requests, False)
+        self._echo_requests = []
         for link in [link for link in self._draining if not self.credit(link) and not self.queued(link)]:
             self._draining.discard(link)
             replies[link] = link.alive and bool(lib.pn_link_get_drain(link.pointer))  # the drain may be withdrawn

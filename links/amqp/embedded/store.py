@@ -20,7 +20,8 @@ from settlement.delivery import OutgoingMessage
 
 __all__ = ["Message", "QueuePolicy", "Store", "StoredQueue", "decode_message", "with_delivery_count"]
 
-_NULL, _FALSE = b"\x40", b"\x42"
+_NULL = b"\x40"
+_FALSE = b"\x42"
 _PRESERVED_FIELDS = 3
 """The number of leading header fields that a redelivery keeps: durable, priority and ttl."""
 
@@ -76,7 +77,8 @@ def with_delivery_count(raw: bytes, delivery_count: int) -> bytes:
         parts = walk(raw)
     except (Undecodable, IndexError):
         return raw
-    begin, rest = 0, 0
+    begin = 0
+    rest = 0
     fields: list[bytes] = []
     if parts and parts[0][0] == HEADER:
         _, begin, value, rest = parts[0]

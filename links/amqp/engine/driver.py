@@ -160,7 +160,8 @@ class Driver:
         return self._closing and isinstance(ended, Closed) and ended.condition is None
 
     async def _read(self) -> None:
-        engine, stream = self.engine, self.stream
+        engine = self.engine
+        stream = self.stream
         while self.close_reason is None:
             try:
                 data = await stream.receive_some(_CHUNK)
@@ -182,7 +183,8 @@ class Driver:
                 return
 
     async def _write(self) -> None:
-        engine, stream = self.engine, self.stream
+        engine = self.engine
+        stream = self.stream
         while True:
             if not self._write_pending:
                 self._write_requested = trio.Event()
@@ -247,7 +249,8 @@ class Driver:
     def _finish(self, reason: LinkError, cause: BaseException | None) -> None:
         """Record the first reason for the connection's end, and wake all waiting tasks."""
         if self.close_reason is None:
-            self.close_reason, self._cause = reason, cause
+            self.close_reason = reason
+            self._cause = cause
             self._on_closed()
             self._written.set()
             if self._writing is not None:

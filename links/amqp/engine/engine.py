@@ -46,7 +46,8 @@ __all__ = ["Engine"]
 _ACCEPTED = int(State.ACCEPTED)
 _MODIFIED = int(State.MODIFIED)
 _REJECTED = int(State.REJECTED)
-_SETTLED, _UNSETTLED = lib.PN_SND_SETTLED, lib.PN_SND_UNSETTLED
+_SETTLED = lib.PN_SND_SETTLED
+_UNSETTLED = lib.PN_SND_UNSETTLED
 
 
 class Engine:
@@ -95,7 +96,8 @@ class Engine:
         other call that needs proton raises instead of touching freed memory.
         """
         if not self._released:
-            self._was_logged_in, self._released = self.logged_in, True
+            self._was_logged_in = self.logged_in
+            self._released = True
             self._reader.release()
             del self._connection, self._transport
 
@@ -107,7 +109,9 @@ class Engine:
             return
         self.mark_received()
         buffer = ffi.from_buffer("char[]", data)
-        at, size, transport = 0, len(data), self._transport
+        at = 0
+        size = len(data)
+        transport = self._transport
         while at < size:
             capacity = lib.pn_transport_capacity(transport)
             if capacity <= 0:
@@ -159,7 +163,8 @@ class Engine:
         return data
 
     def _pull(self) -> bytes:
-        transport, chunks = self._transport, list[bytes]()
+        transport = self._transport
+        chunks = list[bytes]()
         while (size := lib.pn_transport_pending(transport)) > 0:
             buffer = self._reader.buffer(size)
             count = lib.pn_transport_peek(transport, buffer, size)
@@ -173,7 +178,8 @@ class Engine:
         deadline = milliseconds / 1000 if milliseconds > 0 else None
         if self.ended is None and self.settings.idle_timeout > 0:
             if self._received or self._received_at is None:
-                self._received, self._received_at = False, now
+                self._received = False
+                self._received_at = now
             idle_deadline = self._received_at + self.settings.idle_timeout * 1.5
             if now >= idle_deadline:
                 reason = f"no data received for {now - self._received_at:g} s"
@@ -333,7 +339,8 @@ class Engine:
 
     def _flows(self) -> bytes:
         """Return flow frames for the withheld credit, with the echo flag on links that have an echo pending."""
-        grants, self._grants = self._grants, {}
+        grants = self._grants
+        self._grants = {}
         chunks: list[bytes] = []
         for link, credit in grants.items():
             if link.alive and link.echo_pending:
@@ -372,7 +379,8 @@ class Engine:
 
     def accept_all(self, arrivals: Iterable[Arrival]) -> list[Arrival]:
         """Settle deliveries as *accepted*. Return those skipped because they are settled or their link is dead."""
-        update, settle = lib.pn_delivery_update, lib.pn_delivery_settle
+        update = lib.pn_delivery_update
+        settle = lib.pn_delivery_settle
         skipped: list[Arrival] = []
         for arrival in arrivals:
             pointer = arrival.pointer

@@ -91,7 +91,8 @@ class EventReader:
     def buffer(self, size: int) -> Pointer:
         """Return a C buffer of at least `size` bytes. Its contents are valid only until its next use."""
         if size > self._size:
-            self._buffer, self._size = ffi.new("char[]", size), size
+            self._buffer = ffi.new("char[]", size)
+            self._size = size
             self._view = ffi.buffer(self._buffer)
         return self._buffer
 
@@ -109,7 +110,8 @@ class EventReader:
 
     def take(self) -> list[Event]:
         """Return the events since the last call."""
-        events, self.events = self.events, []
+        events = self.events
+        self.events = []
         return events
 
     def add_session(self, pointer: Pointer) -> SessionHandle:
@@ -132,9 +134,14 @@ class EventReader:
     def read(self) -> None:
         """Convert all events in proton's collector."""
         collector = self.collector
-        peek, pop, type_of = lib.pn_collector_peek, lib.pn_collector_pop, lib.pn_event_type
-        links, handlers, readable = self.links, self._handlers, self._readable
-        delivery_of, updated = lib.pn_event_delivery, lib.pn_delivery_updated
+        peek = lib.pn_collector_peek
+        pop = lib.pn_collector_pop
+        type_of = lib.pn_event_type
+        links = self.links
+        handlers = self._handlers
+        readable = self._readable
+        delivery_of = lib.pn_event_delivery
+        updated = lib.pn_delivery_updated
         while event := peek(collector):
             kind = type_of(event)
             if kind == _DELIVERY:
@@ -159,7 +166,8 @@ class EventReader:
 
     def _check_logged_errors(self) -> None:
         """Fail on an error that proton logged without an event, after which it would send only heartbeats."""
-        logged, errors = "; ".join(self._logged), any(line.startswith("ERROR") for line in self._logged)
+        logged = "; ".join(self._logged)
+        errors = any(line.startswith("ERROR") for line in self._logged)
         self._logged.clear()
         if errors:
             self.fail(Condition("amqp:internal-error", logged))
@@ -193,7 +201,8 @@ class EventReader:
         outcome = lib.pn_sasl_outcome(lib.pn_sasl(self.transport))
         bad_header = "header mismatch" in condition.description or "protocol header" in condition.description
         if self.at_eof and bad_header and outcome == lib.PN_SASL_OK:  # cut between SASL and the AMQP header
-            condition, bad_header = UNEXPECTED_EOF, False
+            condition = UNEXPECTED_EOF
+            bad_header = False
         wrong_protocol = self.received_data and bad_header
         if self.at_eof and condition.description == _ABORTED:
             condition = UNEXPECTED_EOF  # proton reports this as a framing error
@@ -233,10 +242,8 @@ class EventReader:
     def _on_attach(self, event: Pointer) -> None:
         pointer = lib.pn_event_link(event)
         link = self.links.get(pointer)
-        source, target = (
-            terminus_of(lib.pn_link_remote_source(pointer)),
-            terminus_of(lib.pn_link_remote_target(pointer)),
-        )
+        source = terminus_of(lib.pn_link_remote_source(pointer))
+        target = terminus_of(lib.pn_link_remote_target(pointer))
         properties = map_of(lib.pn_link_remote_properties(pointer))
         if link is not None:
             remote = target if link.is_sender else source
@@ -311,9 +318,13 @@ class EventReader:
 
     def _read_link(self, link: LinkHandle) -> None:
         """Read all available data on a link, including any partial delivery."""
-        pointer, arrivals = link.pointer, list[Arrival]()
-        current, receive, advance = lib.pn_link_current, lib.pn_link_recv, lib.pn_link_advance
-        is_partial, presettled = lib.pn_delivery_partial, lib.pn_delivery_settled
+        pointer = link.pointer
+        arrivals = list[Arrival]()
+        current = lib.pn_link_current
+        receive = lib.pn_link_recv
+        advance = lib.pn_link_advance
+        is_partial = lib.pn_delivery_partial
+        presettled = lib.pn_delivery_settled
         while delivery := current(pointer):
             size = receive(pointer, self._buffer, self._size)  # reading without checking the size saves a call
             if size == _ABORTED_READ:
@@ -341,7 +352,8 @@ class EventReader:
             if partial:
                 break
             if link.partial is not None:
-                raw, link.partial = bytes(link.partial), None
+                raw = bytes(link.partial)
+                link.partial = None
             advance(pointer)
             if settled := bool(presettled(delivery)):
                 self._forget_remote_state(link, delivery)
@@ -362,7 +374,8 @@ class EventReader:
 
     def _on_disposition(self, delivery: Pointer) -> None:
         """Process the peer's disposition of an outgoing message."""
-        state, settled = lib.pn_delivery_remote_state(delivery), lib.pn_delivery_settled(delivery)
+        state = lib.pn_delivery_remote_state(delivery)
+        settled = lib.pn_delivery_settled(delivery)
         if not settled and state not in _STATES:
             return  # not terminal: *received*
         link, number = self.sent.pop(delivery, (None, 0))

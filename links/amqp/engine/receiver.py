@@ -71,7 +71,8 @@ class Receiver(LinkEnd):
         if not self.driver.engine.grant(self._handle, credit):
             return False
         if self._pulls != self.driver.pulls:
-            self._pulls, self._unwritten = self.driver.pulls, 0
+            self._pulls = self.driver.pulls
+            self._unwritten = 0
         self._unwritten += credit
         self._window = max(self._window, credit)
         if self._unwritten * 2 >= self._window:

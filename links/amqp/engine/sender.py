@@ -48,7 +48,8 @@ class Sent:
 
     def settled(self, disposition: Disposition | None) -> None:
         """Record the outcome."""
-        self._known, self.disposition = True, disposition
+        self._known = True
+        self.disposition = disposition
         self.wake()
 
     def wake(self) -> None:

@@ -149,7 +149,8 @@ class ArtemisManagement:
     def __init__(self, connection: _Connection, session: Session) -> None:
         self._connection = connection
         self._session = session
-        client, name = connection.client, connection.link_name
+        client = connection.client
+        name = connection.link_name
         self._receiver = client.attach_receiver(session, Terminus(dynamic=True), name=name("receiver"), presettled=True)
         # If the management address has another name, a topic keeps the broker from creating a queue of this one.
         self._sender = client.attach_sender(session, Terminus(_ADDRESS, ("topic",)), name=name("sender"))
@@ -225,7 +226,14 @@ class ArtemisManagement:
         queue = await self.queue(name)
         settings = await self.settings(queue.address if queue else name.partition("::")[0])
         return queue or ArtemisQueue(
-            *(name, name, 0, 0, 0, 0, 0, settings.get("defaultRingSize", -1)),
+            name,
+            name,
+            0,
+            0,
+            0,
+            0,
+            0,
+            settings.get("defaultRingSize", -1),
             last_value=bool(settings.get("defaultLastValueQueue") or settings.get("defaultLastValueKey")),
             purged=bool(settings.get("defaultPurgeOnNoConsumers")),
         ), settings

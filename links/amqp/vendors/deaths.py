@@ -55,7 +55,8 @@ def death_of(raw: bytes, failure: FailureRecord | None) -> Death | None:
     The latest failure counts. An expiry counts only if nothing failed, because delay and retry queues cause them too.
     """
     records = _records(raw)
-    inherited, deaths = records.get(_INHERITED), _deaths(records)
+    inherited = records.get(_INHERITED)
+    deaths = _deaths(records)
     serials = [each.serial for each in deaths]
     deaths = deaths[: serials.index(inherited)] if inherited in serials else deaths
     death = next((each for each in deaths if each.failed), None)

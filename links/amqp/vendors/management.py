@@ -42,7 +42,10 @@ _ADDRESS: Final = "/management"
 _PAIR: Final = {"paired": True}
 _NO_ARGUMENTS: Final[Mapping[str, object]] = MappingProxyType({})
 _NULL = bytes((NULL,))
-_TRUE, _FALSE, _LONG, _BINARY = b"\x41", b"\x42", b"\x81", b"\xb0"
+_TRUE = b"\x41"
+_FALSE = b"\x42"
+_LONG = b"\x81"
+_BINARY = b"\xb0"
 _LONGS = range(-(2**63), 2**63)
 _MAPS = (MAP, 0xD1)
 """The map8 and map32 constructors."""

@@ -61,7 +61,8 @@ class Peer:
     @classmethod
     def of(cls, properties: Mapping[str, object]) -> Peer:
         """Identify a broker from the properties of its open frame."""
-        product, release = properties.get("product"), properties.get("version")
+        product = properties.get("product")
+        release = properties.get("version")
         return cls(product if isinstance(product, str) else "", release if isinstance(release, str) else "")
 
     @property
@@ -145,12 +146,16 @@ class QueueInfo:
 
 def queue_info(response: Mapping[str, object]) -> QueueInfo:
     """Parse the response to `GET /queues/:name`. Missing or mistyped fields are treated as empty."""
-    name, kind, arguments = response.get("name"), response.get("type"), response.get("arguments")
+    name = response.get("name")
+    kind = response.get("type")
+    arguments = response.get("arguments")
     queue_arguments = cast("Mapping[str, object]", arguments) if isinstance(arguments, Mapping) else _NO_ARGUMENTS
     found = kind if isinstance(kind, str) else ""
-    limit, dead_letter = _delivery_limit(found, queue_arguments), _dead_letter(queue_arguments)
+    limit = _delivery_limit(found, queue_arguments)
+    dead_letter = _dead_letter(queue_arguments)
     auto_delete = response.get("auto_delete") is True
-    ready, consumers = response.get("message_count"), response.get("consumer_count")
+    ready = response.get("message_count")
+    consumers = response.get("consumer_count")
     counted = ready if isinstance(ready, int) else None, consumers if isinstance(consumers, int) else 0
     name = name if isinstance(name, str) else ""
     return QueueInfo(name, found, queue_arguments, limit, dead_letter, auto_delete, *counted)
@@ -166,7 +171,8 @@ def _delivery_limit(kind: str, arguments: Mapping[str, object]) -> int | None:
 
 
 def _dead_letter(arguments: Mapping[str, object]) -> str | None:
-    exchange, key = arguments.get("x-dead-letter-exchange"), arguments.get("x-dead-letter-routing-key")
+    exchange = arguments.get("x-dead-letter-exchange")
+    key = arguments.get("x-dead-letter-routing-key")
     if not isinstance(exchange, str):
         return None
     if not isinstance(key, str):

@@ -35,7 +35,8 @@ def entries(raw: bytes, section: int) -> list[tuple[bytes, bytes]]:
     count, at, end = open_compound(raw, at, MAP)
     pairs: list[tuple[bytes, bytes]] = []
     for _ in range(count // 2):
-        key, value = at, skip(raw, at, end)
+        key = at
+        value = skip(raw, at, end)
         at = skip(raw, value, end)
         pairs.append((raw[key:value], raw[value:at]))
     return pairs

@@ -41,7 +41,9 @@ FLOW: Final = 0x13
 TRANSFER: Final = 0x14
 DISPOSITION: Final = 0x15
 
-_NULL, _TRUE, _LONG_TRUE = b"\x40", b"\x41", b"\x56\x01"
+_NULL = b"\x40"
+_TRUE = b"\x41"
+_LONG_TRUE = b"\x56\x01"
 _HEADER = 8
 _SMALLEST = 11
 """The bytes needed to identify a performative. A trailing heartbeat is shorter and is kept until more data arrives."""
@@ -52,7 +54,8 @@ _AMQP: Final = int.from_bytes(b"AMQP", "big")
 _WATCHED: Final = frozenset({BEGIN, ATTACH, FLOW})
 _HANDLE, _DELIVERY_COUNT, _CREDIT, _DRAIN, _ECHO = 4, 5, 6, 8, 9
 """Field indexes of a flow frame (AMQP 1.0 §2.7.4)."""
-_SERIAL, _HALF = 0xFFFFFFFF, 1 << 31
+_SERIAL = 0xFFFFFFFF
+_HALF = 1 << 31
 
 
 class WireError(ValueError):
@@ -91,7 +94,8 @@ class Frames:
         """Yield the frames that `data` completes, or raise `WireError`. Offsets include previously buffered bytes."""
         if self.buffered:
             data = self.buffered + data
-        at, size = 0, len(data)
+        at = 0
+        size = len(data)
         while size - at >= _HEADER:
             if data.startswith(b"AMQP", at):
                 at += _HEADER
@@ -101,7 +105,9 @@ class Frames:
                 raise WireError(f"invalid frame size: {length} bytes")
             if size - at < length:
                 break
-            start, begin, end = at, at + 4 * data[at + 4], at + length
+            start = at
+            begin = at + 4 * data[at + 4]
+            end = at + length
             channel = (data[at + 6] << 8) | data[at + 7]
             at = end
             yield Frame(channel, _code(data, begin, end), data, start, begin, end)
@@ -121,7 +127,8 @@ class FramePicker:
         found: list[Frame] = []
         if self._buffered:
             data = self._buffered + data
-        at, size = self._skip, len(data)
+        at = self._skip
+        size = len(data)
         while size - at >= _SMALLEST:
             length, offset, _, channel, constructor, descriptor, code = _PERFORMATIVE(data, at)
             if length == _AMQP:  # a protocol header
@@ -147,7 +154,9 @@ def _code(data: bytes, begin: int, end: int) -> int:
 
 def fields_of(frame: Frame) -> list[bytes]:
     """Return the encoded fields of a performative. Trailing null fields may be absent."""
-    data, begin, end = frame.data, frame.begin, frame.end
+    data = frame.data
+    begin = frame.begin
+    end = frame.end
     at = skip(data, begin + 1, end)
     return [data[field : skip(data, field, end)] for field in elements(data, at)]
 

@@ -36,7 +36,8 @@ def identity(raw: bytes, properties: int) -> tuple[str | None, str | None]:
     if not properties:
         return None, None
     if raw[properties] == LIST and raw[properties + 1]:  # inlines the common case of `open_compound`
-        count, first = raw[properties + 2], properties + 3
+        count = raw[properties + 2]
+        first = properties + 3
     else:
         count, first, _ = open_compound(raw, properties, LIST)
     name = key = None

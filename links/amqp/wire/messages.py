@@ -46,11 +46,14 @@ from settlement.delivery import OutgoingMessage
 __all__ = ["copy", "encode", "with_annotation", "with_properties"]
 
 _NULL = bytes((NULL,))
-_TRUE, _FALSE = b"\x41", b"\x42"
+_TRUE = b"\x41"
+_FALSE = b"\x42"
 _DATA = b"\x00\x53\x75"
 _DURABLE_HEADER = b"\x00\x53\x70" + compound(LIST, 1, _TRUE)
-_CONTENT_TYPE, _GROUP_ID = WELL_KNOWN["content-type"], WELL_KNOWN["partition-key"]
-_PRIORITY, _TTL = 1, 2
+_CONTENT_TYPE = WELL_KNOWN["content-type"]
+_GROUP_ID = WELL_KNOWN["partition-key"]
+_PRIORITY = 1
+_TTL = 2
 _USER_ID = 1
 
 

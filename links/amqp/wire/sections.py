@@ -71,23 +71,28 @@ _SYMBOLIC = {
 Part: TypeAlias = tuple[int, int, int, int]
 """A section's code, start offset, value offset and end offset."""
 
-_SMALL_UINT, _UINT_0 = 0x52, 0x43
+_SMALL_UINT = 0x52
+_UINT_0 = 0x43
 _DURABLE, _PRIORITY, _TTL, _FIRST_ACQUIRER, _DELIVERY_COUNT = range(5)
 
 
 def walk(raw: bytes) -> list[Part]:
     """List the sections of a message. Raise `Undecodable` if they are malformed or out of order."""
     parts: list[Part] = []
-    at, end, last = 0, len(raw), HEADER - 1
+    at = 0
+    end = len(raw)
+    last = HEADER - 1
     while at < end:
         start = at
         if raw.startswith(b"\x00\x53", at) and at + 2 < end:
-            code, at = raw[at + 2], at + 3
+            code = raw[at + 2]
+            at = at + 3
         else:
             code, at = _descriptor(raw, at, end)
         if code <= last or code > FOOTER or DATA <= last < code < FOOTER:
             _check_order(last, code, start)
-        value, at = at, skip(raw, at, end)
+        value = at
+        at = skip(raw, at, end)
         parts.append((code, start, value, at))
         last = code
     return parts
@@ -143,7 +148,8 @@ def split(raw: bytes) -> Sections:
         if code >= DATA:
             if code != FOOTER:
                 if not bodies:
-                    body, end = at, after
+                    body = at
+                    end = after
                     kind = code
                 bodies += 1
         elif code == PROPERTIES:
@@ -194,7 +200,8 @@ def quick(raw: bytes) -> tuple[int | None, int, int, int] | None:
     """
     count: int | None = None
     at = properties = app_properties = 0
-    last, end = HEADER - 1, len(raw)
+    last = HEADER - 1
+    end = len(raw)
     try:
         while not raw[at] and raw[at + 1] == _SHORT:
             code, at = raw[at + 2], at + 3

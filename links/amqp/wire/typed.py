@@ -54,7 +54,9 @@ def decode_value(raw: bytes, at: int, depth: int = 0) -> Any:
 def _array_elements(raw: bytes) -> list[bytes]:
     """Return each element with the constructor that they share."""
     count_at, at = (2, 3) if raw[0] == _SHORT_ARRAY else (5, 9)
-    count, constructor, rest = int.from_bytes(raw[count_at:at]), raw[at : at + 1], raw[at + 1 :]
+    count = int.from_bytes(raw[count_at:at])
+    constructor = raw[at : at + 1]
+    rest = raw[at + 1 :]
     if count > _MAX_ARRAY or constructor == b"\x00":
         raise Undecodable("the array is too long or has described elements")
     found: list[bytes] = []

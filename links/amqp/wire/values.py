@@ -102,7 +102,10 @@ NAMES = {
 """The type name of every constructor (AMQP 1.0 §1.6)."""
 
 _FIXED = {0x4: 1, 0x5: 2, 0x6: 3, 0x7: 5, 0x8: 9, 0x9: 17}
-_SIZED, _SIZED_BY_FOUR, _ILLEGAL, _SEVERAL = 0, -1, -2, -3
+_SIZED = 0
+_SIZED_BY_FOUR = -1
+_ILLEGAL = -2
+_SEVERAL = -3
 
 
 def _width(code: int) -> int:
@@ -148,9 +151,11 @@ def _skip_described(raw: bytes, at: int, end: int) -> int:
         if at >= end:
             raise Undecodable(f"truncated data: a value is missing at byte {at}")
         if raw[at] == _DESCRIBED:
-            at, remaining = at + 1, remaining + 1
+            at = at + 1
+            remaining = remaining + 1
         else:
-            at, remaining = skip(raw, at, end), remaining - 1
+            at = skip(raw, at, end)
+            remaining = remaining - 1
     return at
 
 
@@ -163,9 +168,13 @@ def open_compound(raw: bytes, at: int, code: int) -> tuple[int, int, int]:
     if found == code and (size := raw[at + 1]):
         return raw[at + 2], at + 3, at + 2 + size
     if found == code:
-        count, first, end = 0, at + 3, at + 2
+        count = 0
+        first = at + 3
+        end = at + 2
     elif found == code + _LARGER:
-        count, first, end = int.from_bytes(raw[at + 5 : at + 9]), at + 9, at + 5 + int.from_bytes(raw[at + 1 : at + 5])
+        count = int.from_bytes(raw[at + 5 : at + 9])
+        first = at + 9
+        end = at + 5 + int.from_bytes(raw[at + 1 : at + 5])
     elif found == NULL or (found == _LIST_0 and code == LIST):
         return 0, at + 1, at + 1
     else:
@@ -259,7 +268,8 @@ def items(raw: bytes, at: int) -> dict[str, int]:
 def scalar(raw: bytes, at: int) -> Value:
     """Decode the value at `at`. This never raises if `skip` has validated the value."""
     code = raw[at]
-    start, end = at + 1, skip(raw, at, len(raw))
+    start = at + 1
+    end = skip(raw, at, len(raw))
     if code >= BINARY:
         start += 1 if _WIDTHS[code] == _SIZED else 4
     read = _READERS.get(code)
@@ -338,7 +348,9 @@ _EXPONENT_BITS = {4: 8, 8: 10, 16: 14}
 
 def _decimal(payload: bytes) -> Decimal:
     """Decode an IEEE 754-2008 decimal in binary integer encoding (AMQP 1.0 §1.6.13)."""
-    bits, size, width = int.from_bytes(payload), len(payload) * 8, _EXPONENT_BITS[len(payload)]
+    bits = int.from_bytes(payload)
+    size = len(payload) * 8
+    width = _EXPONENT_BITS[len(payload)]
     sign = "-" if bits >> (size - 1) else ""
     lead = bits >> (size - 6) & 0b11111
     if lead >= 0b11110:  # noqa: PLR2004 -- the bit patterns for infinity and NaN

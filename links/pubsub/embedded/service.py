@@ -210,7 +210,8 @@ class Service:
         return self._ack_response(request.subscription, failed)
 
     def _modify(self, request: Any) -> Any:
-        ids, seconds = _check_ack_ids(request.ack_ids), request.ack_deadline_seconds
+        ids = _check_ack_ids(request.ack_ids)
+        seconds = request.ack_deadline_seconds
         if seconds and seconds not in _DEADLINES:
             raise ServiceError("INVALID_ARGUMENT", f"ack_deadline_seconds must be 0 or 10 to 600, not {seconds}")
         backlog = self.store.subscription(request.subscription)
@@ -285,14 +286,16 @@ class Service:
             await _abort(context, error)
 
     async def _deliver(self, first: Any, context: Any) -> None:
-        name, seconds = first.subscription, first.stream_ack_deadline_seconds
+        name = first.subscription
+        seconds = first.stream_ack_deadline_seconds
         await self.bridge.call_trio(self.store.subscription, name)
         if seconds not in _DEADLINES:
             raise ServiceError("INVALID_ARGUMENT", f"stream_ack_deadline_seconds must be 10 to 600, not {seconds}")
         consumer = Consumer(first.max_outstanding_messages or math.inf, first.max_outstanding_bytes or math.inf)
         if self.faults.early_headers:
             await context.send_initial_metadata(())
-        event, lifetime = asyncio.Event(), self.faults.stream_lifetime
+        event = asyncio.Event()
+        lifetime = self.faults.stream_lifetime
         ends_at = math.inf if lifetime is None else time.time() + lifetime
         confirmations: list[Any] = []
         reader = asyncio.ensure_future(self._read_requests(first, context, confirmations, event))
@@ -332,7 +335,8 @@ class Service:
             event.set()
 
     def _apply_stream_request(self, name: str, request: Any, confirmations: list[Any]) -> None:
-        backlog, now = self.store.subscription(name), time.time()
+        backlog = self.store.subscription(name)
+        now = time.time()
         exactly_once = backlog.config.enable_exactly_once_delivery
         if request.ack_ids:
             refused = backlog.acknowledge(request.ack_ids, now)

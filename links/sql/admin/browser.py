@@ -80,7 +80,8 @@ class TableBrowser(Browser):
     """
 
     def __init__(self, dead: Rows) -> None:
-        self._dead, self._catalog = dead, dead.database.dialect.catalog
+        self._dead = dead
+        self._catalog = dead.database.dialect.catalog
         self._reader = RowReader(attrs.evolve(cast("Any", dead.table), row=None), dead.name, Policy())
         self._bounds: dict[str, Any] = {"group": dead.group}
         self._order: list[Column] = []
@@ -101,7 +102,8 @@ class TableBrowser(Browser):
     async def start(self, session: Session) -> None:
         """Count the rows, and find the last."""
         await self._prepare(session)
-        reads, due = self._reads, self._reads.retry_after
+        reads = self._reads
+        due = self._reads.retry_after
         renumbered = f" OR {reads.headers.as_content} LIKE '%%{ID_HEADER}%%'" if reads.headers else ""
         unordered = f"{reads.id.ref} <= 0{renumbered}" if reads.id.integer else "1 = 1"
         counted = ("1 = 1", self._where, f"{due.sql} IS NULL" if due else "1 = 1", unordered)
@@ -150,7 +152,8 @@ class TableBrowser(Browser):
         return []
 
     async def _select(self, session: Session, ids: list[Any], lock: str = "") -> list[Received[Any]]:
-        reads, dead_at = self._reads, self._reads.dead_at if self._dead.marked else None
+        reads = self._reads
+        dead_at = self._reads.dead_at if self._dead.marked else None
         columns = ", ".join([dead_at.time.exact(dead_at.ref) if dead_at else "NULL", *reads.selected()])
         query = f"SELECT {columns} FROM {reads.schema.by_key(reads.table.id)} WHERE {self._where} AND {reads.by_ids}"
         found = await session.execute(query + lock, {"group": self._dead.group, "ids": ids})
@@ -226,7 +229,9 @@ class TableBrowser(Browser):
 
     async def _change(self, session: Session, batch: Sequence[Received[Any]], target: Rows | None) -> None:
         fingerprint = await self._refresh(session, target)
-        dead, schema, in_place = self._reads, self._reads.schema, self._is_in_place(target)
+        dead = self._reads
+        schema = self._reads.schema
+        in_place = self._is_in_place(target)
         ids = [each.token.row.id for each in batch]
         renumbered: set[str | None] = set()
         async with session.atomic():
@@ -255,7 +260,8 @@ class TableBrowser(Browser):
 
     def _copies_rows(self) -> bool:
         """Return whether the dead letters are rows of the queue's shape, rather than messages in another format."""
-        dead, queue = self._reads, self._queue
+        dead = self._reads
+        queue = self._queue
         if self._dead.moved:
             return True
         usable_ids = queue.id.filled or queue.id.storage == dead.id.storage
@@ -263,7 +269,8 @@ class TableBrowser(Browser):
 
     async def _restore_messages(self, session: Session, batch: Sequence[Received[Any]], target: Rows) -> None:
         """Insert the messages as a publisher would."""
-        queue, writer = self._queue, target.database.writer(target.table)
+        queue = self._queue
+        writer = target.database.writer(target.table)
         messages = [target.replayed(each, NO_HEADERS) for each in batch]
         if queue.table.payload is not None:
             await Insert(writer, target.group, [NewMessage(each, None) for each in messages]).run(session)
@@ -277,7 +284,9 @@ class TableBrowser(Browser):
         self, session: Session, batch: Sequence[Received[Any]], target: Rows, *, in_place: bool
     ) -> set[str | None]:
         """Reset whole rows, and copy them unless they are `in_place`. Returns the keys of those that get new ids."""
-        dead, queue, schema = self._reads, self._queue, self._queue.schema
+        dead = self._reads
+        queue = self._queue
+        schema = self._queue.schema
         if not in_place:
             await self._free_keys(session, batch, target)
         ids = [None] * len(batch) if in_place else await self._choose_ids(session, batch)
@@ -304,9 +313,12 @@ class TableBrowser(Browser):
 
     def _rewritten(self, received: Received[Any], target: Rows) -> dict[str, Any]:
         """Return the values that cannot be copied as they are, by column."""
-        dead, queue, row = self._reads.schema, self._queue, received.token.row
+        dead = self._reads.schema
+        queue = self._queue
+        row = received.token.row
         roles = ((queue.table.payload, row.payload), (queue.table.headers, row.headers))
-        contents, values = {queue.schema[name].name: value for name, value in roles if name}, dict[str, Any]()
+        contents = {queue.schema[name].name: value for name, value in roles if name}
+        values = dict[str, Any]()
         for column in queue.schema.writable:
             if column.name not in dead or column.storage == dead[column.name].storage:
                 continue
@@ -328,7 +340,9 @@ class TableBrowser(Browser):
 
     async def _free_keys(self, session: Session, batch: Sequence[Received[Any]], target: Rows) -> list[Any]:
         """Return the dead letters' unique keys, or raise `_InUse` if the queue would then have one of them twice."""
-        dead, queue, name = self._reads, self._queue, self._queue.table.unique_key
+        dead = self._reads
+        queue = self._queue
+        name = self._queue.table.unique_key
         if name is None or name not in dead.schema:
             return []
         source = f"FROM {dead.schema.by_key(dead.table.id)} WHERE {dead.by_ids}"
@@ -351,7 +365,8 @@ class TableBrowser(Browser):
 
     async def _choose_ids(self, session: Session, batch: Sequence[Received[Any]]) -> list[Any]:
         """Return the id that each row had in the queue, or else None for one that the database must generate."""
-        queue, table = self._queue, self._queue.table
+        queue = self._queue
+        table = self._queue.table
         ids = [original_id(each.delivery.headers, each.token.row.id) for each in batch]
         if queue.id.filled and not self._dead.moved:  # the dead-letter table has numbered them
             return [None] * len(batch)
@@ -369,7 +384,8 @@ class TableBrowser(Browser):
                 taken.add(name)
             return ids
         upcoming = await self._catalog.next_id(session, queue.schema, table.id) if queue.id.integer else None
-        keys, chosen = {*self._renumbered}, list[Any]()
+        keys = {*self._renumbered}
+        chosen = list[Any]()
         for each, row_id in zip(batch, ids, strict=True):
             generated_soon = upcoming is not None and type(row_id) is int and upcoming <= row_id < upcoming + NEAR
             keep = not (generated_soon or name_of(row_id) in taken or each.delivery.key in keys)

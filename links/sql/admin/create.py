@@ -32,7 +32,8 @@ async def create_tables(
     others: Sequence[Table[Any]] = (),
 ) -> None:
     """See `SqlBroker.create`. For a queue table, `unique` and `others` are those of `Ddl.queue`."""
-    ddl, name = dialect.catalog.ddl, table.table if isinstance(table, OutboxTable) else table.name
+    ddl = dialect.catalog.ddl
+    name = table.table if isinstance(table, OutboxTable) else table.name
     if isinstance(table, OutboxTable):
         script = ddl.outbox(table)
     elif isinstance(table, InboxColumns):
@@ -126,7 +127,8 @@ async def _create_dead_letters(dialect: Dialect, name: str, table: Table[Any], s
 
 def _is_as_generated(dialect: Dialect, table: Table[Any], queue: TableSchema[Column]) -> bool:
     """Return whether a table has just the columns and types that `Ddl.queue` declares."""
-    ddl, roles = dialect.catalog.ddl, table.roles
+    ddl = dialect.catalog.ddl
+    roles = table.roles
     types = {**ddl.types, "id": ddl.id_types.get(table.id_type, ddl.types["id"])}
     if {*queue.columns} != {*map(queue.fold, roles.values())}:
         return False

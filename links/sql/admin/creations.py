@@ -37,8 +37,10 @@ async def already_created(database: Database, wanted: Sequence[Creation]) -> lis
 
 def creations(database: Database, known: Sequence[Table[Any]], queue: Any, policy: Policy | None) -> list[Creation]:
     """See `Broker.creations`. `known` has the tables that the broker consumes or has registered."""
-    dialect, table = database.dialect, getattr(queue, "table", None)
-    ddl, canonical = dialect.catalog.ddl, dialect.canonical
+    dialect = database.dialect
+    table = getattr(queue, "table", None)
+    ddl = dialect.catalog.ddl
+    canonical = dialect.canonical
 
     def comes_with(table: Table[Any], name: str) -> bool:
         beside = ddl.dead_letter_name(table)
@@ -76,7 +78,8 @@ def pauses_creation(database: Database, name: str) -> Creation:
 
 def _queue(database: Database, table: Table[Any], others: Sequence[Table[Any]] = ()) -> Creation:
     """Describe a queue table with its `dead_<name>`. Dead letters can repeat a unique key."""
-    dialect, unique = database.dialect, database.identify(table.name, None) not in database.moved_to
+    dialect = database.dialect
+    unique = database.identify(table.name, None) not in database.moved_to
     run = partial(create_tables, unique=unique, others=others) if table.payload else require_table
     sql = script(dialect.catalog.ddl.queue(table, unique=unique, others=others))
     expected: dict[str, Collection[str]] = {table.name: ()}

@@ -25,13 +25,18 @@ class Purge:
     def __init__(
         self, catalog: Catalog[Any, Any], table: Table[Any], age: float, group: str | None, dead_since: str | None
     ) -> None:
-        self._catalog, self._table, self._age, self._group = catalog, table, age, group
+        self._catalog = catalog
+        self._table = table
+        self._age = age
+        self._group = group
         self._column = _age_column(table, group, dead_since)
 
     async def batch(self, after: Any, session: Session) -> tuple[int, Any]:
         """Delete one batch of rows beyond the id `after`. Returns their number, and where to continue or None."""
         table, schema = self._table, await self._validate(session)
-        key, age, lease = schema[table.id], schema[self._column], schema.get(table.locked_until)
+        key = schema[table.id]
+        age = schema[self._column]
+        lease = schema.get(table.locked_until)
         old = all_of(
             age.older_than("age"),
             f"{schema[table.group].sql} = %(group)s" if table.group and self._group is not None else None,
@@ -49,7 +54,8 @@ class Purge:
         return deleted.rowcount, ids[-1] if len(ids) == self.BATCH else None
 
     async def _validate(self, session: Session) -> TableSchema[Column]:
-        catalog, table = self._catalog, self._table
+        catalog = self._catalog
+        table = self._table
         schema: TableSchema[Column] | None = await catalog.describe(session, table.name)
         if schema is None:
             raise LinkRefused("there is no such table")
@@ -117,14 +123,17 @@ class InboxPurge:
             )
         if consumer is not None:
             table.queue_table.check_group(consumer)
-        self._table, self._age, self._consumer = table, age, consumer
+        self._table = table
+        self._age = age
+        self._consumer = consumer
         self._column = table.processed_at
         self._cache = SchemaCache(catalog, [table.name], lambda on: inbox_validator(catalog, table, on).inbox(table))
 
     async def batch(self, _after: Any, session: Session) -> tuple[int, Any]:
         """Delete one batch. Returns its size, and None if it was the last."""
         table, schema = self._table, await self._cache.get(session)
-        age, consumer = schema[self._column], schema[table.consumer]
+        age = schema[self._column]
+        consumer = schema[table.consumer]
         old = all_of(
             age.older_than("age"),
             None if self._consumer is None else f"{consumer.sql} = {consumer.exact('consumer')}",

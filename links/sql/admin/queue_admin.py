@@ -41,8 +41,11 @@ class TableAdmin(Rows, HasWaitingJobs):
 
     def __init__(self, queue: Source[Any] | Publisher, to: SqlPublisher, custom: Collection[str] = ()) -> None:
         super().__init__(queue)
-        self._to, self._custom = to, custom
-        self.database, self.table, self.group = to.database, to.table, to.group
+        self._to = to
+        self._custom = custom
+        self.database = to.database
+        self.table = to.table
+        self.group = to.group
         self.identity = to.database.identify(to.table.name, to.group)
         self._schema: TableSchema[Column] | None = None
 
@@ -68,7 +71,8 @@ class TableAdmin(Rows, HasWaitingJobs):
 
     async def _depth(self, session: Session) -> Depth:
         reads = await self.statements(session)
-        due, leased = reads.retry_after, reads.unexpired if reads.locked_until else "1 = 0"
+        due = reads.retry_after
+        leased = reads.unexpired if reads.locked_until else "1 = 0"
         columns = [f"COUNT(CASE WHEN {each} THEN 1 END)" for each in ("1 = 1", reads.claimable, leased)]
         if due:
             columns += map(due.time.exact, (f"MIN(CASE WHEN {reads.claimable} THEN {due.ref} END)", due.time.now))
@@ -95,7 +99,9 @@ class TableAdmin(Rows, HasWaitingJobs):
         return browser
 
     async def dead_letters(self, policy: Policy) -> QueueAdmin:
-        to, table, group = policy.dead_letter, self.table, self.group
+        to = policy.dead_letter
+        table = self.table
+        group = self.group
         if not isinstance(to, str):
             return await super().dead_letters(policy)
         if "dead_letter" in self._custom:
@@ -104,7 +110,8 @@ class TableAdmin(Rows, HasWaitingJobs):
             table, group = (table, to) if table.group else (table.renamed(to), None)
         publisher = SqlPublisher(self.database, table, group)
         dead = TableAdmin(publisher, publisher)
-        dead.marked, dead.moved = to == table.dead_at, True
+        dead.marked = to == table.dead_at
+        dead.moved = True
         dead.name = f"{self.name} ({to})" if dead.marked else to
         return dead
 
@@ -131,7 +138,8 @@ class TableAdmin(Rows, HasWaitingJobs):
     async def _sign(self, target: QueueAdmin, session: Session) -> str | None:
         """Return why other queues may use this destination, if it has rows without a failure record."""
         reads = await self.statements(session)
-        rows, headers = f"FROM {reads.schema.sql} AS j WHERE", reads.schema.get(self.table.headers)
+        rows = f"FROM {reads.schema.sql} AS j WHERE"
+        headers = reads.schema.get(self.table.headers)
         recorded = f"{headers.as_content} LIKE '%%{FAILURE_HEADERS[-1]}%%'" if headers else "NULL"
         query = f"SELECT 1 {rows} {reads.unfinished} AND NOT COALESCE({recorded}, 1 = 0) LIMIT 1"
         if not (await session.execute(query, {"group": self.group})).rows:
@@ -190,6 +198,7 @@ class _RowPublisher(SqlPublisher):
 
 def _age(column: Column, oldest: Any, now: Any) -> float | None:
     """Subtract two results of `TimeCodec.exact`."""
-    start, end = column.time.moment(oldest), column.time.moment(now)
+    start = column.time.moment(oldest)
+    end = column.time.moment(now)
     age = math.inf if start is None or end is None else (end - start).total_seconds()
     return max(age, 0.0) if age < _MAX_AGE else None

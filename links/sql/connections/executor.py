@@ -84,7 +84,10 @@ class Executor:
         *,
         reconnects: bool,
     ) -> None:
-        self._name, self._pool, self._mutex, self._reconnects = name, pool, mutex, reconnects
+        self._name = name
+        self._pool = pool
+        self._mutex = mutex
+        self._reconnects = reconnects
         self._failed = failed
         self._scheduler: Scheduler[Submission[Any]] = Scheduler() if mutex is None else SingleWriterScheduler()
         self._lock_timeout = Session.lock_timeout
@@ -351,7 +354,8 @@ class Executor:
 
     async def _add_connection(self) -> None:
         """Connect for a batch. Failing is fatal only if there is no other connection to wait for."""
-        only, pause = not self._pool, 0.0
+        only = not self._pool
+        pause = 0.0
         failure: Exception | None = None
         with trio.move_on_after(TIMING.reconnect) as timeout:
             await trio.sleep_until(self._connect_after)

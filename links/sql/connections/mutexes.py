@@ -42,7 +42,9 @@ class SessionMutex:
     """
 
     def __init__(self, dialect: Connector, acquire: Callable[[Any], Coroutine[Any, Any, Result]], check: str) -> None:
-        self._dialect, self._acquire, self._check = dialect, acquire, check
+        self._dialect = dialect
+        self._acquire = acquire
+        self._check = check
         self._runner: Runner | None = None
 
     async def try_acquire(self) -> bool:
@@ -63,6 +65,7 @@ class SessionMutex:
         return False
 
     def release(self) -> None:
-        runner, self._runner = self._runner, None
+        runner = self._runner
+        self._runner = None
         if runner is not None:
             runner.close()

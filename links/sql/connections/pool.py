@@ -22,7 +22,8 @@ class Pool:
     """
 
     def __init__(self, connect: Callable[[], Awaitable[Runner]], keep: int) -> None:
-        self._connect, self._keep = connect, keep
+        self._connect = connect
+        self._keep = keep
         self.lent: set[Runner] = set()
         self.idle: dict[Runner, float] = {}
         """The connections that are free, and since when."""
@@ -54,7 +55,8 @@ class Pool:
             self.lent.remove(runner)
             self.idle[runner] = trio.current_time()
             if self._waiting:
-                waiting, self._waiting = self._waiting, {}
+                waiting = self._waiting
+                self._waiting = {}
                 for callback in waiting:
                     callback()
 

@@ -92,14 +92,16 @@ class Runner:
     """Owns a session whose driver is async."""
 
     def __init__(self, session: Session) -> None:
-        self.session, self.created_at = session, trio.current_time()
+        self.session = session
+        self.created_at = trio.current_time()
         self.watched = False
         """Whether a `Watch` has the connection. A database that is a file needs none."""
         self.bulky = False
         """Whether the running work is not `Operation.monitored`."""
         self.closed_by_cancellation = False
         """Whether the connection was closed to stop a statement, so that its loss is no sign of an outage."""
-        self._limit, self._limit_end = trio.CancelScope(), 0.0
+        self._limit = trio.CancelScope()
+        self._limit_end = 0.0
         self._work = deque[tuple[trio.Nursery, Work[None], Callable[[BaseException | None], None]]]()
 
     def _limited(self) -> trio.CancelScope:
@@ -216,7 +218,8 @@ class ThreadRunner(Runner):
                 self.session.close()
 
     async def run(self, work: Work[T], *, abandon: bool = False, keep_locks: bool = False, brief: bool = False) -> T:
-        finished, outcomes = trio.Event(), list[Any]()
+        finished = trio.Event()
+        outcomes = list[Any]()
 
         def done(outcome: Any) -> None:
             outcomes.append(outcome)
@@ -237,7 +240,9 @@ class ThreadRunner(Runner):
 
     async def _stop(self, finished: trio.Event, *, abandon: bool, keep_locks: bool) -> None:
         """Stop the running work. Cancellation: each wait is shielded for up to `TIMING.cancellation`."""
-        session, on_server, silent = self.session, not (finished.is_set() or abandon), False
+        session = self.session
+        on_server = not (finished.is_set() or abandon)
+        silent = False
         if (on_server or keep_locks) and session.handler.active and self.watched:
             # The server goes first, because only its reply tells a slow statement from a connection that is lost.
             with cleaning_up(TIMING.cancellation) as asking:
@@ -247,7 +252,8 @@ class ThreadRunner(Runner):
                 await finished.wait()
                 if keep_locks and not session.closed:
                     return
-            on_server, silent = keep_locks, not finished.is_set()
+            on_server = keep_locks
+            silent = not finished.is_set()
         session.interrupt()
         with cleaning_up(0 if abandon else TIMING.cancellation):
             await finished.wait()
@@ -335,7 +341,8 @@ class HandlerConnection(BlockScoped):
     """
 
     def __init__(self, runner: Runner, driver: str) -> None:
-        self.runner, self.driver = runner, driver
+        self.runner = runner
+        self.driver = driver
 
     async def execute(
         self, statement: str, parameters: Sequence[Any] | Mapping[str, Any] = ()

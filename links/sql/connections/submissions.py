@@ -25,7 +25,8 @@ class Call(Operation, Generic[T]):
     atomic = True
 
     def __init__(self, function: Callable[[Any], Awaitable[T]], *, idempotent: bool = False) -> None:
-        self._function, self._idempotent = function, idempotent
+        self._function = function
+        self._idempotent = idempotent
 
     async def run(self, session: Session) -> None:
         self.result = await self._function(session)
@@ -51,7 +52,9 @@ class Submission(Generic[P]):
         on_done: Callable[[Submission[P]], None] | None = None,
         timeout: float | None = None,
     ) -> None:
-        self.operation, self.lane, self.on_done = operation, lane, on_done
+        self.operation = operation
+        self.lane = lane
+        self.on_done = on_done
         self.created_at = trio.current_time()
         self.deadline = self.created_at + (TIMING.locked_database if timeout is None else timeout)
         self.started_at: float | None = None

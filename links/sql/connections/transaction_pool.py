@@ -63,7 +63,9 @@ class TransactionPool:
     """
 
     def __init__(self, dialect: Connector, size: float = math.inf, *, durable: bool = False) -> None:
-        self.dialect, self._size, self._pool = dialect, size, dialect.pool(durable=durable, for_user=True)
+        self.dialect = dialect
+        self._size = size
+        self._pool = dialect.pool(durable=durable, for_user=True)
         self._borrowers: set[PooledTransaction] = set()
         self._waiting: dict[PooledTransaction, trio.Event] = {}
         self._nested: dict[PooledTransaction, set[PooledTransaction]] = {}
@@ -199,7 +201,8 @@ class PooledTransaction(Transaction):
         await session.handler.clean()
 
     def _release(self, *, reuse: bool = True) -> None:
-        runner, self._runner = self._runner, None
+        runner = self._runner
+        self._runner = None
         if runner is not None:
             self.pool.put(self, runner, reuse=reuse)
 

@@ -105,7 +105,8 @@ class Transaction(ABC):
     """One transaction of the application. `isolation` is its level, if the application has chosen one."""
 
     def __init__(self, dialect: Connector, isolation: str | None = None) -> None:
-        self.dialect, self.isolation = dialect, isolation
+        self.dialect = dialect
+        self.isolation = isolation
         self.connection: Any = None
         """The application's connection, while a block is open."""
         self.in_block = False
@@ -187,7 +188,8 @@ class Transaction(ABC):
             )
         self._releasable = bool(self._blocks) and self._blocks[-1] > self._latest_call
         self._blocks.append(moment())
-        self.entered, self._marked = self.entered + 1, False
+        self.entered = self.entered + 1
+        self._marked = False
         self.connection = self.dialect.handler_connection(self._runner)
         return True
 
@@ -215,7 +217,9 @@ class Transaction(ABC):
 
     def exit(self) -> None:
         """End the block, and invalidate its connection."""
-        connection, self.connection, self.in_block = self.connection, None, False
+        connection = self.connection
+        self.connection = None
+        self.in_block = False
         if connection is not None:
             connection.end()
 

@@ -61,7 +61,10 @@ class _Watched:
     """What the ticks have shown of one connection."""
 
     def __init__(self, runner: Runner, *, dedicated: bool) -> None:
-        self.runner, self.session, self.probe, self.dedicated = runner, runner.session, runner.session.probe, dedicated
+        self.runner = runner
+        self.session = runner.session
+        self.probe = runner.session.probe
+        self.dedicated = dedicated
         self.replies: int = self.probe.replies
         self._traffic = _traffic(self.session)
         self.heard_at = self._observed_at = now = trio.current_time()
@@ -99,13 +102,15 @@ class _Watched:
 
     def observe(self, elapsed: float) -> None:
         """Note what has happened since the last call, and send a heartbeat if one is due."""
-        session, now = self.session, trio.current_time()
+        session = self.session
+        now = trio.current_time()
         if session.closed:
             return
         if session.probe.pinging:
             session.is_lost()  # reads the reply
         if answered := session.probe.replies != self.replies:
-            self.replies, self.heard_at = session.probe.replies, now
+            self.replies = session.probe.replies
+            self.heard_at = now
         traffic = _traffic(session)
         if answered or traffic != self._traffic:
             self.runner.excuse()
@@ -124,7 +129,8 @@ class Watch:
     """The watch of one broker. It outlives the connections, because their sessions may outlive them too."""
 
     def __init__(self, name: str, *, end_sessions: bool) -> None:
-        self._name, self._end_sessions = name, end_sessions
+        self._name = name
+        self._end_sessions = end_sessions
         self._watched: list[_Watched] = []
         self._abandoned: deque[Session] = deque(maxlen=_MAX_ABANDONED)
         """The sessions that were closed while the server may not have been listening."""
@@ -206,7 +212,8 @@ class Watch:
                 "%s: cannot end the session of a lost connection: %s. If it is still on the server, the rows that it "
                 "has locked are not redelivered; let the server or the proxy close such sessions, with keepalives or "
                 "an idle timeout",
-                *(self._name, why),
+                self._name,
+                why,
             )
 
     def _tick(self, elapsed: float) -> None:
@@ -219,7 +226,9 @@ class Watch:
                     "%s: a statement has had no reply for %.0f s, and the server has not been seen working on it; if "
                     "that lasts for %.0f s, its connection is closed and its transaction fails. Check that the user "
                     "can open another connection to the same server and list its own sessions",
-                    *(self._name, each.quiet, TIMING.longest_statement),
+                    self._name,
+                    each.quiet,
+                    TIMING.longest_statement,
                 )
         if any(each.quiet >= TIMING.silence / 2 and not each.careful for each in self._watched):
             for each in self._watched:  # regular heartbeats are too rare to give these waits a witness

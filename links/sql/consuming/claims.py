@@ -89,7 +89,8 @@ class ClaimSearch:
     """Collects the results of one claim's statements. Its rows stay claimed even if a later statement fails."""
 
     def __init__(self, store: QueueStore[Any], request: ClaimRequest) -> None:
-        self._store, self.request = store, request
+        self._store = store
+        self.request = request
         self.rows: list[ClaimedRow] = []
         self.complete = False
         self._failed: dict[Any, BaseException] = {}
@@ -153,9 +154,11 @@ class ClaimSearch:
 
         The search ends after `most_missed` candidates that it did not get, because they failed or others hold them.
         """
-        tried, others = list[Candidate](), len(self.rows)
+        tried = list[Candidate]()
+        others = len(self.rows)
         while self.has_room and (missed := len(tried) + others - len(self.rows)) < most_missed:
-            request, before = self.rest, len(tried)
+            request = self.rest
+            before = len(tried)
             if missed:  # the pages grow, so that a long run of bad rows takes few queries
                 request = request.skipping(each.id for each in tried)._replace(limit=request.limit + missed)
             page, last = await candidates(request, tried)

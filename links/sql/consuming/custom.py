@@ -93,7 +93,8 @@ def _check_parameters(event: str, text: str, claim: ClaimStrategy) -> None:
     bound = {found["name"] for found in _TOKENS.finditer(text) if found["name"] is not None}
     if event == "claim":
         bound.discard("room")  # Released name of :limit; see docs/compatibility.md.
-    names, needs = _PARAMETERS[event], _REQUIRED.get(event, ())
+    names = _PARAMETERS[event]
+    needs = _REQUIRED.get(event, ())
     if event == "claim" and isinstance(claim, RowLock):
         names = [name for name in names if name != "until"]
     elif event == "claim":
@@ -230,7 +231,9 @@ def _set_content(table: Table[Any], row: ClaimedRow, fetched: Result) -> None:
         if table.payload is None:
             row.payload = content
         return
-    row.payload, row.headers, row.key = ValueError(f"the custom 'fetch' statement returned {problem}"), None, None
+    row.payload = ValueError(f"the custom 'fetch' statement returned {problem}")
+    row.headers = None
+    row.key = None
 
 
 async def custom_lock(session: Session, queue: PreparedQueue[Any], event: str, key: str) -> bool:

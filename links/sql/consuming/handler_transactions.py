@@ -47,7 +47,8 @@ class ClaimHandle:
     """Whether the delivery has an outcome that waits for its settlement, so that later writes could not commit."""
 
     def __init__(self, owner: TransactionOwner, row_id: Any = None) -> None:
-        self.owner, self.row_id = owner, row_id
+        self.owner = owner
+        self.row_id = row_id
 
 
 class TransactionOwner(Protocol):
@@ -194,7 +195,8 @@ def _undo(delivery: Delivery[Any], since: int, *, failed: bool = False) -> Trans
 
 def batch_of(delivery: Delivery[Any]) -> Sequence[Delivery[Any]]:
     """In a batch handler of a SQL queue, return the whole batch to which a delivery belongs."""
-    batch, handle = _BATCH.get(), handle_of(delivery)
+    batch = _BATCH.get()
+    handle = handle_of(delivery)
     return batch if any(handle_of(each) is handle for each in batch) else ()
 
 
@@ -213,13 +215,15 @@ class InboxTransaction(PooledTransaction):
         self, pool: TransactionPool, isolation: str | None, table: Table[Any], deliveries: Sequence[Delivery[Any]]
     ) -> None:
         super().__init__(pool, isolation)
-        self.table, self._deliveries = table, {*map(_identity, deliveries)}
+        self.table = table
+        self._deliveries = {*map(_identity, deliveries)}
         self._handling = False
         self._callbacks: list[tuple[Callback, str]] = []
 
     async def call(self, handler: Callable[[], Awaitable[T]]) -> T:
         """Call a handler, in which `transaction` uses this transaction. Cancellation: call `abort`."""
-        token, self._handling = self.hold(), True
+        token = self.hold()
+        self._handling = True
         try:
             return await handler()
         finally:

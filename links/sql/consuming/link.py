@@ -54,7 +54,9 @@ class SqlLink(Link[R]):
     """Consumes a queue, until the broker's connections end."""
 
     def __init__(self, context: LinkContext) -> None:
-        self.context, self.name, self._schedule = context, context.spec.subscription, context.schedule
+        self.context = context
+        self.name = context.spec.subscription
+        self._schedule = context.schedule
         self.aside = SetAside(context.store, context.schedule, self)
         self._locked_head = (
             LockedHead(context.spec, self) if context.spec.table.fifo or context.spec.table.ordered else None
@@ -113,8 +115,12 @@ class SqlLink(Link[R]):
 
         Meanwhile, report the link as degraded while one of its operations does not end, or finished rows slow it down.
         """
-        spec, connections, finished = self.context.spec, self.context.connections, self.context.store.finished_rows
-        previous, stalled_for, slowdown = set[Any](), 0, None
+        spec = self.context.spec
+        connections = self.context.connections
+        finished = self.context.store.finished_rows
+        previous = set[Any]()
+        stalled_for = 0
+        slowdown = None
         try:
             while not connections.closing.is_set():
                 with trio.move_on_after(TIMING.stall_report) as interval:

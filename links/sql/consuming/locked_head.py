@@ -31,7 +31,8 @@ class LockedHead:
     """Reports a head that claims keep missing. One miss proves nothing: the row may have arrived after the claim."""
 
     def __init__(self, spec: QueueSpec, link: Link[Any]) -> None:
-        self._spec, self._link = spec, link
+        self._spec = spec
+        self._link = link
         self._head: Sequence[Any] | None = None
         self._first_missed = self._last_missed = -math.inf
         self._reported = False
@@ -40,11 +41,13 @@ class LockedHead:
 
     def update(self, result: ClaimResult) -> None:
         """Note the result of a claim."""
-        now, head = trio.current_time(), result.missed_head
+        now = trio.current_time()
+        head = result.missed_head
         if not (result.rows or result.complete) and now < self._last_missed + TIMING.stall_report:
             return  # another consumer had the group's guard, perhaps only to poll
         if head != self._head:
-            self._head, self._first_missed = head, now
+            self._head = head
+            self._first_missed = now
         self._last_missed = -math.inf if head is None else now
         if head is not None and now >= self._first_missed + TIMING.stall_report:
             self._reported = True

@@ -40,7 +40,9 @@ class Upcoming(Operation):
     reads_only = True
 
     def __init__(self, queue: PreparedQueue[Any], since: float, *, peek: bool) -> None:
-        self.queue, self._since, self._peek = queue, since, peek
+        self.queue = queue
+        self._since = since
+        self._peek = peek
         self.waits: dict[Any, float] = {}
         """By stored due time, the seconds from the end of the query until then."""
         self.read_at = -math.inf
@@ -62,7 +64,8 @@ class Upcoming(Operation):
         return Merged(() if one_may_be_locked else operations)
 
     def _parameters(self) -> dict[str, Any]:
-        column, age = self.queue.statements.retry_after, time.monotonic() - self._since + _HEAD_START
+        column = self.queue.statements.retry_after
+        age = time.monotonic() - self._since + _HEAD_START
         return {"group": self.queue.group, "limit": 1, "skip": [], "since": column and column.time.offset(-age)}
 
     def _queries(self, index: int) -> list[Query]:
@@ -76,7 +79,8 @@ class Upcoming(Operation):
         rows = (await session.select_within(TIMING.merged_poll, *union(queries))).rows if queries else ()
         read_at = time.monotonic()
         for each in operations:
-            each.waits, each.read_at = {}, read_at
+            each.waits = {}
+            each.read_at = read_at
         for index, *values in rows:
             each = operations[int(index)]
             due, now = map(each.queue.statements.retry_after.time.moment, values)
@@ -124,7 +128,10 @@ class LookAhead:
         queues: Callable[[], int],
         found: Callable[[list[float]], None],
     ) -> None:
-        self._store, self._executor, self._queues, self._found = store, executor, queues, found
+        self._store = store
+        self._executor = executor
+        self._queues = queues
+        self._found = found
         self._expected: dict[Any, float] = {}
         """For the due times of the latest query, when the link polls."""
         self._polled_at = time.monotonic()
@@ -169,7 +176,8 @@ class LookAhead:
     def _submit(self) -> None:
         if self._closed:
             return
-        queue, table = self._store.queue, self._store.queue.table.name
+        queue = self._store.queue
+        table = self._store.queue.table.name
         lane = Lane(
             table,
             merge_keys=() if self._changed else (Upcoming, (Upcoming, table)),
@@ -182,7 +190,9 @@ class LookAhead:
         self._executor.submit(Submission(upcoming, lane, partial(self._on_done, expects_rows=expects_rows)))
 
     def _on_done(self, submission: Submission[Upcoming], *, expects_rows: bool) -> None:
-        now, clock, upcoming = time.monotonic(), trio.current_time(), submission.operation
+        now = time.monotonic()
+        clock = trio.current_time()
+        upcoming = submission.operation
         took = 0.0 if submission.started_at is None else clock - submission.started_at
         self._started = False
         self._not_before = now + pace(took, TIMING.look_ahead, TIMING.longest_look_ahead)

@@ -94,7 +94,10 @@ class DeadLettering:
     """
 
     def __init__(self, store: QueueStore[Any], actions: Mapping[Token, Any], setup: Sequence[Query] = ()) -> None:
-        self._store, self._queue, self._actions, self._setup = store, store.queue, actions, setup
+        self._store = store
+        self._queue = store.queue
+        self._actions = actions
+        self._setup = setup
         first: MoveToTable | RecordFailure = next(iter(actions.values()))
         self._move = first.move if isinstance(first, RecordFailure) else first
         self._writes_record, self._writes_id = isinstance(first, RecordFailure), True
@@ -132,7 +135,8 @@ class DeadLettering:
                 await session.pipeline(*session.usual_lock_waits)  # noqa: ASYNC102 -- only a blocking session has any
 
     async def _run(self, session: Session) -> Sequence[Token]:
-        nested, without_record = session.in_transaction, None
+        nested = session.in_transaction
+        without_record = None
         done: Sequence[Token] = ()
         for tries in range(1, _TRIES + 1):
             try:
@@ -150,7 +154,8 @@ class DeadLettering:
                 if tries > 1 and not self._renumbered:  # otherwise another consumer may just have taken the id
                     raise failure
             elif self._writes_record:
-                self._writes_record, without_record = False, failure
+                self._writes_record = False
+                without_record = failure
                 self._removes_cause = Failure.DENIED not in failure.failure
             elif self._writes_id and self._renumbered:
                 self._writes_id = False
@@ -163,11 +168,15 @@ class DeadLettering:
         return done
 
     async def _attempt(self, session: Session) -> Sequence[Token]:
-        queue, move = self._queue, self._move
-        fingerprint, statements = queue.cache.fingerprint, queue.statements
+        queue = self._queue
+        move = self._move
+        fingerprint = queue.cache.fingerprint
+        statements = queue.statements
         dead = await self._destination(session, move.table) if isinstance(move, MoveToTable) else None
-        self._warnings, self._renumbered = [], False
-        lock, ids = self._lock(), {"ids": [token.id for token in self._actions]}
+        self._warnings = []
+        self._renumbered = False
+        lock = self._lock()
+        ids = {"ids": [token.id for token in self._actions]}
         read = statements.read_for_move + ("" if lock else statements.schema.for_update), ids
         renumbers = dead is not None and statements.renumbers(dead) and queue.reads_dead_letters
         look_up = [(statements.ids_in(dead), ids)] if dead and renumbers else []
@@ -201,8 +210,10 @@ class DeadLettering:
         self, session: Session, dead: TableSchema[Column], rows: Sequence[_Row], taken: Sequence[tuple[Any, ...]]
     ) -> dict[Any, Any]:
         """Choose free ids for the rows that need them."""
-        queue, used = self._queue, {name_of(row_id) for (row_id,) in taken}
-        column, ids = dead[queue.table.id], [row.token.id for row in rows]
+        queue = self._queue
+        used = {name_of(row_id) for (row_id,) in taken}
+        column = dead[queue.table.id]
+        ids = [row.token.id for row in rows]
         # A collation can match an id that is spelled differently. A batch then fails, and is split.
         misspelled = bool(used) and len(self._actions) == 1
         chosen = [each for each in ids if name_of(each) in used or misspelled or _would_change(each, column)]
@@ -229,7 +240,8 @@ class DeadLettering:
         self, statements: Statements[Any], dead: TableSchema[Column] | None, row: _Row, new_id: Any
     ) -> MovedRow:
         """Decide a row's headers and id. Unreadable headers stay as they are."""
-        row_id, headers = row.token.id, None
+        row_id = row.token.id
+        headers = None
         added = dict(self._actions[row.token].failure.headers) if self._writes_record else {}
         if new_id is not None and self._writes_id and statements.headers:
             added[ID_HEADER] = id_change(name_of(row_id), name_of(new_id))
@@ -275,7 +287,9 @@ class DeadLettering:
         rows: Sequence[MovedRow],
         expected: object,
     ) -> None:
-        queue, schema, ids = self._queue, statements.schema, [row.id for row in rows]
+        queue = self._queue
+        schema = statements.schema
+        ids = [row.id for row in rows]
         restricting = await queue.catalog.unenforced_references(session, schema, queue.table.id, set(ids))
         prepare, copy, delete = statements.move(dead, rows)
         # The writes lock both tables against ALTER TABLE and new foreign keys, so what is read after them still holds.

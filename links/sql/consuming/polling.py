@@ -72,10 +72,12 @@ class PollSchedule:
     """
 
     def __init__(self, interval: float, previous: PollSchedule | None = None, *, handover: bool = False) -> None:
-        self._interval, self.automatic = interval, interval is AUTOMATIC
+        self._interval = interval
+        self.automatic = interval is AUTOMATIC
         self._handover = min(_HANDOVER_POLLS * interval, _MAX_HANDOVER) if handover else 0.0
         self._handovers: dict[Hashable, float] = {}
-        self._due, self._urgent = True, False
+        self._due = True
+        self._urgent = False
         self._times: list[float] = [] if previous is None else previous._times  # noqa: SLF001 -- the same class
         self._found_at: float = -math.inf if previous is None else previous._found_at  # noqa: SLF001 -- the same class
         """When a claim last found a row, by `time.monotonic`."""
@@ -214,7 +216,8 @@ class PollSchedule:
         """Wait for a reason to poll. Does not yield if there is one. Cancellation: no effect."""
         if self._due:
             return
-        now, polls = trio.current_time(), {} if self.shared is None else self.shared
+        now = trio.current_time()
+        polls = {} if self.shared is None else self.shared
         interval = self._current_interval(now)
         if not now < polls.get(interval, now) < now + 2 * interval:  # each trio.run has its own clock
             polls[interval] = now + jitter(interval)

@@ -46,7 +46,9 @@ class Step(enum.Enum):
     RELEASE = "releasing rows", _ROW_COUNT.format("are delayed until the lock ends or their leases expire"), False
 
     def __init__(self, activity: str, report: str, skips: bool) -> None:
-        self.activity, self.report, self.skips = activity, report, skips
+        self.activity = activity
+        self.report = report
+        self.skips = skips
 
 
 class Aside(NamedTuple):
@@ -66,9 +68,12 @@ class SetAside:
     """
 
     def __init__(self, store: QueueStore[Any], schedule: PollSchedule, link: Link[Any]) -> None:
-        self._store, self._schedule, self._link = store, schedule, link
+        self._store = store
+        self._schedule = schedule
+        self._link = link
         self._steps: dict[Step, dict[Any, Aside]] = {}
-        self._logged, self._next_due = 0, math.inf
+        self._logged = 0
+        self._next_due = math.inf
         self._reports: dict[Step, str | None] = {}
 
     def __bool__(self) -> bool:
@@ -90,7 +95,8 @@ class SetAside:
         """Note failures, with their `first` pause. A row is reported once it fails after a pause of `quiet`."""
         if not causes:
             return
-        rows, now = self._steps.setdefault(step, {}), trio.current_time()
+        rows = self._steps.setdefault(step, {})
+        now = trio.current_time()
         for row_id, cause in causes.items():
             previous = rows[row_id].pause if row_id in rows else 0.0
             if step is Step.CLAIM and row_id not in rows:
@@ -163,7 +169,8 @@ class SetAside:
 
     def _log(self, row_id: Any, cause: BaseException) -> None:
         self._logged += 1
-        name, table = self._store.queue.spec.subscription, self._store.queue.table.name
+        name = self._store.queue.spec.subscription
+        table = self._store.queue.table.name
         if self._logged <= _MAX_LOGGED:
             message = "%s: row %s of table %r cannot be claimed; it is skipped and will be tried again later: %s"
             log.warning(message, name, name_of(row_id), table, cause, extra=log_fields(name))

@@ -66,7 +66,8 @@ class SettleDeadline:
 
         Cancellation: as for `wait`.
         """
-        done, running = trio.Event(), set[trio.CancelScope]()
+        done = trio.Event()
+        running = set[trio.CancelScope]()
 
         async def run(work: Callable[[], Awaitable[None]], scope: trio.CancelScope) -> None:
             with scope:

@@ -58,7 +58,8 @@ class _Call:
     """The argument of one call of the wrapper: a delivery or a batch."""
 
     def __init__(self, argument: Delivery[Any] | Sequence[Delivery[Any]]) -> None:
-        self.argument, self._single = argument, isinstance(argument, Delivery)
+        self.argument = argument
+        self._single = isinstance(argument, Delivery)
         self.deliveries = [argument] if isinstance(argument, Delivery) else [*argument]
         self.first_copies: dict[str, int] = {}
         """For each message's id, the position of its first delivery."""
@@ -107,10 +108,16 @@ class Consumer:
         consumer: str,
         id_of: Callable[[Delivery[Any]], MessageId],
     ) -> None:
-        self.broker, self.table, self._isolation = broker, table, isolation
-        self._handler, self._consumer, self._id_of, self._database = handler, consumer, id_of, broker.database
+        self.broker = broker
+        self.table = table
+        self._isolation = isolation
+        self._handler = handler
+        self._consumer = consumer
+        self._id_of = id_of
+        self._database = broker.database
         self._store = InboxStore(self._database.dialect.catalog, table, consumer)
-        self._name, self._records = f"inbox {table.name!r}", table.queue_table
+        self._name = f"inbox {table.name!r}"
+        self._records = table.queue_table
         self._running: dict[str, trio.Event] = {}
         """For each id that is being handled, an event that is set when that ends."""
         self._may_not_write = True
@@ -160,7 +167,8 @@ class Consumer:
         If the machine vanished, the server would give the record to one waiting session after another, and take the
         full time to notice each.
         """
-        ids, running = call.first_copies, self._running
+        ids = call.first_copies
+        running = self._running
 
         async def until_free() -> None:
             while (other := next((running[each] for each in ids if each in running), None)) is not None:
@@ -203,7 +211,9 @@ class Consumer:
     def _log_postponed(self, call: _Call, reason: object) -> None:
         log.warning(
             "%s: %s has written nothing, and will be tried again without using an attempt: %s",
-            *(self._name, call, reason),
+            self._name,
+            call,
+            reason,
             extra=call.log_fields,
         )
 
@@ -219,7 +229,9 @@ class Consumer:
                 "%s: the handler of consumer %r has acknowledged %s without using transaction(delivery). Writes on "
                 "another connection, such as an ORM's, can take effect twice; for those, call InboxTable.record(…) in "
                 "that connection's transaction instead of using tracked(…)",
-                *(self._name, self._consumer, call),
+                self._name,
+                self._consumer,
+                call,
                 extra=call.log_fields,
             )
         return outcomes
@@ -250,7 +262,9 @@ class Consumer:
                     ) from error.__cause__
                 log.warning(
                     "%s: %s lost its transaction, and is handled again unless that has committed: %s",
-                    *(self._name, call, error),
+                    self._name,
+                    call,
+                    error,
                     extra=call.log_fields,
                 )
             finally:
@@ -330,7 +344,8 @@ class Consumer:
             call.recorded = await self._store.record(call.first_copies, session, then)
 
         _, handle, current = await enter_block(call.argument)
-        problems, stale = PROBLEMS.get(), self._store.cache.known is not None
+        problems = PROBLEMS.get()
+        stale = self._store.cache.known is not None
         try:
             await current.in_own_block(record)
         except Unstorable:

@@ -66,7 +66,9 @@ class Inbox:
         if not isinstance(broker, SqlBroker):
             raise TypeError(f"broker must be a SqlBroker, not {type(broker).__name__}")
         check_isolation(broker.database.dialect, isolation)
-        self.table, self.broker, self._isolation = table, broker, isolation
+        self.table = table
+        self.broker = broker
+        self._isolation = isolation
 
     def __repr__(self) -> str:
         return f"<Inbox {self.table.name!r} on {self.broker.name}>"

@@ -24,7 +24,8 @@ class _Statements:
     """The statements for the records of one consumer."""
 
     def __init__(self, schema: TableSchema[Column], table: InboxColumns) -> None:
-        self.schema, self.table = schema, table
+        self.schema = schema
+        self.table = table
         self.insert = lru_cache(2)(self._insert)
 
     def parameters(self, consumer: str, ids: Sequence[str]) -> Parameters:
@@ -32,8 +33,10 @@ class _Statements:
         return {"consumer": exact(consumer), **{f"id{n}": exact(each) for n, each in enumerate(ids)}}
 
     def _insert(self, count: int) -> str:
-        schema, table = self.schema, self.table
-        consumer, key = schema[table.consumer].exact("consumer"), [table.consumer, table.message_id]
+        schema = self.schema
+        table = self.table
+        consumer = schema[table.consumer].exact("consumer")
+        key = [table.consumer, table.message_id]
         stamp = {table.processed_at: schema[table.processed_at].time.stamp} if table.processed_at else {}
         rows = ", ".join(f"({', '.join([consumer, each, *stamp.values()])})" for each in self._ids(count))
         return schema.insert([*key, *stamp], f"VALUES {rows}") + schema.unless_duplicate(key)
@@ -49,7 +52,8 @@ class _Statements:
         return [self.schema[self.table.message_id].exact(f"id{n}") for n in range(count)]
 
     def _where(self, count: int) -> str:
-        consumer, message_id = self.schema[self.table.consumer], self.schema[self.table.message_id]
+        consumer = self.schema[self.table.consumer]
+        message_id = self.schema[self.table.message_id]
         return f"{consumer.sql} = {consumer.exact('consumer')} AND {message_id.sql} IN ({', '.join(self._ids(count))})"
 
 
@@ -57,7 +61,9 @@ class InboxStore:
     """The records of one consumer."""
 
     def __init__(self, catalog: Catalog[Any, Any], table: InboxColumns, consumer: str) -> None:
-        self._catalog, self._table, self._consumer = catalog, table, consumer
+        self._catalog = catalog
+        self._table = table
+        self._consumer = consumer
         self.cache = SchemaCache(catalog, [table.name], self._read)
 
     async def validate(self, session: Session) -> None:
@@ -66,7 +72,8 @@ class InboxStore:
         await self.cache.get(session)
 
     async def _read(self, session: Session) -> _Statements:
-        table, validator = self._table, inbox_validator(self._catalog, self._table, session)
+        table = self._table
+        validator = inbox_validator(self._catalog, self._table, session)
         schema = await validator.inbox(table)
         if problem := length_problem(self._consumer, schema[table.consumer]):
             raise LinkRefused(f"inbox table {table.name!r}: the consumer name {problem}; shorten it, or widen that")
@@ -87,7 +94,8 @@ class InboxStore:
             raise Unstorable(f"it {problem}")
         while new:
             parameters = statements.parameters(self._consumer, new)
-            insert, inserted = (statements.insert(len(new)), parameters), 0
+            insert = (statements.insert(len(new)), parameters)
+            inserted = 0
             failure = StatementFailed("a trigger, rule or policy suppressed the insert")
             try:
                 if then is None:

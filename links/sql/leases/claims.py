@@ -34,7 +34,8 @@ class Claim(Operation):
     """Lease rows, and continue past those that cannot be leased. `result` is valid even if the operation fails."""
 
     def __init__(self, store: LeaseStore[Any, Any], request: ClaimRequest) -> None:
-        self.store, self.search = store, ClaimSearch(store, request)
+        self.store = store
+        self.search = ClaimSearch(store, request)
         self._missed_head: Sequence[Any] | None = None
         self._again_in: float | None = None
         self.merged_poll: MergedPoll | None = None
@@ -60,7 +61,8 @@ class Claim(Operation):
             self._again_in = 0.0
 
     async def _run(self, session: Session) -> None:
-        queue, search = self.store.queue, self.search
+        queue = self.store.queue
+        search = self.search
         await queue.refresh(session)
         await retrying(
             session, partial(self._custom if "claim" in queue.spec.custom else self._built_in, session), queue
@@ -98,7 +100,8 @@ class Claim(Operation):
         self.search.add(found)
 
     async def _built_in(self, session: Session) -> None:
-        search, store = self.search, self.store
+        search = self.search
+        store = self.store
         search.complete = False
         while search.has_room and not search.complete:
             if (request := search.rest).limit > store.rows_per_statement:

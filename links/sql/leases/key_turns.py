@@ -55,7 +55,8 @@ class KeyTurns:
         self.next_suspect_check = -math.inf
         self._put_off: Any = None
         self._served: dict[Any, Any] = {}
-        self._waiting, self._wasted = 0, 0.0
+        self._waiting = 0
+        self._wasted = 0.0
 
     @property
     def is_idle(self) -> bool:
@@ -83,13 +84,17 @@ class KeyTurns:
     def advance(self, page: Rows, after: Any, excludes: Callable[[Any], bool], started: float, now: float) -> None:
         """Continue the lap, or begin one, with keys that were read between two times."""
         if self.after is None:
-            self._waiting, self._wasted, self.interrupted, self.newest = 0, 0.0, False, None
+            self._waiting = 0
+            self._wasted = 0.0
+            self.interrupted = False
+            self.newest = None
         if self.newest is not None:
             page = [row for row in page if not self._puts_off(row[1])]
         if waiting := len(page) - self.add(page, excludes):
             self._waiting += waiting
             self._wasted += (now - started) * waiting / len(page)
-        self.many, self.after = self.after is not None, after
+        self.many = self.after is not None
+        self.after = after
         if self.after is None and self._waiting >= KeyStatements.PAGE:
             self.next_lap = now + pace(self._wasted, 0.0, TIMING.between_laps, _PAUSE_FACTOR)
 
@@ -134,7 +139,8 @@ class OrderedClaim(Claim):
 
     @property
     def result(self) -> ClaimResult:
-        result, suspect = self.search.result, self._turns.suspect
+        result = self.search.result
+        suspect = self._turns.suspect
         return result._replace(complete=result.complete and self.searched, again_in=self._again_in, missed_head=suspect)
 
     def found_empty(self) -> None:
@@ -155,8 +161,11 @@ class OrderedClaim(Claim):
     async def _built_in(self, session: Session) -> None:
         if self._is_empty:  # a search would write nothing, so it would show nothing about the table
             return
-        turns, now, self.searched = self._turns, time.monotonic(), True
-        was_idle, turns.uncontended_until = turns.is_idle, -math.inf
+        turns = self._turns
+        now = time.monotonic()
+        self.searched = True
+        was_idle = turns.is_idle
+        turns.uncontended_until = -math.inf
         if turns.suspect is not None and now >= turns.next_suspect_check:
             turns.next_suspect_check = now + TIMING.stall_report / 3
             turns.suspect = turns.suspect if await self._keys.is_locked(session, *turns.suspect) else None
@@ -172,7 +181,9 @@ class OrderedClaim(Claim):
 
     async def _search(self, session: Session, deadline: float) -> bool:
         """Return whether every key was looked at."""
-        turns, was_walking, interrupted = self._turns, self._turns.after is not None, self._turns.interrupted
+        turns = self._turns
+        was_walking = self._turns.after is not None
+        interrupted = self._turns.interrupted
         if turns.peek_first:  # a new row need not wait for the rest of a long lap
             turns.peek_first = False
             turns.add((await self._peek(session))[0], self.search.rest.excludes)
@@ -210,12 +221,15 @@ class OrderedClaim(Claim):
             if not (room := await self._serve(session)) or turns.after is None:
                 return room
             if time.monotonic() > deadline:  # settlements and renewals are waiting for the connection
-                turns.interrupted, turns.peek_first, self._again_in = True, True, 0.0
+                turns.interrupted = True
+                turns.peek_first = True
+                self._again_in = 0.0
                 return False
 
     async def _serve(self, session: Session) -> bool:
         """Lease the rows whose turn it is, and return whether there is room for more."""
-        turns, search = self._turns, self.search
+        turns = self._turns
+        search = self.search
         while search.has_room:
             if turns.heads:
                 if heads := turns.offer(search.rest.excludes):

@@ -54,7 +54,8 @@ class LeaseLink(SqlLink[R]):
 
     def __init__(self, context: LinkContext, store: LeaseStore[Any, Any], losses: Losses) -> None:
         super().__init__(context)
-        self._store, self._close_timeout = store, max(context.close_timeout, _MIN_CLOSE_TIMEOUT)
+        self._store = store
+        self._close_timeout = max(context.close_timeout, _MIN_CLOSE_TIMEOUT)
         submissions = self._submissions = LeaseSubmissions(context.connections.queues, store)
         rows = self._rows = LeasedRows(store.duration, self.aside)
         transactions = self._transactions = LeaseTransactions(context, store, rows, losses, self.aside)
@@ -63,7 +64,10 @@ class LeaseLink(SqlLink[R]):
             store, submissions, rows, self.aside, transactions=transactions, releases=releases
         )
         self._settler = LeaseSettler(
-            *(self, store, submissions, rows),
+            self,
+            store,
+            submissions,
+            rows,
             transactions=transactions,
             renewals=renewals,
             releases=releases,
@@ -95,7 +99,8 @@ class LeaseLink(SqlLink[R]):
         Cancellation: the rows of a running claim are released with their attempts restored. That is shielded for one
         close timeout.
         """
-        in_flight, was_slow = len(self._rows.held) - len(self._ahead), False
+        in_flight = len(self._rows.held) - len(self._ahead)
+        was_slow = False
         while True:
             if self._ahead:
                 await trio.lowlevel.checkpoint_if_cancelled()
@@ -138,7 +143,8 @@ class LeaseLink(SqlLink[R]):
 
     def _take_ahead(self, limit: int) -> list[Received[R]]:
         """Release rows with less than three quarters of their lease, which the keeper might not renew in time."""
-        ahead, threshold = self._ahead, trio.current_time() + self._store.duration * 3 / 4
+        ahead = self._ahead
+        threshold = trio.current_time() + self._store.duration * 3 / 4
         if lease_end(ahead) <= threshold:
             self._releases.release([each for each in ahead if (each.expires or 0.0) <= threshold])
             ahead = [each for each in ahead if each in self._rows]
@@ -206,8 +212,10 @@ class LeaseLink(SqlLink[R]):
         self, submission: Submission[Any], claim: Claim, room: int, *, succeeded: bool
     ) -> list[Received[R]]:
         """Start holding the rows of a claim, and return those to deliver."""
-        expires, result = (submission.started_at or 0.0) + self._store.duration, claim.result
-        read, owner = self.context.reader.read, self._transactions
+        expires = (submission.started_at or 0.0) + self._store.duration
+        result = claim.result
+        read = self.context.reader.read
+        owner = self._transactions
         rows = () if isinstance(submission.error, ConnectionBroken) else result.rows
         found = {row.id: read(row, expires, LeasedRow(owner, row.id)) for row in rows}
         self._rows.claimed(found)
@@ -230,7 +238,8 @@ class LeaseLink(SqlLink[R]):
 
     def _claim_ahead(self, actions: Actions) -> Claim | None:
         """Return a claim for the slots that some settlements free, if that saves time."""
-        turns, store = self._turns, self._store
+        turns = self._turns
+        store = self._store
         if turns is None:
             worthwhile = self._backlog
         else:

@@ -38,13 +38,11 @@ class LeaseReleases:
         rows: LeasedRows,
         aside: SetAside,
     ) -> None:
-        self._context, self._store, self._submissions, self._rows, self._aside = (
-            context,
-            store,
-            submissions,
-            rows,
-            aside,
-        )
+        self._context = context
+        self._store = store
+        self._submissions = submissions
+        self._rows = rows
+        self._aside = aside
         self._row_waited = store.queue.row_may_have_waited
         self._latest: Submission[Release] | None = None
         self.announces = False
@@ -72,7 +70,8 @@ class LeaseReleases:
     def _on_released(self, submission: Submission[Release]) -> None:
         if self._latest is submission:
             self._latest = None
-        context, aside = self._context, self._aside
+        context = self._context
+        aside = self._aside
         results = {
             each: submission.operation.results.get(each, submission.error) for each in submission.operation.tokens
         }
@@ -116,7 +115,8 @@ class LeaseReleases:
 
     async def release_all(self, close_timeout: float) -> None:
         """Release all rows, and log any that remain. Cancellation: shielded for `close_timeout`."""
-        rows, submissions = self._rows, self._submissions
+        rows = self._rows
+        submissions = self._submissions
         with trio.move_on_after(close_timeout, shield=True):
             await submissions.until_idle()
             self.release([*rows.held.values(), *rows.releasing])
@@ -133,5 +133,7 @@ class LeaseReleases:
             self._store.queue.warn(
                 "%s: could not release %d row(s) before closing; they will be redelivered at the latest when their "
                 "leases expire, within %g s",
-                *(self._context.spec.subscription, len(remaining), self._store.duration),
+                self._context.spec.subscription,
+                len(remaining),
+                self._store.duration,
             )

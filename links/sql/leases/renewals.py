@@ -35,8 +35,12 @@ class LeaseRenewals:
         transactions: LeaseTransactions,
         releases: LeaseReleases,
     ) -> None:
-        self._store, self._submissions, self._rows, self._aside = store, submissions, rows, aside
-        self._transactions, self._releases = transactions, releases
+        self._store = store
+        self._submissions = submissions
+        self._rows = rows
+        self._aside = aside
+        self._transactions = transactions
+        self._releases = releases
         self._row_waited = store.queue.row_may_have_waited
         self._pause = min(TIMING.settlement_turn, store.duration / 12)
         self._repeating = self._closed = False
@@ -65,7 +69,8 @@ class LeaseRenewals:
 
     async def _extend(self, held: Deliveries) -> Deliveries:
         """Return the deliveries whose leases are lost."""
-        executor, doing = self._submissions.executor, f"lease extension for {self._store.queue.spec.subscription!r}"
+        executor = self._submissions.executor
+        doing = f"lease extension for {self._store.queue.spec.subscription!r}"
         free = (each for each in held if (row := row_of(each)).state is not State.SETTLING and not row.renewing)
         if not (deliveries := [*filter(self._transactions.needs_extension, free)]) or self._closed:
             await trio.lowlevel.checkpoint()
@@ -101,7 +106,8 @@ class LeaseRenewals:
         return self._submissions.new(extend, self._submissions.urgent, self._on_extended)
 
     def _on_extended(self, submission: Submission[Extend]) -> None:
-        extend, rows = submission.operation, self._rows
+        extend = submission.operation
+        rows = self._rows
         results = extend.results.copy()  # the thread of an abandoned submission may still change them
         extended = {each: extend.renewed[each] for each, failure in results.items() if failure is None}
         rows.doubt(extend.interrupted)

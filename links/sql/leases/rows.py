@@ -65,7 +65,8 @@ class LeasedRows:
     """The rows of one link, and the one writer of their records."""
 
     def __init__(self, duration: float, aside: SetAside) -> None:
-        self._duration, self._aside = duration, aside
+        self._duration = duration
+        self._aside = aside
         self.held: dict[Any, Received[Any]] = {}
         """By id, those that are held or settling. This link never claims them again, by any clock."""
         self.releasing: set[Received[Any]] = set()
@@ -93,7 +94,9 @@ class LeasedRows:
 
     def move(self, deliveries: Iterable[Received[Any]], to: State) -> None:
         """Give rows a new state, except those that cannot reach it any more because the news comes too late."""
-        sources, held, leaves = _REACHED_FROM[to], self.held, to is State.ENDED or to is State.RELEASING
+        sources = _REACHED_FROM[to]
+        held = self.held
+        leaves = to is State.ENDED or to is State.RELEASING
         moved: list[Received[Any]] = []
         for received in deliveries:
             row: LeasedRow = received.delivery._handle  # noqa: SLF001 # pyright: ignore[reportPrivateUsage] -- `row_of`
@@ -141,9 +144,11 @@ class LeasedRows:
     def renewed(self, tokens: Mapping[Received[Any], Token], extended: Iterable[Received[Any]], since: float) -> None:
         """Note that it has ended, with the tokens of all its rows, and those that have a full lease `since` then."""
         for received, token in tokens.items():
-            received.token, row_of(received).renewing = token, False
+            received.token = token
+            row_of(received).renewing = False
         for received in extended:
-            received.expires, row_of(received).maybe_renewed = since + self._duration, False
+            received.expires = since + self._duration
+            row_of(received).maybe_renewed = False
         self._renewals -= 1
         self._renewal_ended.set()
         self._renewal_ended = trio.Event()

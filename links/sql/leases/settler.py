@@ -31,7 +31,8 @@ from settlement.sql import Finish, RecordFailure, SettlementAction
 
 Actions: TypeAlias = Mapping[Received[Any], SettlementAction]
 Verdicts: TypeAlias = dict[Received[Any], Verdict]
-_RECEIVED, _EXPIRES = attrgetter("received"), attrgetter("expires")
+_RECEIVED = attrgetter("received")
+_EXPIRES = attrgetter("expires")
 _LONG_SETTLEMENT: Final = "settling a large batch"
 _POSTPONED: Final = NotApplied("the settlement was interrupted before it reached this row")
 
@@ -67,9 +68,15 @@ class LeaseSettler:
         claim_ahead: Callable[[Actions], Claim | None],
         settled: Callable[[Submission[Settle]], None],
     ) -> None:
-        self._link, self._store, self._submissions, self._rows = link, store, submissions, rows
-        self._transactions, self._renewals, self._releases = transactions, renewals, releases
-        self._claim_ahead, self._settled = claim_ahead, settled
+        self._link = link
+        self._store = store
+        self._submissions = submissions
+        self._rows = rows
+        self._transactions = transactions
+        self._renewals = renewals
+        self._releases = releases
+        self._claim_ahead = claim_ahead
+        self._settled = settled
         self._doing = f"settlement for {link.name!r}"
         self._failing: list[NotApplied] = []
         """The first failure of each settlement that is still running."""
@@ -106,7 +113,9 @@ class LeaseSettler:
     async def _apply(self, actions: Actions, deadline: SettleDeadline) -> Verdicts:
         """Take as many turns as are needed, and meanwhile renew the rows that wait or have failed."""
         verdicts: Verdicts = {}
-        remaining, problem, overdue = actions, None, False
+        remaining = actions
+        problem = None
+        overdue = False
         try:
             while True:  # each turn reaches a row, or else the next one does
                 in_time, results = await self._take_turn(remaining, actions, deadline, overdue=overdue)
@@ -135,7 +144,9 @@ class LeaseSettler:
 
         A turn that is still queued when its rows need a renewal gives way to that, unless it is `overdue`.
         """
-        turn, executor, gave_way = self._store.settlements.turn(remaining), self._submissions.executor, False
+        turn = self._store.settlements.turn(remaining)
+        executor = self._submissions.executor
+        gave_way = False
         claim = self._claim_ahead(_freeing(actions, turn)) if len(turn) == len(remaining) else None
         large = self._link.overlap_from is not None and len(actions) >= self._link.overlap_from
         lane = self._submissions.settling(large=large)
@@ -174,7 +185,9 @@ class LeaseSettler:
         return in_time, {each: None if x is None else self._verdict(each, turn[each], x) for each, x in results.items()}
 
     def _verdict(self, received: Received[Any], action: SettlementAction, failure: Exception) -> Verdict:
-        delivery, table, in_doubt = received.delivery, self._store.queue.table, row_of(received).maybe_ended
+        delivery = received.delivery
+        table = self._store.queue.table
+        in_doubt = row_of(received).maybe_ended
         kind = type(action.move if isinstance(action, RecordFailure) else action).__name__
         subject = f"{kind} of row {delivery.id} of {delivery.source!r}, table {table.name!r}"
         if isinstance(failure, LeaseLost) and in_doubt:
@@ -192,7 +205,9 @@ class LeaseSettler:
         return verdict
 
     def _on_settled(self, submission: Submission[Settle]) -> None:
-        settle, rows, context = submission.operation, self._rows, self._link.context
+        settle = submission.operation
+        rows = self._rows
+        context = self._link.context
         rows.doubt(settle.interrupted)
         results = settle.results.copy()  # the thread of an abandoned submission may still change them
         ended = [*results]
@@ -201,7 +216,8 @@ class LeaseSettler:
         rows.move(ended, State.ENDED)
         for received in ended if settle.kinds != {Finish} else ():
             if not isinstance(results[received], LeaseLost) or row_of(received).maybe_ended:
-                action, table = settle.actions[received], context.spec.table.name
+                action = settle.actions[received]
+                table = context.spec.table.name
                 context.schedule.settled(action, received.token.id, table, context.wake)
         self._settled(submission)
         if len(ended) < len(settle.actions):

@@ -159,5 +159,6 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
 
     async def held(self, session: N, tokens: Sequence[Token]) -> list[int]:
         """Return the rows that still have these tokens. An expired FIFO lease does not count."""
-        stored, fifo = await self.stored(session, [token.id for token in tokens]), self.queue.table.fifo
+        stored = await self.stored(session, [token.id for token in tokens])
+        fifo = self.queue.table.fifo
         return [index for index, token in enumerate(tokens) if token in stored and (stored[token] or not fifo)]

@@ -61,8 +61,13 @@ class LeaseTransactions:
     def __init__(
         self, context: LinkContext, store: LeaseStore[Any, Any], rows: LeasedRows, losses: Losses, aside: SetAside
     ) -> None:
-        self.dialect, self.table = context.connections.dialect, store.queue.table
-        self._context, self._store, self._rows, self._losses, self._aside = context, store, rows, losses, aside
+        self.dialect = context.connections.dialect
+        self.table = store.queue.table
+        self._context = context
+        self._store = store
+        self._rows = rows
+        self._losses = losses
+        self._aside = aside
         self._pool = TransactionPool(self.dialect)
         self._active: dict[Transaction, _Members] = {}
         self._discarded: set[Transaction] = set()
@@ -171,7 +176,8 @@ class LeaseTransactions:
         self, current: Transaction, settlements: Sequence[Settlement], verdicts: dict[Received[Any], Verdict]
     ) -> None:
         """Add to `verdicts`, even if cancelled."""
-        members, acks = self._active.get(current) or _Members(()), acks_with_writes(current, settlements)
+        members = self._active.get(current) or _Members(())
+        acks = acks_with_writes(current, settlements)
         keep = bool(acks) and len(acks) == len(members.deliveries)
         # After a rollback, another consumer could claim the row first, since its stored lease may have expired.
         carried = acks if keep else settlements if current.holds_row and len(members.deliveries) == 1 else ()
@@ -207,7 +213,8 @@ class LeaseTransactions:
     def _settling(self, settlements: Sequence[Settlement], *, keep: bool) -> Settling | None:
         if not settlements:
             return None
-        store, tokens = self._store, [each.received.token for each in settlements]
+        store = self._store
+        tokens = [each.received.token for each in settlements]
         action = cast("Any", settlements[0].plan.verb)
         patience = 0.0 if self.dialect.single_writer else TIMING.refused_ack
         apply = partial(settle_in_transaction, store, tokens, action, patience)

@@ -80,7 +80,8 @@ class _LeasedDeadLettering(DeadLettering):
         self, store: LeaseStore[Any, Any], actions: Mapping[Token, SettlementAction], setup: Sequence[Query] = ()
     ) -> None:
         super().__init__(store, actions, setup)
-        self._leases, self._tokens = store, [*actions]
+        self._leases = store
+        self._tokens = [*actions]
 
     def _lock(self) -> Sequence[Query]:
         return [self._leases.lock_statement(self._tokens)]
@@ -159,7 +160,9 @@ async def settle_in_transaction(
     """
     if store.queue.catalog.cheap_fingerprint:
         await store.queue.refresh(session)
-    size, pause, deadline = 1 if isinstance(action, Custom) else _MAX_WRITTEN, 0.0, math.inf
+    size = 1 if isinstance(action, Custom) else _MAX_WRITTEN
+    pause = 0.0
+    deadline = math.inf
     while True:
         missed: list[Token] = []
         for part in (tokens[start : start + size] for start in range(0, len(tokens), size)):
@@ -234,7 +237,8 @@ class _RowOperation(Operation):
 
     async def _attempt(self, session: Session, batch: Batch) -> Exception | None:
         """Give each delivery a result, or return an error that only some of them may have caused."""
-        started, queue = time.monotonic(), self._store.queue
+        started = time.monotonic()
+        queue = self._store.queue
         if self.results and not (batch := [received for received in batch if received not in self.results]):
             return None
         try:
@@ -298,7 +302,9 @@ class Settle(_RowOperation):
         self, store: LeaseStore[Any, Any], actions: Mapping[Received[Any], SettlementAction], claim: Claim | None
     ) -> None:
         super().__init__(store, actions)
-        self.actions, self.claim, self.kinds = actions, claim, {*map(type, actions.values())}
+        self.actions = actions
+        self.claim = claim
+        self.kinds = {*map(type, actions.values())}
         self.claimed = False
         """Whether the claim has completed. It may have leased more rows than there is `room` for."""
         self.room = self._slots = claim.search.request.limit if claim else 0
@@ -357,7 +363,8 @@ class Settle(_RowOperation):
     async def run(self, session: Session) -> None:
         self._turn_end = time.monotonic() + min(TIMING.settlement_turn, self._store.duration / 6)
         claim = self.claim if self.claim and self.claim.search.has_room else None
-        quick, slow = [*self.actions], []
+        quick = [*self.actions]
+        slow = []
         if not self.kinds.isdisjoint(IN_TRANSACTION):
             slow = [each for each in quick if isinstance(self.actions[each], IN_TRANSACTION)]
             quick = [each for each in quick if not isinstance(self.actions[each], IN_TRANSACTION)]
@@ -377,7 +384,8 @@ class Settle(_RowOperation):
 
     async def _settle_together(self, session: Session, quick: Deliveries, slow: Deliveries, claim: Claim) -> None:
         """Try to apply different actions, and to claim, in the round trips of one action."""
-        store, started = self._store, time.monotonic()
+        store = self._store
+        started = time.monotonic()
         if "claim" in store.queue.spec.custom or not store.settlements.fit([*map(self.actions.__getitem__, quick)]):
             return
         try:
@@ -395,12 +403,14 @@ class Settle(_RowOperation):
         self._writing = ()
 
     def _moves_in_one_statement(self, moves: Deliveries) -> bool:
-        actions, tokens = [self.actions[each] for each in moves], [self.tokens[each] for each in moves]
+        actions = [self.actions[each] for each in moves]
+        tokens = [self.tokens[each] for each in moves]
         readable = not any(each.unreadable for each in moves)
         return readable and self._store.dead_waits.limit() > 0 and self._store.moves_in_one_statement(actions, tokens)
 
     async def _write_together(self, session: Session, batch: Deliveries, claim: Claim | None) -> None:
-        actions, tokens = [*map(self.actions.__getitem__, batch)], [*map(self.tokens.__getitem__, batch)]
+        actions = [*map(self.actions.__getitem__, batch)]
+        tokens = [*map(self.tokens.__getitem__, batch)]
         self._writing, request, started = batch, claim.search.request if claim else None, time.monotonic()
         try:
             result = await self._store.settle_and_claim(session, actions, tokens, request)
@@ -435,7 +445,8 @@ class Extend(_RowOperation):
         ours: Mapping[Received[Any], bool],
     ) -> None:
         super().__init__(store, deliveries)
-        self._in_transaction, self._ours = in_transaction, ours
+        self._in_transaction = in_transaction
+        self._ours = ours
         self.renewed: dict[Received[Any], Token] = {}
         self.self_locked: set[Received[Any]] = set()
 
@@ -454,7 +465,8 @@ class Extend(_RowOperation):
                 self.self_locked.add(received)
 
     async def _write(self, session: Session, batch: Batch) -> Collection[int]:
-        store, ours = self._store, self._ours
+        store = self._store
+        ours = self._ours
         if unsure := [each for each in batch if each in ours and (ours[each] or each in self.interrupted)]:
             await self._find_tokens(session, unsure)
         tokens = [self.tokens[received] for received in batch]
@@ -472,7 +484,8 @@ class Extend(_RowOperation):
                 self.tokens[received] = live.get((token.id, token.attempt), token)
 
     async def _custom(self, session: Session, tokens: Sequence[Token]) -> dict[int, Token]:
-        store, queue = self._store, self._store.queue
+        store = self._store
+        queue = self._store.queue
         async with session.atomic():
             until = await store.expiry(session)
             renewed = {index: tokens[index]._replace(until=until) for index in await store.lock(session, tokens)}

@@ -251,7 +251,9 @@ class AdvisoryClaim(LockClaim):
 
     async def _attempt(self, progress: Progress, rows: Sequence[ClaimedRow], *, impatient: bool) -> Exception | None:
         """Settle rows in a transaction of their own."""
-        session, checked, started = self._session, self._queue.statements.schema.suppresses_writes, time.monotonic()
+        session = self._session
+        checked = self._queue.statements.schema.suppresses_writes
+        started = time.monotonic()
         actions = progress.of(rows)
         try:
             if impatient:

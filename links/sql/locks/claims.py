@@ -80,7 +80,9 @@ class LockClaim(ABC):
     """
 
     def __init__(self, session: Session, store: QueueStore[Any]) -> None:
-        self._session, self._shared, self._queue = session, store, store.queue
+        self._session = session
+        self._shared = store
+        self._queue = store.queue
         self._blocked: set[ClaimedRow] = set()
 
     @abstractmethod
@@ -129,8 +131,11 @@ class LockClaim(ABC):
 
     async def settle(self, progress: Progress, then: ClaimRequest | None) -> None:
         """See `LockHolder.settle`."""
-        session, queue, actions = self._session, self._queue, progress.actions
-        dirty, impatient = session.handler.dirty, False
+        session = self._session
+        queue = self._queue
+        actions = progress.actions
+        dirty = session.handler.dirty
+        impatient = False
         if len(actions) + len(progress.rest) > 1 and not dirty:
             locked = await self._locked(self._written(actions))
             self._blocked.update(locked)
@@ -158,7 +163,9 @@ class LockClaim(ABC):
 
     async def _locked(self, claimed: Sequence[ClaimedRow]) -> list[ClaimedRow]:
         """Return the rows that other transactions have locked, and lock the others in the settlement's transaction."""
-        session, statements, rows = self._session, self._queue.statements, [*claimed]
+        session = self._session
+        statements = self._queue.statements
+        rows = [*claimed]
         custom = self._queue.spec.custom.keys() - {"lock", "unlock"}
         if not rows or custom or session.transaction_failed or not statements.settle_lock:
             return []

@@ -120,7 +120,9 @@ class DedicatedHolder:
     _claim: LockClaim
 
     def __init__(self, dialect: Connector, store: RowLockStore[Any, Any] | AdvisoryStore[Any, Any], pool: Pool) -> None:
-        self._dialect, self._store, self._pool = dialect, store, pool
+        self._dialect = dialect
+        self._store = store
+        self._pool = pool
         self._connected = self._resting = False
         level = store.isolation if isinstance(store, RowLockStore) else None
         self.isolation = None if level == "READ COMMITTED" else level
@@ -133,14 +135,16 @@ class DedicatedHolder:
             raise OperationFailed(str(error)) from error.__cause__
 
     async def _borrow(self) -> None:
-        is_outdated, store = self._dialect.watch.is_outdated, self._store
+        is_outdated = self._dialect.watch.is_outdated
+        store = self._store
         after_failure = (self._connected or self._resting) and is_outdated(self._runner)
         self.rest()
         self._resting = False
         while (runner := self._pool.take()) and (is_outdated(runner) or runner.session.is_lost()):
             self._pool.discard(runner)
         self._runner = runner or await self._connect(TIMING.reconnect if after_failure else TIMING.statement)
-        session, self._connected = self._runner.session, True
+        session = self._runner.session
+        self._connected = True
         self._claim = (
             AdvisoryClaim(session, store) if isinstance(store, AdvisoryStore) else RowLockClaim(session, store)
         )
@@ -156,7 +160,8 @@ class DedicatedHolder:
 
     def rest(self) -> None:
         if self._connected:
-            session, self._resting = self._runner.session, True
+            session = self._runner.session
+            self._resting = True
             if session.closed or session.read_only or session.in_transaction or self._claim.holds_locks:
                 self.close()
             else:
@@ -227,7 +232,9 @@ class SharedHolder:
     isolation: str | None = None
 
     def __init__(self, executor: Executor, store: AdvisoryStore[Any, Any], pool: TransactionPool) -> None:
-        self._executor, self._store, self._pool = executor, store, pool
+        self._executor = executor
+        self._store = store
+        self._pool = pool
         self._keys: dict[Any, Any] = {}
         self._submission: Submission[Any] | None = None
 
@@ -265,7 +272,8 @@ class SharedHolder:
         self._unlock(progress.ended)
 
     async def _attempt(self, progress: Progress, rows: Sequence[ClaimedRow]) -> Exception | None:
-        actions, verdict = progress.of(rows), None
+        actions = progress.of(rows)
+        verdict = None
         if all(isinstance(action, PutBack) for action in actions.values()):
             await trio.lowlevel.checkpoint()
         elif (submission := await self._execute(partial(self._store.apply, actions))).error is not None:
@@ -308,8 +316,10 @@ class SharedHolder:
         await trio.sleep_forever()
 
     def close(self) -> None:
-        keys, self._keys = self._keys, {}
-        submission, self._submission = self._submission, None
+        keys = self._keys
+        self._keys = {}
+        submission = self._submission
+        self._submission = None
 
         def unlock(_: object = None) -> None:
             self._store.forget(keys.values())
@@ -324,7 +334,9 @@ class _SharedClaim(Operation):
     """An advisory claim whose locks must be dropped if its transaction is rolled back."""
 
     def __init__(self, store: AdvisoryStore[Any, Any], keys: dict[Any, Any], request: ClaimRequest) -> None:
-        self._store, self._keys, self._request = store, keys, request
+        self._store = store
+        self._keys = keys
+        self._request = request
         self.result = ClaimResult()
 
     def reset(self) -> None:

@@ -66,7 +66,8 @@ class LockLink(SqlLink[R]):
 
     def __init__(self, context: LinkContext, new_holder: Callable[[], LockHolder], lost: Lost) -> None:
         super().__init__(context)
-        self._lost, self.close_timeout = lost, context.close_timeout
+        self._lost = lost
+        self.close_timeout = context.close_timeout
         self.size = min(context.size, context.limit)
         self._slots = [Slot(self, new_holder()) for _ in range(context.limit // self.size)]
         self._slot_of: dict[Received[R], Slot] = {}
@@ -164,10 +165,12 @@ class LockLink(SqlLink[R]):
         return verdicts
 
     def _verdict(self, settlement: Settlement, results: Mapping[Received[Any], Verdict]) -> Verdict:
-        received, action = settlement.received, settlement.plan.verb
+        received = settlement.received
+        action = settlement.plan.verb
         if received not in results:
             return LeaseLost(f"{self.name!r}: row {received.delivery.id}: {CONNECTION_CLOSED}")
-        verdict, row_id = results[received], received.token.id
+        verdict = results[received]
+        row_id = received.token.id
         if verdict is None and self.aside:
             for step in _UNSETTLED:
                 self.aside.discard(step, [row_id])
@@ -249,7 +252,8 @@ class LockLink(SqlLink[R]):
         """
         if self.size == 1 or not self.aside:
             return self.size
-        now, rows = trio.current_time(), (row for step in _UNSETTLED for row in self.aside.rows(step).values())
+        now = trio.current_time()
+        rows = (row for step in _UNSETTLED for row in self.aside.rows(step).values())
         due = (row.until <= now < row.until + max(row.pause, TIMING.unsettled_first) for row in rows)
         return 1 if any(due) else self.size
 
@@ -300,7 +304,8 @@ class LockLink(SqlLink[R]):
         self._ready = deque(each for each in self._ready if each not in unreceived)
         if not (lost := [each for each in deliveries if each not in unreceived]):
             return
-        first, others = lost[0].delivery, len(lost) - 1
+        first = lost[0].delivery
+        others = len(lost) - 1
         which = f"{first.id} and {others} more, so the messages" if others else f"{first.id}, so the message"
         message = "%s: lost the lock on delivery %s will be redelivered: %s"
         log.warning(message, self.name, which, reason, extra=log_fields(self.name, first))

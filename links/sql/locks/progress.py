@@ -84,7 +84,8 @@ class Progress:
     transient = timed_out = False
 
     def __init__(self, actions: Actions, rest: Sequence[ClaimedRow]) -> None:
-        self.actions, self.rest = actions, rest
+        self.actions = actions
+        self.rest = rest
         self.verdicts: dict[ClaimedRow, Verdict] = {}
         self.lost: set[ClaimedRow] = set()
 

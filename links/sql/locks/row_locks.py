@@ -143,7 +143,10 @@ class RowLockClaim(LockClaim):
 
     async def _settle_at_once(self, progress: Progress, then: ClaimRequest | None, *, impatient: bool) -> None:
         """Share the round trip of COMMIT. After a failure, the rows that must be tried apart are left `open`."""
-        session, statements, actions, started = self._session, self._queue.statements, progress.open, time.monotonic()
+        session = self._session
+        statements = self._queue.statements
+        actions = progress.open
+        started = time.monotonic()
         try:
             if impatient:
                 await self._limit_waits()
@@ -170,10 +173,12 @@ class RowLockClaim(LockClaim):
 
     async def _settle_in_parts(self, progress: Progress, *, impatient: bool) -> None:
         """Apply actions in savepoints, and commit those that succeed."""
-        session, rows = self._session, [*progress.open]
+        session = self._session
+        rows = [*progress.open]
 
         async def attempt(part: Sequence[ClaimedRow]) -> Exception | None:
-            actions, started = progress.of(part), time.monotonic()
+            actions = progress.of(part)
+            started = time.monotonic()
             try:
                 async with session.atomic():
                     if impatient:
@@ -194,7 +199,8 @@ class RowLockClaim(LockClaim):
             else:
                 progress.keep(row, error, Blocked if step is Next.WAIT else NotApplied)
         if refused or len(failures) < len(rows):
-            done, unlocked = [row for row in rows if row not in failures], {*rows}.difference(failures).union(refused)
+            done = [row for row in rows if row not in failures]
+            unlocked = {*rows}.difference(failures).union(refused)
             await self._commit_and_relock(progress, done, (), [row for row in progress.held if row not in unlocked])
             progress.verdicts.update((row, DeadLetterRefused(error)) for row, error in refused.items())
         elif not session.savepoints_release_locks:  # the attempts' locks would keep anyone from fixing the cause

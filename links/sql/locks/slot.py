@@ -97,7 +97,8 @@ class Slot:
     """A task that claims rows with one `LockHolder`, and serves requests for them. It is their `TransactionOwner`."""
 
     def __init__(self, link: SlotOwner, holder: LockHolder) -> None:
-        self._link, self.holder = link, holder
+        self._link = link
+        self.holder = holder
         self.claim = object()
         """Identifies the claim whose rows it holds."""
         self.claiming: object = None
@@ -232,7 +233,8 @@ class Slot:
             if self._transaction is not None or self._requests:
                 await self._changed.park()
             else:
-                self._transaction, self._members = self.holder.new_transaction(), members
+                self._transaction = self.holder.new_transaction()
+                self._members = members
                 attach(members, self._transaction)
         return handle.transaction
 
@@ -258,10 +260,13 @@ class Slot:
             self._stopped = True
 
     async def _claim(self) -> None:
-        link, pause = self._link, 0.0
+        link = self._link
+        pause = 0.0
         while not self._rows:
             self.holder.rest()
-            request, found, self.claiming = await link.until_turn(self), ClaimResult(), object()
+            request = await link.until_turn(self)
+            found = ClaimResult()
+            self.claiming = object()
             problem: LinkError | None = None
             started = trio.current_time()
             try:
@@ -338,14 +343,17 @@ class Slot:
             self._lose([*self._rows], "the connection was closed")
 
     def _drop_requests(self) -> None:
-        ending, self._ending = self._ending, None
+        ending = self._ending
+        self._ending = None
         if ending is not None:
             ending.finish()
         while self._requests:
             self._requests.popleft().finish()
 
     def _drop_transaction(self) -> None:
-        current, self._transaction, self._members = self._transaction, None, ()
+        current = self._transaction
+        self._transaction = None
+        self._members = ()
         if current is not None:
             current.abort()
         if self._changed:
@@ -353,7 +361,8 @@ class Slot:
 
     async def _finish(self, request: Request) -> None:
         """End the handler's transaction. Cancellation: the result is unknown; the caller must close the connection."""
-        current, members = cast("Transaction", self._transaction), [x for x in self._members if x in self._rows]
+        current = cast("Transaction", self._transaction)
+        members = [x for x in self._members if x in self._rows]
         acks = {self._rows[each]: action for each in members if (action := request.actions.get(each))}
         keep = bool(acks) and len(acks) == len(self._members)
         request.verdicts.update((each, _interrupted()) for each in members if each in request.actions)
@@ -364,7 +373,8 @@ class Slot:
             held = finished.end in (End.ROLLED_BACK, End.FAILED, End.REFUSED)
             over = set[ClaimedRow]() if held else {self._rows[each] for each in members}
             lost = await self.holder.resume([*over], [row for row in lost if row not in over])
-        interrupted, self._serving = self._serving.cancelled_caught, None
+        interrupted = self._serving.cancelled_caught
+        self._serving = None
         finished = finished or current.abandon()
         if interrupted:
             self.holder.close()
@@ -380,12 +390,14 @@ class Slot:
         """Give verdicts to the settlements that the end of a transaction has decided, and report the rows it lost."""
         carried: Collection[Received[Any]] = request.actions
         if finished.end is End.BY_HANDLER:
-            carried, lost = request.settling, {*lost, *map(self._rows.__getitem__, members)}
+            carried = request.settling
+            lost = {*lost, *map(self._rows.__getitem__, members)}
         decided = [each for each in members if each in carried]
         verdict = verdict_for(finished, decided, self._link.aside) if decided else None
         reason = "the connection was closed" if (closed := self.holder.is_lost()) else _UNLOCKED
         for received in members:
-            row, result = self._rows[received], verdict
+            row = self._rows[received]
+            result = verdict
             if row in lost and received in request.settling and received not in carried:
                 result = LeaseLost(reason)
             elif received not in carried:
@@ -405,7 +417,8 @@ class Slot:
         actions = {row: action for received, row in held.items() if (action := request.actions[received])}
         released = {self._rows.pop(received): received for received, row in held.items() if row not in actions}
         then = self._link.next_request(self) if actions and len(actions) == len(self._rows) else None
-        progress, finished = Progress(actions, [row for row in self._rows.values() if row not in actions]), False
+        progress = Progress(actions, [row for row in self._rows.values() if row not in actions])
+        finished = False
         try:
             with trio.CancelScope(deadline=self._deadline) as self._serving:
                 if released:

@@ -237,7 +237,9 @@ def original_id(headers: Mapping[str, bytes], current: Any) -> Any:
 def without_members(text: str, unwanted: Callable[[str], bool]) -> str:
     """Remove members from a JSON object, keeping the exact text of the others. Raises `ValueError`."""
     _object("the value", json.loads(text))
-    decode, kept, end = json.JSONDecoder().raw_decode, list[str](), 0
+    decode = json.JSONDecoder().raw_decode
+    kept = list[str]()
+    end = 0
     while (start := text.find('"', end)) >= 0:
         name, end = decode(text, start)
         while text[end] in ": \t\r\n":
@@ -322,7 +324,8 @@ class RowReader(Generic[R]):
     def __init__(self, table: Table[R], source: str, policy: Policy) -> None:
         # A dead letter that is a name gets the row whole. A publisher would get the message without its headers.
         self._keeps_unreadable = policy.on_undecodable is None and not isinstance(policy.dead_letter, str)
-        self._table, self._source = table, source
+        self._table = table
+        self._source = source
         self._factory = None if table.row is None else _row_factory(table.row)
 
     def _without_cause(self, payload: Any) -> Any:
@@ -339,7 +342,9 @@ class RowReader(Generic[R]):
         unreadable: Exception | None = None
         kept: UnreadableHeaders | None = None
         headers: Mapping[str, bytes] = NO_HEADERS
-        payload, count, body = row.payload, row.attempt, b""
+        payload = row.payload
+        count = row.attempt
+        body = b""
         message: Any = body
         if row.headers is not None:
             try:

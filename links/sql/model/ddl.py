@@ -55,10 +55,12 @@ class IndexSpec(NamedTuple):
         partial = {name.lower() for name in self.tested if f"{name} {self.test}".lower() in tests}
         if tests and not partial:  # it leaves out rows for another purpose
             return False
-        equal, tested = {name.lower() for name in self.equal}, {name.lower() for name in self.tested} - partial
+        equal = {name.lower() for name in self.equal}
+        tested = {name.lower() for name in self.tested} - partial
         names = [name.lower() for name in columns if name.lower() not in partial]
         if self.test == "IS NULL":
-            equal, tested = equal | tested, set[str]()
+            equal = equal | tested
+            tested = set[str]()
         following = [*tested, *(name.lower() for name in self.order)]
         return {*names[: len(equal)]} == equal and names[len(equal) :][: len(following)] == following
 
@@ -80,7 +82,8 @@ def lease_index(roles: Mapping[str, str], *, per_key: bool = True) -> IndexSpec:
     comment = "lets a FIFO claim check whether a row of its group is in flight"
     equal = [roles["group"]] if "group" in roles else []
     if per_key:
-        comment, equal = "finds the row of a key that is in flight", [*equal, roles["partition_key"]]
+        comment = "finds the row of a key that is in flight"
+        equal = [*equal, roles["partition_key"]]
     return IndexSpec("in_work", comment, equal, [roles["locked_until"]], (), "IS NOT NULL")
 
 
@@ -158,7 +161,8 @@ class Ddl(ABC):
         comment = "queue table"
         if "payload" not in roles:
             comment += " (the whole row is the message: add your columns here and to any dead-letter table)"
-        columns, dead = self._queue_columns(table), self.dead_letter_name(table)
+        columns = self._queue_columns(table)
+        dead = self.dead_letter_name(table)
         queue = self._layout(comment, split_name(table.name), columns, indexes, self.queue_options)
         if table.unique_key:
             queue = queue._replace(unique=[roles[role] for role in ("group", "unique_key") if role in roles])

@@ -29,7 +29,9 @@ class KeyStatements:
     """The most keys or rows that one query examines."""
 
     def __init__(self, queue: Statements[Any]) -> None:
-        self._queue, self._roles, self._table = queue, queue.table.roles, queue.schema.sql
+        self._queue = queue
+        self._roles = queue.table.roles
+        self._table = queue.schema.sql
         self.key: Column = queue.schema[self._roles["partition_key"]]
 
     def _rows(self, alias: str, index: IndexSpec, condition: str) -> str:
@@ -45,7 +47,8 @@ class KeyStatements:
 
     def head(self, key: str) -> str:
         """Return the id of a key's head. If an unordered consumer has left several leases, an unexpired one counts."""
-        queue, row_id = self._queue, f"h.{self._queue.id.sql}"
+        queue = self._queue
+        row_id = f"h.{self._queue.id.sql}"
         leased = self._rows(
             "h", lease_index(self._roles), f"h.{self.key.sql} = {key} AND {queue.lease.sql} IS NOT NULL"
         )
@@ -62,7 +65,8 @@ class KeyStatements:
 
     def _select(self, keys: str, rest: str = "") -> str:
         """`keys` is a query whose column has the key column's name."""
-        queue, key = self._queue, f"w.{self.key.sql}"
+        queue = self._queue
+        key = f"w.{self.key.sql}"
         row = f"FROM {queue.schema.by_key(queue.table.id)} WHERE {queue.id.ref} = {self.head(key)}"
         head = f"(SELECT CASE WHEN {queue.claimable} THEN {queue.id.as_id} END {row})"
         return f"SELECT {self.key.as_id.replace(self.key.ref, key)}, {head}{rest} FROM ({keys}) AS w"
@@ -97,7 +101,8 @@ class KeyStatements:
 
     async def is_locked(self, session: Session, row_id: Any, key: Any) -> bool:
         """Return whether a row is its key's head, and only another transaction's lock keeps it from being claimed."""
-        queue, parameters = self._queue, {"group": self._queue.spec.group, "id": row_id, "key": key}
+        queue = self._queue
+        parameters = {"group": self._queue.spec.group, "id": row_id, "key": key}
         row = f"FROM {queue.schema.by_key(queue.table.id)} WHERE {queue.id.equals('id')}"
         is_ready = f"CASE WHEN {queue.claimable} THEN {queue.id.ref} = {self.head(self.key.bound('key'))} END"
         free, ready = await session.pipeline(
@@ -110,7 +115,9 @@ class KeyStatements:
 
     def _page(self, start: str) -> str:
         """Jump from each key to the next, so that the number of rows per key does not matter."""
-        key, walk, index = self.key.sql, "trio_settlement_keys", key_index(self._roles)
+        key = self.key.sql
+        walk = "trio_settlement_keys"
+        index = key_index(self._roles)
         first, following = (
             f"(SELECT h.{key} {self._rows('h', index, f'h.{key} {condition}')} ORDER BY h.{key} LIMIT 1)"
             for condition in (start, f"> {walk}.{key}")
@@ -146,7 +153,8 @@ class KeyStatements:
     @cached_property
     def _latest(self) -> str:
         """Select the keys of the rows that have become due last, and how many of those rows each has."""
-        queue, key = self._queue, self.key.sql
+        queue = self._queue
+        key = self.key.sql
         order = ", ".join(f"h.{queue.schema[name].sql} DESC" for name in queue.order)
         source = f"FROM {self._table} AS h{self._hint(claim_index(self._roles, queue.order))}"
         rows = f"SELECT h.{key} {source} WHERE {queue.claimable} ORDER BY {order} LIMIT {self.PAGE}"

@@ -168,7 +168,8 @@ class Row(NamedTuple):
 
 def union(queries: Sequence[Query]) -> Query:
     """Combine queries into one statement, because each result set is costly."""
-    texts, parameters = list[str](), dict[str, Any]()
+    texts = list[str]()
+    parameters = dict[str, Any]()
     for index, (sql, values) in enumerate(queries):
         names = {name: f"{name}{index}" for name in values}
         texts.append(_renamed(sql, names))
@@ -195,7 +196,9 @@ class ProxyConnection:
     """
 
     def __init__(self, connection: object, run: Callable[[str, Parameters], Result], owner: object) -> None:
-        self.connection, self.run, self.owner = connection, run, owner
+        self.connection = connection
+        self.run = run
+        self.owner = owner
 
 
 def result_of(cursor: Any) -> Result:

@@ -100,7 +100,8 @@ class Statements(ABC, Generic[S]):
 
     def __init__(self, spec: QueueSpec, schema: S) -> None:
         table = self.table = spec.table
-        self.spec, self.schema = spec, schema
+        self.spec = spec
+        self.schema = schema
         self.id: Column = schema[table.id]
         self.attempt: Column | None = schema.get(table.attempt)
         self.retry_after: Column | None = schema.get(table.retry_after)
@@ -112,7 +113,8 @@ class Statements(ABC, Generic[S]):
         """The headers column, if the library may write it."""
         self.counts_on_claim = not isinstance(spec.strategy, RowLock)
         """Under a row lock, the settlement increments the attempt instead."""
-        ordering, filled = filter(None, (table.priority, table.retry_after)), defaults_of(table)
+        ordering = filter(None, (table.priority, table.retry_after))
+        filled = defaults_of(table)
         self.order = (*(name for name in ordering if name in filled or not schema[name].nullable), table.id)
         self.clock_column = self.locked_until or self.retry_after or self.processed_at or self.dead_at
         """The column whose format `:now` has in a custom statement."""
@@ -128,7 +130,8 @@ class Statements(ABC, Generic[S]):
         self.claimable = all_of(self.due, null_or_past(self.locked_until) if self.locked_until else None)
         self.by_ids = self.id.among("ids")
         self.stored_attempt = self.attempt.ref if self.attempt else "NULL"
-        self.next_attempt, self.increment = "NULL", ""
+        self.next_attempt = "NULL"
+        self.increment = ""
         if self.attempt:
             # An ORM may write 0 to a column that counts from 1. A row lock's claim writes nothing, so it reads that 0.
             counted = f"COALESCE(NULLIF({self.attempt.ref}, 0), {schema.first_attempt}) + 1"
@@ -139,7 +142,8 @@ class Statements(ABC, Generic[S]):
         roles = (table.id, table.attempt, table.payload, table.headers, table.partition_key)
         present = [name for name in roles if name]
         self._fields = itemgetter(*(present.index(name) if name else -2 for name in roles), -1)
-        self._width, self._names = len(present), schema.names
+        self._width = len(present)
+        self._names = schema.names
 
     # --- reading
 
@@ -177,7 +181,8 @@ class Statements(ABC, Generic[S]):
         In an ordered table, these are the rows without a key.
         """
         keyless = f"{self.keys.key.sql} IS NULL" if self.keys else None
-        source, where = f"FROM {self.schema.sql} AS j", all_of(self.claimable, keyless, self.not_skipped, *conditions)
+        source = f"FROM {self.schema.sql} AS j"
+        where = all_of(self.claimable, keyless, self.not_skipped, *conditions)
         if ranges := self._priority_ranges(self.due):
             return self._in_ranges(ranges, where, lock)
         if not self.table.fifo:
@@ -236,7 +241,8 @@ class Statements(ABC, Generic[S]):
             return []
         later = f"{column.ref} > (SELECT {column.time.from_now('%(since)s')})"
         where = all_of(self.unfinished, later, null_or_past(self.locked_until) if self.locked_until else None)
-        select, first = f"SELECT {column.ref} AS due FROM {self.schema.sql} AS j", f"ORDER BY {column.ref} LIMIT 16"
+        select = f"SELECT {column.ref} AS due FROM {self.schema.sql} AS j"
+        first = f"ORDER BY {column.ref} LIMIT 16"
         return [f"{select} WHERE {all_of(each, where)} {first}" for each in self._priority_ranges() or [""]]
 
     guarded = ""
@@ -481,7 +487,8 @@ class Statements(ABC, Generic[S]):
 
     def set_headers(self, rows: Sequence[MovedRow]) -> list[Query]:
         """Return statements that store the rows' new headers, if they have any. The last selects what was stored."""
-        column, rows = self.headers, [row for row in rows if row.headers is not None]
+        column = self.headers
+        rows = [row for row in rows if row.headers is not None]
         if column is None or not rows:
             return []
         values = [

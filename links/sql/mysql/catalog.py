@@ -67,7 +67,9 @@ def _locate(session: MysqlSession, table: str) -> dict[str, str]:
 
 def _column(row: Sequence[Any]) -> MysqlColumn:
     name, base, spelled, nullable, default, extra, decimals, collation = row
-    base, declared, extra = base.lower(), spelled.lower(), extra.lower()
+    base = base.lower()
+    declared = spelled.lower()
+    extra = extra.lower()
     default = None if default is None or default == "NULL" else str(default)
     if default is not None and "default_generated" not in extra and base in _TEXT_TYPES and not default.startswith("'"):
         default = literal(default)  # MySQL shows a string without its quotes
@@ -251,7 +253,8 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
         }
 
     def column_problem(self, schema: MysqlSchema, role: str, column: str, *, fifo: bool = False) -> str | None:
-        found, remedy = schema[column], f"declare it {self.advice.get(role)}"
+        found = schema[column]
+        remedy = f"declare it {self.advice.get(role)}"
         if role == "group" and fifo and found.folds:
             return (
                 "has a collation that can treat different names as equal, but FIFO groups need exact comparison; "

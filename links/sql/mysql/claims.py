@@ -44,7 +44,8 @@ class _TwoTrips:
     """
 
     def __init__(self, session: MysqlSession, *, hurried: bool, last: str = "") -> None:
-        self._session, self._own = session, not session.in_transaction
+        self._session = session
+        self._own = not session.in_transaction
         self._end = ["COMMIT", *filter(None, [last])] if self._own else []
         self.ended = False
         self._prefix = _NO_WAIT if hurried and self._own else ""
@@ -121,7 +122,8 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
         return settled, rows if claim else None
 
     async def claim(self, session: MysqlSession, request: ClaimRequest, only: Any = None) -> list[ClaimedRow] | None:
-        statements, fifo = self.queue.statements, self.queue.table.fifo
+        statements = self.queue.statements
+        fifo = self.queue.table.fifo
         if fifo and (await session.execute(*statements.take_guard)).value != 1:
             return None
         try:
@@ -144,7 +146,9 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
 
     async def claim_heads(self, session: MysqlSession, heads: Mapping[Any, Any], request: ClaimRequest) -> HeadsClaimed:
         """Choosing among more heads than are wanted takes a round trip of its own."""
-        statements, ids, rows = self.queue.statements, [*heads], list[ClaimedRow]()
+        statements = self.queue.statements
+        ids = [*heads]
+        rows = list[ClaimedRow]()
         guards: list[Query] = [(statements.guard_keys, self._parameters(ids=ids, limit=request.limit))]
         trips = _TwoTrips(session, hurried=self._hurried, last=_UNLOCK_KEYS)
         try:
@@ -174,7 +178,8 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
         tokens: Sequence[Token],
         request: ClaimRequest | None,
     ) -> tuple[Collection[int], list[ClaimedRow] | None]:
-        statements, reads = self.queue.statements, [self.lock_statement(tokens)]
+        statements = self.queue.statements
+        reads = [self.lock_statement(tokens)]
         if request is not None and not self.queue.table.fifo:
             reads.append((statements.claim, self._parameters(limit=request.limit, skip=request.excluded())))
         async with _TwoTrips(session, hurried=self._hurried) as trips:
@@ -184,7 +189,8 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
             return await self._commit(trips, [*writes], held, claim[0] if claim else None)
 
     async def extend(self, session: MysqlSession, tokens: Sequence[Token]) -> dict[int, Token]:
-        statements, fifo = self.queue.statements, self.queue.table.fifo
+        statements = self.queue.statements
+        fifo = self.queue.table.fifo
         async with _TwoTrips(session, hurried=self._hurried) as trips:
             (locked,) = await trips.read(
                 (statements.lock_to_extend, self._parameters(ids=[each.id for each in tokens]))
@@ -233,7 +239,8 @@ class MysqlAdvisoryLocks(AdvisoryStore[MysqlSession, AdvisoryStatements]):
         super().__init__(queue)
         self._reserved: dict[str, object] = {}
         """The locks that this link holds or is trying, so that its connections do not compete."""
-        self._candidates, self._valid_until = deque[Candidate](), 0.0
+        self._candidates = deque[Candidate]()
+        self._valid_until = 0.0
 
     def forget(self, locks: Iterable[Any]) -> None:
         for lock in locks:
@@ -259,7 +266,9 @@ class MysqlAdvisoryLocks(AdvisoryStore[MysqlSession, AdvisoryStatements]):
         return iter(partial(self._reserve, request), None), len(found) < request.limit + _LOOKAHEAD
 
     async def take(self, session: MysqlSession, keys: dict[Any, Any], candidate: Candidate) -> ClaimResult:
-        statements, name, started = self.queue.statements, literal(candidate.key), time.monotonic()
+        statements = self.queue.statements
+        name = literal(candidate.key)
+        started = time.monotonic()
         parameters = {"id": candidate.id, "key": candidate.key.encode().hex().upper(), "group": self.queue.group}
         keys[candidate.id] = candidate.key  # so that it is released after an error
         unlocked = self.waits.recent  # otherwise the row itself may be locked

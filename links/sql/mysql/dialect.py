@@ -33,7 +33,8 @@ class MysqlDialect(Dialect):
     title = "MySQL and MariaDB"
     isolation_levels = ("read uncommitted", "read committed", "repeatable read", "serializable")
     polls_eagerly = True
-    catalog, inserter = MysqlCatalog(), INSERTER
+    catalog = MysqlCatalog()
+    inserter = INSERTER
 
     def __init__(self, url: str) -> None:
         self.url = parsed = parse(url)

@@ -83,9 +83,11 @@ def connect_error(error: Exception, url: MysqlUrl) -> LinkRefused | ConnectionBr
         )
     elif isinstance(error, ExceptionGroup):  # one for each address of the host
         errors = cast("ExceptionGroup[Exception]", error).exceptions
-        kind, reason = ConnectionBroken, "; ".join(dict.fromkeys(map(describe, errors)))
+        kind = ConnectionBroken
+        reason = "; ".join(dict.fromkeys(map(describe, errors)))
     elif isinstance(error, pymysql.MySQLError | OSError):
-        kind, reason = LinkRefused if code_of(error) in _REFUSALS else ConnectionBroken, describe(error)
+        kind = LinkRefused if code_of(error) in _REFUSALS else ConnectionBroken
+        reason = describe(error)
     elif isinstance(error, RuntimeError) and "cryptography" in str(error):
         reason = (
             "logging in to this server without TLS needs the cryptography package. Connect with TLS, or install it "

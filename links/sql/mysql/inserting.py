@@ -79,7 +79,9 @@ def _due(table: Table[Any], name: str, due: When, bind: Binding) -> str:
         utc = f"CAST({bind.value(codec.instant(due).isoformat(' ', 'microseconds'))} AS DATETIME(6))"
     else:
         utc = codec.from_now(bind.value(codec.offset(due)))
-    column, stored, integers = _column(table, name, bind), time_format(table, name), ""
+    column = _column(table, name, bind)
+    stored = time_format(table, name)
+    integers = ""
     rounding = f"GREATEST(CAST(POW(10, 6 - DATETIME_PRECISION) / IF({_TRUNCATES}, 1, 2) AS SIGNED) - 1, 0)"
     if not due:
         rounding = f"IF({_TRUNCATES}, 0, -(POW(10, 6 - DATETIME_PRECISION) DIV 2))"
@@ -127,7 +129,8 @@ class _UniqueKeySql(UniqueKeySql):
 
     def lock(self) -> Query:
         """A settlement locks the row and then its entry in the unique index. The other order would deadlock."""
-        bind, row_id = self._bind(), self._name(self.table.id)
+        bind = self._bind()
+        row_id = self._name(self.table.id)
         found = f"SELECT {row_id} FROM {self._source} WHERE {self._has_key(bind)} LIMIT 1"
         return f"SELECT 1 FROM {self._source} WHERE {row_id} = ({found}) FOR UPDATE", bind.values
 
@@ -135,8 +138,10 @@ class _UniqueKeySql(UniqueKeySql):
 class MysqlInserter(Inserter):
     """The inserts of MySQL and MariaDB."""
 
-    driver, unique_keys = "pymysql", _UniqueKeySql
-    quote, time = staticmethod(DDL.quote), staticmethod(_due)
+    driver = "pymysql"
+    unique_keys = _UniqueKeySql
+    quote = staticmethod(DDL.quote)
+    time = staticmethod(_due)
 
     def __init__(self) -> None:
         self.shared = MysqlSharedWrites(self.insert_rows)
@@ -173,7 +178,8 @@ class MysqlInserter(Inserter):
 
     def statement(self, row: ApplicationRow, style: Style, guarded: str | None = None) -> tuple[str, dict[str, Any]]:
         """The column `guarded` makes the statement fail unless the session is strict."""
-        table, bind = row.table, Binding(style, DDL.quote)
+        table = row.table
+        bind = Binding(style, DDL.quote)
         columns = {bind.name(name): bind.value(value) for name, value in row.columns.items()}
         if guarded is not None:
             columns[bind.name(guarded)] = _IF_STRICT.format(columns[bind.name(guarded)])
@@ -192,7 +198,8 @@ class MysqlInserter(Inserter):
         return f"SELECT {condition} {_column(table, column, bind)}"
 
     async def _completed(self, connection: Any, row: ApplicationRow) -> ApplicationRow:
-        table, holds = row.table, partial(self.holds, connection, row.table)
+        table = row.table
+        holds = partial(self.holds, connection, row.table)
         if row.keyed and table.unique_key and not await holds(table.unique_key, _is_unique(table)):
             problem = no_unique_index(table, "lacks a unique index that compares keys exactly", DDL.types["unique_key"])
             raise PublishNotAccepted(f"table {table.name!r}: nothing was written: {problem}")
@@ -205,7 +212,8 @@ class MysqlInserter(Inserter):
 
     async def _check_modes(self, connection: Any, rows: Sequence[ApplicationRow]) -> None:
         """The server does the comparing, since the application decides how strings are decoded."""
-        has_mode, table = "SELECT 1 FROM DUAL WHERE INSTR(@@sql_mode, %(mode)s) > 0", rows[0].table
+        has_mode = "SELECT 1 FROM DUAL WHERE INSTR(@@sql_mode, %(mode)s) > 0"
+        table = rows[0].table
         if not (await self.execute(connection, has_mode, {"mode": "STRICT_"})).rows:
             raise PublishNotAccepted(
                 f"table {table.name!r}: this session's sql_mode is not strict, so a value that does not fit would be "
@@ -228,13 +236,16 @@ class MysqlInserter(Inserter):
 
     async def insert_all(self, connection: Any, rows: Sequence[ApplicationRow]) -> int:
         """Compute the times first, because each takes several looks at the catalog."""
-        first, bind, times = rows[0], Binding("pyformat", DDL.quote), list[str]()
+        first = rows[0]
+        bind = Binding("pyformat", DDL.quote)
+        times = list[str]()
         if asked := [_due(first.table, name, when, bind) for name, when in first.times.items()]:
             (found,) = (await self.execute(connection, f"SELECT {', '.join(asked)}", bind.values)).rows
             bind = Binding("pyformat", DDL.quote)
             times = [bind.value(each.decode() if isinstance(each, bytes) else each) for each in found]
         values = (", ".join([*(bind.value(row.columns[name]) for name in first.columns), *times]) for row in rows)
-        table, columns = bind.name(*split_name(first.table.name)), map(bind.name, (*first.columns, *first.times))
+        table = bind.name(*split_name(first.table.name))
+        columns = map(bind.name, (*first.columns, *first.times))
         sql = f"INSERT INTO {table} ({', '.join(columns)}) VALUES ({'), ('.join(values)})"
         return (await self.execute(connection, sql, bind.values)).rowcount
 
@@ -269,7 +280,8 @@ class MysqlRecorder(Recorder):
     Texts travel in hexadecimal and return as bytes, so that the connection's character set cannot change them.
     """
 
-    catalog, inserter = MysqlCatalog(), INSERTER
+    catalog = MysqlCatalog()
+    inserter = INSERTER
     database: str
 
     @staticmethod

@@ -38,13 +38,16 @@ class MysqlKeys(KeyStatements):
         return self._forced(index)
 
     def _entries(self, condition: str, columns: str, limit: int) -> str:
-        key, row_id = f"h.{self.key.sql}", f"h.{self._queue.id.sql}"
+        key = f"h.{self.key.sql}"
+        row_id = f"h.{self._queue.id.sql}"
         rows = self._rows("h", key_index(self._roles), f"{key} {condition}")
         return f"SELECT {key}, {columns} {rows} ORDER BY {key}, {row_id} LIMIT {limit}"
 
     def _page(self, start: str) -> str:
         """Select the keys of some index entries, and as a third column how many of those each has."""
-        queue, key, row_id = self._queue, self.key.sql, self._queue.id.sql
+        queue = self._queue
+        key = self.key.sql
+        row_id = self._queue.id.sql
         entries = self._entries(start, f"h.{row_id}", _ENTRIES * self.PAGE)
         keys = f"SELECT {key}, MIN({row_id}) AS found_0, COUNT(*) AS found_1 FROM ({entries}) AS r GROUP BY {key}"
         rows = f"({keys}) AS w STRAIGHT_JOIN {queue.schema.by_key(queue.table.id)} ON {queue.id.ref} = w.found_0"

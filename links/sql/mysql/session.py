@@ -190,7 +190,9 @@ class _Exchange:
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
-        self.waiting, self.count, self.ended_at = False, 0, time.monotonic()
+        self.waiting = False
+        self.count = 0
+        self.ended_at = time.monotonic()
 
     def __enter__(self) -> None:
         self.lock.acquire()
@@ -218,7 +220,8 @@ class MysqlSession(Session):
     """Whether the server may let this session write despite `read_only=ON`, so that it has to check that itself."""
 
     def __init__(self, url: MysqlUrl, *, end_sessions: bool = True) -> None:
-        self.url, self.exchange = url, _Exchange()
+        self.url = url
+        self.exchange = _Exchange()
         self.handler, self.probe = MysqlHandlerHost(self), MysqlProbe(self, end_sessions=end_sessions)  # pyright: ignore[reportIncompatibleVariableOverride] -- set only here
         self.connection: pymysql.Connection[Any] | None = None
         self.socket: socket.socket | None = None
@@ -305,7 +308,9 @@ class MysqlSession(Session):
                 f"{self.url.name}: innodb_flush_log_at_trx_commit is {flush}, so a crash of the server can lose "
                 "confirmed messages and repeat settled ones; to prevent that, set it to 1 on the server"
             )
-        self.max_packet, self.database, self.connection_id = packet, database, number
+        self.max_packet = packet
+        self.database = database
+        self.connection_id = number
         self.handler.resettable = not init
         theirs = dict(zip(_SETTINGS, map(literal, initial.rows[0]), strict=True), sql_mode=literal(mode))
         modes = dict.fromkeys(
@@ -377,8 +382,10 @@ class MysqlSession(Session):
         self._mark_closed()
         if self.probe.pinging:
             self.retire()  # ends the wait for its reply
-        connection, self.connection = self.connection, None
-        watched, self.socket = self.socket, None
+        connection = self.connection
+        self.connection = None
+        watched = self.socket
+        self.socket = None
         if connection is not None:
             with self.exchange.lock, contextlib.suppress(pymysql.MySQLError, OSError):
                 connection.close()
@@ -490,7 +497,8 @@ class MysqlSession(Session):
                 f"a query of {len(query)} bytes exceeds max_allowed_packet and was not sent; raise that server setting "
                 "or send less data",
             )
-        connection, results = self.open_connection(), list[Result]()
+        connection = self.open_connection()
+        results = list[Result]()
         try:
             with self.exchange, self.open_connection().cursor() as cursor:  # a heartbeat may have closed it
                 cursor.execute(query)
@@ -570,7 +578,8 @@ class MysqlProbe(Probe):
     """After `identify`, a condition that no other session meets, even one that has this id after a restart."""
 
     def __init__(self, session: MysqlSession, *, end_sessions: bool) -> None:
-        self.session, self.end_sessions = session, end_sessions
+        self.session = session
+        self.end_sessions = end_sessions
         self.idle_limit = session.url.wait_timeout or TIMING.vanished
         self._broken = self._pinging = False
 
@@ -686,7 +695,10 @@ class MysqlHandlerHost(HandlerHost[MysqlSession]):
     deadlocked = _cancelled = False
 
     async def enter(self, *first: Statement) -> Sequence[Result]:
-        self.modified, self.deadlocked, self._cancelled, self.error = True, False, False, None
+        self.modified = True
+        self.deadlocked = False
+        self._cancelled = False
+        self.error = None
         level = [f"SET TRANSACTION ISOLATION LEVEL {self.isolation}"] if self.isolation else []
         begin = [] if self.session.in_transaction else [*level, self.session.begin]
         results = await self.session.batch(*begin, *first, self.settings, HANDLER_SAVEPOINT)
@@ -750,7 +762,8 @@ class MysqlHandlerHost(HandlerHost[MysqlSession]):
                 cursor.execute(sql, parameters or None)
                 return result_of(cursor)
         except pymysql.MySQLError as error:
-            self.deadlocked, self.error = code_of(error) in DEADLOCK, error
+            self.deadlocked = code_of(error) in DEADLOCK
+            self.error = error
             self.session.read_only |= Failure.READ_ONLY in classify(error)
             if code_of(error) in (INTERRUPTED, *LOST):  # the socket may still look open, so ask
                 with contextlib.suppress(pymysql.MySQLError):

@@ -24,7 +24,8 @@ _TRIES: Final = 3
 
 def _holders(schema: MysqlSchema, table: Table[Any], group: str | None, keys: Sequence[str], condition: str) -> Query:
     """Select the position, from 1, of each key that is in use, and whether its row meets a condition."""
-    bind, key = Binding("pyformat", DDL.quote), schema[column_for(table, "unique_key")].sql
+    bind = Binding("pyformat", DDL.quote)
+    key = schema[column_for(table, "unique_key")].sql
     listed = ", ".join(map(bind.value, keys))
     where = all_of(table.group and f"{schema[table.group].sql} = {bind.value(group)}", f"{key} IN ({listed})")
     return f"SELECT FIELD({key}, {listed}), {condition} FROM {schema.sql} WHERE {where}", bind.values  # noqa: S608 -- quoted
@@ -52,7 +53,8 @@ class MysqlSharedWrites(SharedWrites):
         action: KeyAction,
         ahead: bool,
     ) -> Mapping[str, bool]:
-        keys, due = [*rows], schema[column_for(table, "retry_after")] if ahead else None
+        keys = [*rows]
+        due = schema[column_for(table, "retry_after")] if ahead else None
         holders = _holders(schema, table, group, keys, due.time.reached(due.sql) if due else "FALSE")
 
         async def attempt() -> dict[str, bool]:

@@ -51,7 +51,10 @@ class MysqlTime(TimeCodec):
     def __init__(
         self, subject: str, decimals: int = 6, *, timestamp: bool = False, stored: TimeFormat | None = None
     ) -> None:
-        self._subject, self._timestamp, self.stored, self.unit = subject, timestamp, stored, 10 ** (6 - decimals)
+        self._subject = subject
+        self._timestamp = timestamp
+        self.stored = stored
+        self.unit = 10 ** (6 - decimals)
         self._zone = (stored and stored.zone) or UTC
         self.now = self.convert(NOW)
         if stored and stored.shifts:
@@ -102,7 +105,9 @@ class MysqlUnixTime(TimeCodec):
     _MICROS = f"TIMESTAMPDIFF(MICROSECOND, '1970-01-01', {NOW})"
 
     def __init__(self, stored: TimeFormat, largest: int = 2**63 - 1) -> None:
-        self.stored, self.unit, self._largest = stored, stored.unit, largest
+        self.stored = stored
+        self.unit = stored.unit
+        self._largest = largest
         self.now = f"({self._MICROS} DIV {self.unit})"
 
     def from_now(self, placeholder: str) -> str:
@@ -236,7 +241,8 @@ def choose_index(indexes: Sequence[Index], constant: Sequence[str], order: Seque
 
     Returns its name, and how many of the constant columns it starts with.
     """
-    fixed, wanted = {name.lower() for name in constant}, [name.lower() for name in order]
+    fixed = {name.lower() for name in constant}
+    wanted = [name.lower() for name in order]
     usable: dict[str, int] = {}
     for index in indexes:
         columns = sorted_by(index, indexes)
@@ -273,7 +279,8 @@ class MysqlStatements(Statements[MysqlSchema]):
     @cached_property
     def relock(self) -> str:
         """Also lock each row's entry in the claim's index if it is free, or the next claim to pass it would."""
-        schema, entry = self.schema, None
+        schema = self.schema
+        entry = None
         if self._has_own_index and not self.table.fifo:
             same = all_of(self.unfinished, *(f"k.{schema[name].sql} <=> {schema[name].ref}" for name in self.order))
             entry = f"(SELECT COUNT(*) FROM {schema.sql} AS k{self.index_hint} WHERE {same}{self.claim_lock}) >= 0"
@@ -336,10 +343,8 @@ class LeaseStatements(MysqlStatements):
 
     def __init__(self, spec: QueueSpec, schema: MysqlSchema) -> None:
         super().__init__(spec, schema)
-        expiry, until = (
-            self.lease.time.exact(self.lease.time.from_now("%(lease)s")),
-            f"{self.lease.sql} = %(until)s",
-        )
+        expiry = self.lease.time.exact(self.lease.time.from_now("%(lease)s"))
+        until = f"{self.lease.sql} = %(until)s"
         self.expiry = f"SELECT {expiry}"
         self.guard_keys = self.claim_heads = ""
         if self.table.ordered:

@@ -215,7 +215,8 @@ def _split(url: str) -> SplitResult | None:
 
 
 def _options(query: str, *, show_names: bool) -> dict[str, str]:
-    options, spellings = dict[str, str](), dict[str, str]()
+    options = dict[str, str]()
+    spellings = dict[str, str]()
     for given, value in parse_qsl(query, keep_blank_values=True):
         name = _ALIASES.get(given, given.replace("-", "_"))
         if name not in (*_OPTIONS, *POOL_OPTIONS):

@@ -89,7 +89,9 @@ class Outbox:
             raise TypeError(f"broker must be a SqlBroker, not {type(broker).__name__}")
         if not isinstance(header, str) or not header:
             raise ValueError(f"header must be a non-empty string, not {header!r}")
-        self.table, self.broker, self.header = table, broker, header
+        self.table = table
+        self.broker = broker
+        self.header = header
         self.min_age = seconds("min_age", min_age)
         longest = self.min_age if max_interval is None else seconds("max_interval", max_interval)
         if longest < self.min_age:
@@ -270,7 +272,8 @@ class Outbox:
             check_message(message)
         except ValueError as error:
             raise PublishNotAccepted(f"{name!r}: {error}") from None
-        database, new = self.broker.database, NewMessage(message, message.deliver_after)
+        database = self.broker.database
+        new = NewMessage(message, message.deliver_after)
         insert = Insert(database.writer(self.table.queue_table), name, [new], returning=True)
         submission = await database.execute(insert, insert.lane)
         try:
@@ -371,7 +374,10 @@ class Outbox:
         until = await self._call(partial(self._store.validate, age), where)
         if not chosen:
             return 0
-        count, refused, first, after = 0, 0, None, None
+        count = 0
+        refused = 0
+        first = None
+        after = None
         async with self._locked(where) as mutex:
             while True:
                 if not await mutex.is_held():
@@ -548,10 +554,13 @@ class OutboxPublisher(Publisher):
         header: str,
         fingerprint: Callable[[int], Awaitable[bytes]] | None = None,
     ) -> None:
-        self.broker, self.name = to.broker, name
+        self.broker = to.broker
+        self.name = name
         self.to = to
         """The registered publisher that sends the messages."""
-        self._record, self._fingerprint, self._header = record, fingerprint, header
+        self._record = record
+        self._fingerprint = fingerprint
+        self._header = header
 
     def __repr__(self) -> str:
         return f"<OutboxPublisher for {self.name!r} to {self.to.name!r} on {self.broker.name}>"

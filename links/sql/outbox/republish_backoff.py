@@ -18,13 +18,15 @@ class RepublishBackoff:
     """
 
     def __init__(self, shortest: float, longest: float) -> None:
-        self._shortest, self._longest = shortest, longest
+        self._shortest = shortest
+        self._longest = longest
         self._ranges: list[tuple[int, float]] = []
         """The last id of each range, and when its records were first republished."""
 
     def delays(self, ids: Sequence[int], now: float) -> dict[float, list[int]]:
         """Note that records were republished, and group them by the seconds to wait beyond `shortest`."""
-        ranges, groups = self._ranges, dict[float, list[int]]()
+        ranges = self._ranges
+        groups = dict[float, list[int]]()
         at_limit = bisect_left(ranges, now - self._longest, key=itemgetter(1))
         del ranges[: max(at_limit - 1, 0)]  # they all wait equally long, so the last stands for the others
         if ids and (not ranges or max(ids) > ranges[-1][0]):

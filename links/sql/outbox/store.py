@@ -57,7 +57,8 @@ class OutboxStore:
     """The statements of one outbox table. Each method is idempotent."""
 
     def __init__(self, catalog: Catalog[Any, Any], table: OutboxTable) -> None:
-        self._catalog, self._table = catalog, table
+        self._catalog = catalog
+        self._table = table
         self._cache = cached_schema(catalog, table.queue_table, LinkRefused)
 
     async def _execute(self, session: Session, build: Callable[[_Schema], tuple[str, Parameters]]) -> Result:
@@ -98,7 +99,8 @@ class OutboxStore:
         parameters = {f"name{index}": name for index, name in enumerate(names)}
 
         def where(schema: _Schema) -> str:
-            key, sent = schema[self._table.id], schema[self._table.sent_at]
+            key = schema[self._table.id]
+            sent = schema[self._table.sent_at]
             condition = all_of(
                 f"{schema[self._table.name].sql} IN ({', '.join(f'%({name})s' for name in parameters)})",
                 self._unprocessed(schema),

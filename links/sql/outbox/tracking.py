@@ -91,8 +91,11 @@ class Tracking:
     def __init__(
         self, database: Database, store: OutboxStore, table: OutboxTable, header: str, registered: Container[str]
     ) -> None:
-        self._call, self._store, self._table = partial(database.call, table=table.table), store, table
-        self._header, self._registered = header, registered
+        self._call = partial(database.call, table=table.table)
+        self._store = store
+        self._table = table
+        self._header = header
+        self._registered = registered
         self._names: set[str] = set()
         """The record names given to `tracked`, registered or not."""
         self._named: dict[str, str] = {}
@@ -219,7 +222,9 @@ class Tracking:
             log.warning(
                 "outbox table %r: a message is tracked under the name %r, but %s, so its record is not marked and will "
                 "be republished indefinitely; pass the record's name as tracked(handler, name=…)",
-                *(self._table.table, name, reason),
+                self._table.table,
+                name,
+                reason,
             )
 
     def _reference(self, delivery: Delivery[Any]) -> _Reference | None:
@@ -339,9 +344,11 @@ class Tracking:
 
     def observe(self, event: object) -> None:
         """See `Outbox.observe`. `Recorded` and `HandlerRaised` are recognized by their attributes."""
-        entry, deliveries = getattr(event, "entry", None), getattr(event, "deliveries", ())
+        entry = getattr(event, "entry", None)
+        deliveries = getattr(event, "deliveries", ())
         self._observing = True
-        failed, delay = getattr(event, "delivery", None), _retry_delay(getattr(event, "answer", None))
+        failed = getattr(event, "delivery", None)
+        delay = _retry_delay(getattr(event, "answer", None))
         # Half of the capacity is kept for marks, which matter more.
         if failed and delay is not None and len(self._pending) < _REMEMBERED / 2 and (found := self._reference(failed)):
             self._mark_later(None, failed, found, delay)

@@ -191,7 +191,8 @@ def regclass(table: str) -> str:
 def _column(row: Sequence[Any]) -> PostgresColumn:
     name, base, type_schema, type_name, category, default, nullable, computed, filled, modifier, labels, declared = row
     rounds = base in ("timestamp", "timestamptz") and modifier >= 0
-    qualified, temporal = DDL.qualified((type_schema, type_name)).replace("%", "%%"), base == "timestamptz"
+    qualified = DDL.qualified((type_schema, type_name)).replace("%", "%%")
+    temporal = base == "timestamptz"
     return PostgresColumn(
         name=name,
         sql=DDL.quote(name).replace("%", "%%"),
@@ -373,7 +374,9 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
         return bool((await session.execute(query, {"table": regclass(table), "name": name})).rows)
 
     async def warnings(self, session: PostgresSession, statements: Statements[PostgresSchema]) -> dict[str, str]:
-        table, due, warnings = statements.table, statements.retry_after, dict[str, str]()
+        table = statements.table
+        due = statements.retry_after
+        warnings = dict[str, str]()
         deletes = table.processed_at is None or statements.spec.dead_letter is not None
         if hidden := [
             each for each in await self.hidden_from(session, statements.schema) if deletes or each != "DELETE"

@@ -109,7 +109,8 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
 
     async def claim(self, session: PostgresSession, request: ClaimRequest, only: Any = None) -> list[ClaimedRow] | None:
         await self._check_plans(session, request)
-        claim, binary = self._claim(request, only), self.queue.statements.binary
+        claim = self._claim(request, only)
+        binary = self.queue.statements.binary
         results = await session.pipeline_after(self._update_waits(session), *claim, binary=binary)
         self._plans.busy = len(results[-1].rows) == (1 if self.queue.table.fifo else request.limit)
         return await self._claimed(session, results)
@@ -119,7 +120,8 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
     ) -> HeadsClaimed:
         self._plans.busy = True
         await self._check_plans(session)
-        statements, ids = self.queue.statements, [*heads]
+        statements = self.queue.statements
+        ids = [*heads]
         queries = self._guard_and_claim(statements.guard_keys, ids, request)
         guard, claim = await session.pipeline_after(self._update_waits(session), *queries, binary=statements.binary)
         positions = guard.value or ()
@@ -192,7 +194,8 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         await self._check_plans(
             session, request
         )  # not earlier: the schema that `moves.fits` accepted could be replaced
-        first, statements = [*hurry], self.queue.statements
+        first = [*hurry]
+        statements = self.queue.statements
         if request is not None and request.successors:
             guard, *claim = self._guard_and_claim(statements.guard_successors, [each.id for each in tokens], request)
             first.append(guard)
@@ -230,7 +233,8 @@ class PostgresRowLocks(RowLockStore[PostgresSession, PostgresStatements]):
         self._plans.busy = True  # the claims that follow the first share their settlements' round trips, unchecked
 
     def begin(self) -> Sequence[Statement]:
-        begin, guard = f"BEGIN ISOLATION LEVEL {self.isolation}", self.queue.statements.guard
+        begin = f"BEGIN ISOLATION LEVEL {self.isolation}"
+        guard = self.queue.statements.guard
         return [begin, (guard, {"group": self.queue.group})] if guard else [begin]
 
     def _lock_next(self, request: ClaimRequest) -> Query:
@@ -282,8 +286,11 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
 
     async def _take_many(self, session: PostgresSession, keys: dict[Any, Any], request: ClaimRequest) -> ClaimResult:
         await self._plans.check(session, request)
-        statements, failed = self.queue.statements, dict[Any, BaseException]()
-        sql, missed, found = statements.claim, False, ClaimResult()
+        statements = self.queue.statements
+        failed = dict[Any, BaseException]()
+        sql = statements.claim
+        missed = False
+        found = ClaimResult()
         for _ in range(4):  # others may take the free locks first
             found, too_soon = await self._claim(session, keys, sql, request.skipping(failed) if failed else request)
             failed |= found.failed
@@ -296,7 +303,9 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
         self, session: PostgresSession, keys: dict[Any, Any], sql: str, request: ClaimRequest, only: Any = None
     ) -> tuple[ClaimResult, bool]:
         """Also return whether it won the key of a row that is gone or locked, and so may have stopped too soon."""
-        statements, rows, failed = self.queue.statements, list[ClaimedRow](), dict[Any, BaseException]()
+        statements = self.queue.statements
+        rows = list[ClaimedRow]()
+        failed = dict[Any, BaseException]()
         query: Query = sql, self._parameters(request) | {"wanted": request.limit, "id": only}
         if only is None:
             query = self._plans.dead_rows.apply(*query, request)
@@ -309,7 +318,8 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
             await self.unlock_all(session, ())  # noqa: ASYNC120 -- a cancellation closes the connection
             raise
         self._plans.busy = only is not None or result.value >= request.limit + _LOOKAHEAD
-        unused, missed = list[int](), False
+        unused = list[int]()
+        missed = False
         for _, lock, claimable, counted, *values in result.rows:
             if counted:
                 rows.append(statements.row(values))

@@ -48,7 +48,8 @@ class _Dial:
     """The attempts of one `dial`. Cancellation of any method: the sockets that it has opened are closed."""
 
     def __init__(self, hosts: list[dict[str, Any]], connect_timeout: int | None) -> None:
-        self._hosts, self._timeout = hosts, connect_timeout
+        self._hosts = hosts
+        self._timeout = connect_timeout
         self._failures: dict[Address, str] = {}
         """The latest message about each address that has been tried, or "" while it has never answered."""
         self._connected: list[PGconn] = []
@@ -68,7 +69,8 @@ class _Dial:
         raise dial_error({each: message or f"{each}: {silence}" for each, message in self._failures.items()})
 
     async def _rounds(self) -> None:
-        started, seconds = trio.current_time(), math.inf
+        started = trio.current_time()
+        seconds = math.inf
         self._scope.deadline = started + _CONNECT_TIMEOUT
         async with trio.open_nursery() as nursery:
             while True:

@@ -54,7 +54,8 @@ class PostgresDialect(Dialect):
     isolation_levels = ("read committed", "repeatable read", "serializable")
     custom_locks = True
     custom_claim_needs_fetch = False
-    catalog, inserter = PostgresCatalog(), INSERTER
+    catalog = PostgresCatalog()
+    inserter = INSERTER
 
     def __init__(self, url: str) -> None:
         self.url = parse(url)

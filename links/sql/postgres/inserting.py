@@ -79,7 +79,9 @@ def _insert(
 ) -> Query:
     """Bind several rows as one array per column."""
     parameters: dict[str, Any] = {}
-    expressions, arrays, single = list[str](), list[str](), len(rows) == 1
+    expressions = list[str]()
+    arrays = list[str]()
+    single = len(rows) == 1
     for index, (name, first) in enumerate(rows[0].items()):
         values = [row[name].offset if isinstance(first, FromNow) else row[name] for row in rows]
         parameters[f"v{index}"] = values[0] if single else values
@@ -197,7 +199,8 @@ class PostgresInserter(Inserter):
     """PostgreSQL's inserts."""
 
     driver, max_parameters = "psycopg", 32_767  # the limit of asyncpg, which SQLAlchemy may use
-    quote, time = staticmethod(DDL.quote), staticmethod(_time)
+    quote = staticmethod(DDL.quote)
+    time = staticmethod(_time)
     shared = PostgresSharedWrites(_insert)
 
     async def insert_rows(
@@ -218,8 +221,11 @@ class PostgresInserter(Inserter):
 
         PostgreSQL would store bytes in a text column as hex digits, and interpret the backslashes of text for a bytea.
         """
-        table, bind = row.table, Binding(style, DDL.quote)
-        name, columns, guard = bind.name(*split_name(table.name)), dict[str, str](), ""
+        table = row.table
+        bind = Binding(style, DDL.quote)
+        name = bind.name(*split_name(table.name))
+        columns = dict[str, str]()
+        guard = ""
         for column, value in row.columns.items():
             columns[bind.name(column)] = _bound(table, column, value, bind)
             if column == table.payload and not isinstance(value, _BINARY):
@@ -234,7 +240,8 @@ class PostgresInserter(Inserter):
         return f"{guard}INSERT INTO {name} {source if columns else 'DEFAULT VALUES'}{conflict}{returning}", bind.values
 
     async def _completed(self, connection: Any, row: ApplicationRow) -> ApplicationRow:
-        table, needed = row.table, _REQUIRED_IN_ORDER if row.table.fifo else _REQUIRED
+        table = row.table
+        needed = _REQUIRED_IN_ORDER if row.table.fifo else _REQUIRED
         required = [name for name in row.omitted if await self.holds(connection, table, name, needed)]
         if table.payload and row.text is not None and await self.holds(connection, table, table.payload, _TEXTUAL):
             row = row.with_text()
@@ -363,7 +370,8 @@ INSERTER: Final = PostgresInserter()
 class PostgresRecorder(Recorder):
     """Writes an inbox record on the application's connection to PostgreSQL."""
 
-    catalog, inserter = PostgresCatalog(), INSERTER
+    catalog = PostgresCatalog()
+    inserter = INSERTER
 
     @staticmethod
     def commits_at_once(driver: Any) -> bool:

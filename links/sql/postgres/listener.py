@@ -77,8 +77,13 @@ class Listener(Notifier):
         *,
         required: bool,
     ) -> None:
-        self._watch, self._required, self.required_connections = watch, required, int(required)
-        self._url, self._direct, self._publishing, self._consumers = url, direct, publishing, consumers
+        self._watch = watch
+        self._required = required
+        self.required_connections = int(required)
+        self._url = url
+        self._direct = direct
+        self._publishing = publishing
+        self._consumers = consumers
         self._announcer = Announcer(publishing, partial(self._report, _SENDING))
         self._session: PostgresSession | None = None
         self._channels: dict[str, set[str]] = {} if required else {_GIVE_WAY: set()}
@@ -120,7 +125,8 @@ class Listener(Notifier):
 
     def _report(self, what: str, error: BaseException | None) -> None:
         """Log the first failure and the recovery."""
-        level, name = logging.WARNING if self._required else logging.INFO, self._url.name
+        level = logging.WARNING if self._required else logging.INFO
+        name = self._url.name
         if error is not None and what not in self._failing:
             self._failing.add(what)
             why = str(error).partition("\n")[0] or "timed out"
@@ -213,12 +219,14 @@ class Listener(Notifier):
         try:
             with trio.CancelScope() as self._attempt:
                 with trio.fail_after(RESPONSE_TIMEOUT + PROBE_TIMEOUT):
-                    session, self._session = self._session or await self._connect(), None
+                    session = self._session or await self._connect()
+                    self._session = None
                 self.server_has_room = not self._required and self._direct is None  # a pooler's limits are unknown
                 with contextlib.closing(session):
                     await self._receive(session)
         finally:
-            self._attempt, self.server_has_room = None, False
+            self._attempt = None
+            self.server_has_room = False
             self.listening = False
         raise _Unavailable(_NO_ROOM)
 
@@ -229,7 +237,8 @@ class Listener(Notifier):
             raise _Unavailable(_NO_ROOM)
 
     async def _receive(self, session: PostgresSession) -> NoReturn:
-        listening, next_check = set[str](), math.inf if self._required else trio.current_time() + TIMING.room_check
+        listening = set[str]()
+        next_check = math.inf if self._required else trio.current_time() + TIMING.room_check
         while True:
             while new := self._channels.keys() - listening:
                 listening |= new

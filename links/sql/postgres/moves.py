@@ -25,7 +25,8 @@ _NOT_REFERRED_TO: Final = "NOT EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE t
 def fits(store: QueueStore[LeaseStatements], actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> bool:
     """Return whether `move` can apply these actions, because the tables cannot change or suppress what it writes."""
     queue = store.queue
-    statements, dead = queue.statements, cast("PostgresSchema | None", queue.dead)
+    statements = queue.statements
+    dead = cast("PostgresSchema | None", queue.dead)
     if dead is None or queue.foreign_keys or {*map(destination_of, actions)} != {queue.spec.dead_letter}:
         return False
     if any(table.suppresses_writes or table.partitioned for table in (statements.schema, dead)):
@@ -40,7 +41,8 @@ def fits(store: QueueStore[LeaseStatements], actions: Sequence[SettlementAction]
 
 def move(queue: PreparedQueue[LeaseStatements], actions: Sequence[SettlementAction]) -> tuple[str, dict[str, Any]]:
     """Return the statement for actions that `fits` accepts and that have one `batch_key`. The caller binds the rows."""
-    statements, dead = queue.statements, cast("PostgresSchema", queue.dead)
+    statements = queue.statements
+    dead = cast("PostgresSchema", queue.dead)
     checks = [f"({FINGERPRINT}) = %(fingerprint)s::bigint", _NOT_REFERRED_TO.format(oid=statements.schema.oid)]
     if statements.renumbers(dead):
         checks.append(f"NOT EXISTS ({statements.ids_in(dead)})")

@@ -56,7 +56,8 @@ class Announcer:
     """
 
     def __init__(self, publishing: Executor, report: Callable[[BaseException | None], None]) -> None:
-        self._publishing, self._report = publishing, report
+        self._publishing = publishing
+        self._report = report
         self._unsent: dict[tuple[str, str | None], None] = {}
         self._sending: dict[tuple[str, str | None], None] = {}
         self._planned = self._submitted = self._closing = self._hindered = False
@@ -70,7 +71,8 @@ class Announcer:
 
     def flush(self) -> None:
         """Stop pausing."""
-        self._closing, self._planned = True, False
+        self._closing = True
+        self._planned = False
         self._plan()
 
     def _plan(self) -> None:

@@ -119,7 +119,9 @@ class DeadRows(FinishedRows):
 
     async def _scan(self, session: PostgresSession, request: ClaimRequest) -> None:
         """Find the first row from the head. If many entries are in the way, look for an old snapshot."""
-        started, statements, rows = time.monotonic(), self._queue.statements, None
+        started = time.monotonic()
+        statements = self._queue.statements
+        rows = None
         self._next_scan, pause = started + TIMING.snapshot_check, TIMING.dead_row_check
         count = _ENTRIES_READ, {"oid": statements.schema.oid}
         try:

@@ -36,7 +36,8 @@ def scratch_schema(server: object, name: str) -> Generator[str, None, None]:
 def _as_url(parameters: Mapping[str, object]) -> str:
     """Format a URL that libpq and SQLAlchemy read alike. They agree on unusual hosts and names only in the query."""
     query = {name: quote(str(value), safe="") for name, value in parameters.items()}
-    user, password = query.pop("user", ""), query.pop("password", "")
+    user = query.pop("user", "")
+    password = query.pop("password", "")
     credentials = f"{user}:{password}@" if password else f"{user}@" if user else ""
     address = ""
     if re.fullmatch(r"[\w.-]+", query.get("host", "")):

@@ -197,7 +197,8 @@ class PostgresSession(Session):
     """Whether it is the listener, which has a session of its own even behind a pooler in session mode."""
 
     def __init__(self, url: PostgresUrl, *, exclusive: bool = False) -> None:
-        self.url, self.exclusive = url, exclusive
+        self.url = url
+        self.exclusive = exclusive
         self.handler, self.probe = PostgresHandlerHost(self), PostgresProbe(self)  # pyright: ignore[reportIncompatibleVariableOverride] -- set only here
         self._prepared: dict[str, str] = {}
         """Maps statements to their EXECUTE."""
@@ -206,7 +207,8 @@ class PostgresSession(Session):
         """The statements that follow RESET ALL."""
 
     async def open(self) -> None:
-        self.connection, self.probe.logged_in = await self._connect(), True
+        self.connection = await self._connect()
+        self.probe.logged_in = True
         for name, loader in _LOADERS.items():
             self.connection.adapters.register_loader(name, loader)
         self._pipeline = Pipeline(self.connection)
@@ -530,7 +532,8 @@ class PostgresProbe(Probe):
     """Heartbeats, and the server's list of sessions."""
 
     def __init__(self, session: PostgresSession) -> None:
-        self.session, self.route = session, id(session.url)
+        self.session = session
+        self.route = id(session.url)
 
     @property
     def broken(self) -> bool:
@@ -561,7 +564,8 @@ class PostgresProbe(Probe):
         return self.session.connection.fileno()
 
     async def identify(self) -> None:
-        pid, started = f"pid = {self.session.connection.info.backend_pid}", "extract(epoch FROM backend_start)::text"
+        pid = f"pid = {self.session.connection.info.backend_pid}"
+        started = "extract(epoch FROM backend_start)::text"
         _, server, own = await self.session.batch(_AS_LOGIN, _SERVER, f"SELECT {started} {_SESSIONS} {pid}")
         self.server = server.value
         if self.session.pooled:
@@ -612,7 +616,9 @@ class PostgresHandlerHost(HandlerHost[PostgresSession]):
         self.session.stop_preparing()  # the handler may deallocate what has been prepared
         begin = [] if self.session.in_transaction else [f"BEGIN ISOLATION LEVEL {self.isolation or 'READ COMMITTED'}"]
         results = await self.session.batch(*begin, *first, HANDLER_SAVEPOINT)
-        self.active, self.modified, self.error = True, True, None
+        self.active = True
+        self.modified = True
+        self.error = None
         return results[len(begin) : -1]
 
     async def leave(self, *after: Statement, keep: bool) -> bool:

@@ -95,7 +95,8 @@ class PostgresSharedWrites(SharedWrites):
         action: KeyAction,
         ahead: bool,
     ) -> Mapping[str, bool]:
-        sql, values = _KeysSql(table, group, rows), [*rows.values()]
+        sql = _KeysSql(table, group, rows)
+        values = [*rows.values()]
         insert = self._insert(schema, values, returning=table.unique_key, end=sql.on_conflict(action, values[0]))
         required = rows if ahead or schema.suppresses_writes else None
         if action is not KeyAction.KEEP:

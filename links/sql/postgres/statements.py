@@ -53,7 +53,9 @@ class PostgresTime(TimeCodec):
     """A timestamptz column or, with `stored`, a timestamp or an integer up to `largest`."""
 
     def __init__(self, unit: int = 1, stored: TimeFormat | None = None, largest: int = 2**63 - 1) -> None:
-        self.unit, self.stored, self._largest = unit, stored, largest
+        self.unit = unit
+        self.stored = stored
+        self._largest = largest
         self.type = "timestamptz" if stored is None else "bigint" if stored.unit else "timestamp"
         self.clock = self.convert("clock_timestamp()")  # `now()` would be the time of BEGIN
         if stored and stored.shifts:
@@ -262,7 +264,8 @@ class PostgresStatements(Statements[PostgresSchema]):
         types = {schema[name].base_type for name in content if name}
         self.binary = self.table.payload is not None and types <= _ROUND_TRIP_TYPES | JSON_TYPES
         """Whether claims can be read in binary format. As text, a bytea takes twice its size."""
-        name, group = schema.sql.replace("'", "''"), " || ':' || %(group)s::text" if self.group else ""
+        name = schema.sql.replace("'", "''")
+        group = " || ':' || %(group)s::text" if self.group else ""
         key = self._queue_hash = f"hashtextextended('{name}'::regclass::oid::text{group}, 0)"
         if self.table.fifo:
             self.guard = f"SELECT set_config('{_GUARD_SETTING}', pg_try_advisory_xact_lock({key})::text, true) = 'true'"
@@ -313,7 +316,8 @@ class PostgresStatements(Statements[PostgresSchema]):
         """Use one statement. PostgreSQL cannot apply rules to it, and it could not notice truncation to a `name`."""
         if self.schema.rules or cast("PostgresSchema", dead).rules or (self.headers and self.headers.type == "name"):
             return super().move(dead, rows)
-        key, columns = dead[self.table.id], self.schema.writable
+        key = dead[self.table.id]
+        columns = self.schema.writable
         values = {column.name: column.ref for column in columns}
         if any(row.new_id is not None for row in rows):
             values[key.name] = f"COALESCE(g.new_id::{key.cast}, {self.id.ref}::{key.cast})"
@@ -380,17 +384,17 @@ class LeaseStatements(PostgresStatements):
 
     def __init__(self, spec: QueueSpec, schema: PostgresSchema) -> None:
         super().__init__(spec, schema)
-        lease, expiry = self.lease, self.lease.time.from_now("%(lease)s")
+        lease = self.lease
+        expiry = self.lease.time.from_now("%(lease)s")
         live = f"{lease.ref} > {self._time.clock}"
-        self._renew, self._new_token = (
-            f"{lease.sql} = {expiry}",
-            f"CASE WHEN {live} THEN {lease.time.exact(lease.ref)} END",
-        )
+        self._renew = f"{lease.sql} = {expiry}"
+        self._new_token = f"CASE WHEN {live} THEN {lease.time.exact(lease.ref)} END"
         self.guard_keys = self.guard_successors = self.claim_heads = ""
         if self.table.ordered:
             keys = self.keys = _Keys(self)
             won = f"pg_try_advisory_xact_lock({self._key_hash(schema[keys.key.name])})"
-            source, id_array = f"FROM {schema.sql} AS j WHERE", f"{schema[self.table.id].cast}[]"
+            source = f"FROM {schema.sql} AS j WHERE"
+            id_array = f"{schema[self.table.id].cast}[]"
             given = f"FROM unnest({self.id.bound('ids')}[]) WITH ORDINALITY AS g(id, n)"
             remember = f"set_config('{_HEADS_SETTING}', COALESCE(array_agg(id), '{{}}')::text, true) = '{{}}'"
             # Each subquery runs for one id at a time, so no key is locked beyond the limit.
@@ -420,7 +424,8 @@ class LeaseStatements(PostgresStatements):
         return f"hash_array_extended(ARRAY[{key.ref}], {self._queue_hash})"
 
     def _claim(self, *conditions: str) -> str:
-        table, expired = self.schema.sql, ""
+        table = self.schema.sql
+        expired = ""
         if self.table.fifo:
             # Claim nothing while a row of the group is leased or `held`. Lock the expired ones against renewal.
             leased = f"FROM {table} j WHERE {self.unfinished} AND {self.lease.ref}"
@@ -500,15 +505,21 @@ class LeaseStatements(PostgresStatements):
         """
         if self.schema.suppresses_writes:
             return None
-        table, key, lease, done = self.schema.sql, self.id, self.lease, self.processed_at
+        table = self.schema.sql
+        key = self.id
+        lease = self.lease
+        done = self.processed_at
         held = all_of(
             f"{key.ref} = {key.bound('id')}",
             f"{lease.ref} = %(token)s::{self._time.type}",
             f"{self.attempt.ref} IS NOT DISTINCT FROM %(attempt)s::bigint" if self.attempt else None,
         )
-        strength, write, written = "UPDATE", f"DELETE FROM {table} j", "true"
+        strength = "UPDATE"
+        write = f"DELETE FROM {table} j"
+        written = "true"
         if done:
-            strength, written = "NO KEY UPDATE", f"{lease.ref} IS NULL AND {done.ref} IS NOT NULL"
+            strength = "NO KEY UPDATE"
+            written = f"{lease.ref} IS NULL AND {done.ref} IS NOT NULL"
             write = f"UPDATE {table} j SET {lease.sql} = NULL, {done.sql} = {done.time.now}"
         row = f"{key.ref} = (SELECT {key.ref} FROM {table} j WHERE {held} FOR {strength} SKIP LOCKED)"
         failure = "the row is locked or its lease is lost; trio-settlement checks which"

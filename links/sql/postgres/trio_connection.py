@@ -105,7 +105,8 @@ class _Driver(Generic[R]):
     """Drives one of psycopg's generators."""
 
     def __init__(self, steps: Generator[Wait, Ready, R], connection: TrioConnection) -> None:
-        self._steps, self._connection = steps, connection
+        self._steps = steps
+        self._connection = connection
         self._pgconn: Any = connection.pgconn
         self._socket = self._pgconn.socket
         self._wanted: Wait | None = None

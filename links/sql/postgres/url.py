@@ -90,7 +90,8 @@ def _libpq_query(query: str) -> str:
     """Translate the parameters of asyncpg, Prisma and SQLAlchemy. Values stay percent-encoded."""
     pairs = [pair.partition("=") for pair in query.split("&") if pair]
     given = {key: value for key, _, value in pairs}
-    added, removed = dict[str, str](), {*POOL_OPTIONS, "schema"}
+    added = dict[str, str]()
+    removed = {*POOL_OPTIONS, "schema"}
     if given.get("ssl", "true") != "true" and "sslmode" not in given:  # libpq knows only ssl=true
         added["sslmode"] = given["ssl"]
         removed.add("ssl")

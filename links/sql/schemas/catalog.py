@@ -121,7 +121,8 @@ class Catalog(ABC, Generic[N, S]):
 
     async def index_advice(self, session: N, schema: S, index: IndexSpec) -> str:
         """Return a CREATE INDEX whose name is still free. An older index may have the usual one."""
-        name, suffix = split_name(schema.name), index.suffix
+        name = split_name(schema.name)
+        suffix = index.suffix
         for number in range(2, 100):
             if not await self.has_index(session, schema.name, self.ddl.index_name(name, index)):
                 break
@@ -202,7 +203,8 @@ class Catalog(ABC, Generic[N, S]):
 
     async def default_is_now(self, session: N, column: Column) -> bool:
         """Return whether the default of a time column is within a minute of the current time."""
-        codec, default = column.time, (column.default or "").replace("%", "%%")
+        codec = column.time
+        default = (column.default or "").replace("%", "%%")
         query = f"SELECT ({default}) BETWEEN {codec.from_now('%(before)s')} AND {codec.from_now('%(after)s')}"
         return bool((await session.execute(query, {"before": codec.offset(-60), "after": codec.offset(60)})).value)
 

@@ -108,8 +108,11 @@ class PreparedQueue(Generic[Q]):
     statements: Q
 
     def __init__(self, spec: QueueSpec, catalog: Catalog[Any, Any], build: Callable[[QueueSpec, Any], Q]) -> None:
-        self.spec, self.table, self.group = spec, spec.table, spec.group
-        self.catalog, self._build = catalog, build
+        self.spec = spec
+        self.table = spec.table
+        self.group = spec.group
+        self.catalog = catalog
+        self._build = build
         self.foreign_keys: Sequence[ForeignKey] = ()
         self.tables = [spec.table.name, *filter(None, [spec.dead_letter])]
         self.dead: TableSchema[Column] | None = None
@@ -146,7 +149,9 @@ class PreparedQueue(Generic[Q]):
     async def _check_crowding(self, session: Session) -> None:
         """Find the priorities whose future rows claims have to read, and build statements that skip those rows."""
         old = self.statements
-        crowded, priority, parameters = {*old.spec.crowded}, None, {"group": self.group, "limit": 1}
+        crowded = {*old.spec.crowded}
+        priority = None
+        parameters = {"group": self.group, "limit": 1}
         for _ in range(_MAX_CROWDED):
             found = await session.execute(old.row_at(_CROWD, priority), parameters)
             priority = found.value

@@ -29,7 +29,9 @@ class SchemaCache(Generic[K]):
     def __init__(
         self, catalog: Catalog[Any, Any], tables: Sequence[str], read: Callable[[Session], Awaitable[K]]
     ) -> None:
-        self._catalog, self._tables, self._read = catalog, tables, read
+        self._catalog = catalog
+        self._tables = tables
+        self._read = read
         self.known: K | None = None
         self.fingerprint: object = None
         self.checked_at = -math.inf
@@ -41,7 +43,8 @@ class SchemaCache(Generic[K]):
 
     async def get(self, session: Session, max_age: float = math.inf) -> K:
         """Return what is known, after a look at the fingerprint if the last is older than `max_age`."""
-        known, cheap = self.known, self._catalog.cheap_fingerprint
+        known = self.known
+        cheap = self._catalog.cheap_fingerprint
         if known is not None and not cheap and time.monotonic() < self.checked_at + max_age:
             return known
         fingerprint = await self._catalog.fingerprint(session, self._tables) if cheap or max_age < math.inf else None

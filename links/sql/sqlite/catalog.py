@@ -317,7 +317,8 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
         return None
 
     async def indexes(self, session: SqliteSession, schema: SqliteSchema) -> list[tuple[Sequence[str], str]]:
-        database, found = locate(schema.name)[0], list[tuple[Sequence[str], str]]()
+        database = locate(schema.name)[0]
+        found = list[tuple[Sequence[str], str]]()
         rowid = [column.name for column in schema.columns.values() if column.rowid]
         for index in _indexes(session, schema.name):
             parts = session.query(f"PRAGMA {quote(database)}.index_info({quote(index.name)})")
@@ -326,7 +327,9 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
 
     async def warnings(self, session: SqliteSession, statements: Statements[SqliteSchema]) -> dict[str, str]:
         """Look for NULL ids, and for times in another format among the newest rows."""
-        schema, key, warnings = statements.schema, statements.id, dict[str, str]()
+        schema = statements.schema
+        key = statements.id
+        warnings = dict[str, str]()
         if key.nullable and (await session.execute(f"SELECT 1 FROM {schema.sql} WHERE {key.sql} IS NULL LIMIT 1")).rows:
             warnings["id"] = (
                 f"there are rows whose {key.name!r} (id) is NULL; they are not delivered until you give them an id"

@@ -24,7 +24,8 @@ class ChangeWatch(Notifier):
     """Tells the consumers of commits. It has a connection and a thread, from when the first consumer needs them."""
 
     def __init__(self, dialect: Dialect, consumers: Consumers) -> None:
-        self._dialect, self._consumers = dialect, consumers
+        self._dialect = dialect
+        self._consumers = consumers
         self._needed = trio.Event()
 
     def listen(self, table: str, subscription: str, *, automatic: bool) -> None:
@@ -39,7 +40,8 @@ class ChangeWatch(Notifier):
             await trio.sleep(TIMING.reconnect_interval)
 
     async def _watch(self) -> None:
-        runner, version = await self._dialect.connect(), None
+        runner = await self._dialect.connect()
+        version = None
         session = cast("SqliteSession", runner.session)
         try:
             while True:

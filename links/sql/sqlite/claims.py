@@ -39,7 +39,10 @@ class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
 
     async def _select(self, session: SqliteSession, sql: str, request: ClaimRequest, only: Any = None) -> list[Any]:
         """Run a query whose first column is the id, reading further if skipped rows come first."""
-        size, limit, held, skipped = request.limit, request.limit, request.held, request.skipped
+        size = request.limit
+        limit = request.limit
+        held = request.held
+        skipped = request.skipped
         while True:  # finitely many are excluded
             found = (await session.execute(sql, {"group": self.queue.group, "limit": size, "id": only})).rows
             rows = [row for row in found if row[0] not in held and row[0] not in skipped]
@@ -148,7 +151,8 @@ class SqliteAdvisoryLocks(AdvisoryStore[SqliteSession, AdvisoryStatements]):
 
     def __init__(self, queue: PreparedQueue[AdvisoryStatements], path: Path) -> None:
         super().__init__(queue)
-        self._path, self._table = path, canonical_name(queue.table.name)
+        self._path = path
+        self._table = canonical_name(queue.table.name)
 
     @contextmanager
     def _joined(self) -> Generator[HeldKeys, None, None]:
@@ -180,7 +184,8 @@ class SqliteAdvisoryLocks(AdvisoryStore[SqliteSession, AdvisoryStatements]):
 
     async def candidates(self, session: SqliteSession, request: ClaimRequest, tried: Sequence[Candidate]) -> Candidates:
         """Return the first rows that can be locked, one per key."""
-        seen, held = set[bytes](), self._registry.held
+        seen = set[bytes]()
+        held = self._registry.held
 
         def available(candidate: tuple[Any, bytes]) -> bool:
             row_id, key = candidate
@@ -205,7 +210,8 @@ class SqliteAdvisoryLocks(AdvisoryStore[SqliteSession, AdvisoryStatements]):
         return ClaimResult(rows)
 
     async def _take(self, session: SqliteSession, row_id: Any, key: bytes) -> list[ClaimedRow]:
-        statements, parameters = self.queue.statements, {"id": row_id, "key": key, "group": self.queue.group}
+        statements = self.queue.statements
+        parameters = {"id": row_id, "key": key, "group": self.queue.group}
         async with session.atomic():
             rows = [statements.row(values) for values in (await session.execute(statements.read, parameters)).rows]
             if rows and statements.take:

@@ -56,7 +56,8 @@ class SqliteDialect(Dialect):
     isolation_levels = ()
     single_writer = True
     reconnects = False  # the file may have been replaced
-    catalog, inserter = SqliteCatalog(), INSERTER
+    catalog = SqliteCatalog()
+    inserter = INSERTER
 
     def __init__(self, url: str) -> None:
         self.path = self.location = Path(os.path.abspath(_path(url)))  # noqa: PTH100 -- Path.absolute keeps ".."

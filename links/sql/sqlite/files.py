@@ -44,9 +44,11 @@ class FileWatch:
     def __init__(self, path: Path, opened: Identity) -> None:
         """`opened` is the database's identity before it was opened. Raises `OSError` if a file is missing."""
         real = Path(os.path.realpath(path))
-        self._directory, self._has_symlink = str(real.parent), real != path
+        self._directory = str(real.parent)
+        self._has_symlink = real != path
         self._files = {str(path): opened} | {name: _identity(name) for name in (f"{real}-wal", f"{real}-shm")}
-        self._trusted, self._trusted_until = (0, 0, 0), 0.0
+        self._trusted = (0, 0, 0)
+        self._trusted_until = 0.0
 
     def check(self) -> str | None:
         """Return what has happened to the files, if anything. While the directory is unchanged, this is one `stat`."""
@@ -110,7 +112,8 @@ class LockFile:
 
     def release(self, *, inherited: bool = False) -> None:
         """Unlock explicitly, because a forked child may have the file open. Such a child only closes it."""
-        descriptor, self._descriptor = self._descriptor, None
+        descriptor = self._descriptor
+        self._descriptor = None
         if descriptor is not None:
             import fcntl  # noqa: PLC0415 -- not on Windows
 
@@ -136,7 +139,9 @@ class HeldKeys:
     _guard: ClassVar[threading.Lock] = threading.Lock()
 
     def __init__(self, path: Path, identity: Identity) -> None:
-        self._identity, self._file, self._locking = identity, LockFile(path, "advisory-lock"), threading.Lock()
+        self._identity = identity
+        self._file = LockFile(path, "advisory-lock")
+        self._locking = threading.Lock()
         self.held: set[Hashable] = set()
         """The keys, and a token for each user."""
 

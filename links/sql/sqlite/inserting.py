@@ -67,9 +67,11 @@ def _time(table: Table[Any], name: str, when: When, bind: Binding) -> str:
 class SqliteInserter(Inserter):
     """SQLite's inserts."""
 
-    driver, style = "sqlite3", "named"
+    driver = "sqlite3"
+    style = "named"
     max_parameters = 999  # the limit before 3.32; later versions take quadratic time to bind many more by name
-    quote, time = staticmethod(quote), staticmethod(_time)
+    quote = staticmethod(quote)
+    time = staticmethod(_time)
 
     async def insert_rows(
         self,
@@ -92,7 +94,8 @@ class SqliteInserter(Inserter):
 
     def statement(self, row: ApplicationRow, style: Style) -> tuple[str, dict[str, Any]]:
         """The statement chooses the time format itself. A delay counts from this call."""
-        table, bind = row.table, Binding(style, quote)
+        table = row.table
+        bind = Binding(style, quote)
         columns = {bind.name(name): bind.value(value) for name, value in row.columns.items()}
         columns |= {bind.name(name): _time(table, name, when, bind) for name, when in row.times.items()}
         source = f"({', '.join(columns)}) VALUES ({', '.join(columns.values())})" if columns else "DEFAULT VALUES"
@@ -118,7 +121,8 @@ class SqliteInserter(Inserter):
         return f"SELECT CASE WHEN {_column(table, column, bind, condition)} THEN 1 ELSE 0 END"
 
     async def _completed(self, connection: Any, row: ApplicationRow) -> ApplicationRow:
-        table, holds = row.table, partial(self.holds, connection, row.table)
+        table = row.table
+        holds = partial(self.holds, connection, row.table)
         unadapted = [kind for kind in (dict, list) if (kind, sqlite3.PrepareProtocol) not in sqlite3.adapters]
         required = [name for name in row.omitted if await holds(name, "`notnull` AND dflt_value IS NULL")]
         row = row.completed(required, unadapted)
@@ -134,14 +138,17 @@ class SqliteInserter(Inserter):
         return row
 
     async def insert_all(self, connection: Any, rows: Sequence[ApplicationRow]) -> int:
-        first, bind = rows[0], Binding("named", quote)
-        table, columns = bind.name(*split_name(first.table.name)), map(bind.name, (*first.columns, *first.times))
+        first = rows[0]
+        bind = Binding("named", quote)
+        table = bind.name(*split_name(first.table.name))
+        columns = map(bind.name, (*first.columns, *first.times))
         source = self.selecting(rows, bind, lambda _column, value: bind.value(value))
         sql = f"INSERT OR ABORT INTO {table} ({', '.join(columns)}) {source}"
         return (await self.execute(connection, sql, bind.values)).rowcount
 
     async def insert(self, connection: sqlite3.Connection | ProxyConnection, row: ApplicationRow) -> Any:
-        row, bind = await self._completed(connection, row), Binding("named", quote)
+        row = await self._completed(connection, row)
+        bind = Binding("named", quote)
         if (result := await self.execute(connection, *self.statement(row, "named"))).rowcount > 0:
             return (await self._new_id(connection, row, result.last_id),) if row.returning else True
         if row.keyed or (row.once and (await self.execute(connection, bind.exists(row), bind.values)).rows):
@@ -163,7 +170,8 @@ INSERTER: Final = SqliteInserter()
 class SqliteRecorder(Recorder):
     """Writes an inbox record on the application's connection to SQLite."""
 
-    catalog, inserter = SqliteCatalog(), INSERTER
+    catalog = SqliteCatalog()
+    inserter = INSERTER
     path = Path()
     """The catalog asks for it, but nothing here depends on it."""
 

@@ -116,7 +116,9 @@ class SqliteSession(Session):
     connection: sqlite3.Connection
 
     def __init__(self, path: Path, name: str, *, durable: bool) -> None:
-        self.path, self._name, self._durable = path, name, durable
+        self.path = path
+        self._name = name
+        self._durable = durable
         self.handler = SqliteHandlerHost(self)
         self._watch: FileWatch | None = None
         self._closed = self._combining = False
@@ -409,7 +411,8 @@ def _positional(sql: str, names: tuple[str, ...]) -> tuple[str, Callable[[tuple[
 
     Python 3.12.0 to 3.12.3 issue a `DeprecationWarning` for `?N`.
     """
-    text, order = sql % dict.fromkeys(names, "?"), [names.index(name) for name in PLACEHOLDER.findall(sql) if name]
+    text = sql % dict.fromkeys(names, "?")
+    order = [names.index(name) for name in PLACEHOLDER.findall(sql) if name]
     return text, itemgetter(*order) if len(order) > 1 else lambda values: [values[index] for index in order]
 
 

@@ -60,10 +60,15 @@ class SqliteTime(TimeCodec):
         unit: int = 1,
         pattern: str = "dddd-dd-ddTdd:dd:dd.ddddddZ",
     ) -> None:
-        self.declared, self.description, self.encode = declared, description, encode
-        self.stored, self.unit, self._pattern = stored, unit, pattern.replace("d", "[0-9]")
+        self.declared = declared
+        self.description = description
+        self.encode = encode
+        self.stored = stored
+        self.unit = unit
+        self._pattern = pattern.replace("d", "[0-9]")
         name = f"now_{declared}{stored.name.encode().hex() if stored else ''}"
-        self.now, CLOCKS[name] = f"%({name})s", self
+        self.now = f"%({name})s"
+        CLOCKS[name] = self
 
     def current(self) -> Any:
         """Return the value of `now`."""
@@ -286,7 +291,8 @@ class AdvisoryStatements(SqliteStatements):
     def __init__(self, spec: QueueSpec, schema: SqliteSchema) -> None:
         super().__init__(spec, schema)
         parts = self.key_parts(lambda column: f"COALESCE(CAST({column.ref} AS TEXT), '')")
-        key, row = f"CAST({' || '.join(parts)} AS BLOB)", f"FROM {schema.sql} AS j WHERE {self.id.equals('id')}"
+        key = f"CAST({' || '.join(parts)} AS BLOB)"
+        row = f"FROM {schema.sql} AS j WHERE {self.id.equals('id')}"
         self.claim = f"SELECT {self.id.ref}, {key} {self.next_rows()}"
         self.read = f"SELECT {', '.join(self.selected())} {row} AND {self.claimable} AND {key} = %(key)s"
         self.take = schema.update(self.increment, self.id.equals("id")) if self.attempt else ""

@@ -70,7 +70,8 @@ class ExplicitIds:
     """What one broker knows about the ids of one table."""
 
     def __init__(self, catalog: Catalog[Any, Any], table: Table[Any]) -> None:
-        self._catalog, self._table = catalog, table
+        self._catalog = catalog
+        self._table = table
         self.also_generated = table.id in table.generated
         """Whether the table is known to get rows without an explicit id."""
         self._written: dict[int, None] = {}
@@ -95,7 +96,9 @@ class ExplicitIds:
             log.warning(
                 "table %r: publish_once was given the id %d, which the database can also generate; if the table gets "
                 "rows without an id too, a new message can be mistaken for a duplicate; %s",
-                *(schema.name, number, _remedy(self._table)),
+                schema.name,
+                number,
+                _remedy(self._table),
             )
 
     def inserted(self, schema: TableSchema[Column], row_id: Any, key: tuple[str | None, str | None]) -> None:

@@ -86,7 +86,8 @@ class ApplicationRow(NamedTuple):
     @property
     def omitted(self) -> list[str]:
         """The attempt and due time columns, as far as they are left to the database."""
-        table, given = self.table, (*self.columns, *self.times, *self.table.generated)
+        table = self.table
+        given = (*self.columns, *self.times, *self.table.generated)
         return [name for name in (table.attempt, table.retry_after) if name and name not in given]
 
     @property
@@ -167,7 +168,8 @@ class Binding:
     """Collects the parameters of a statement for the application's driver."""
 
     def __init__(self, style: Style, quote: Callable[[str], str]) -> None:
-        self._style, self._quote = style, quote
+        self._style = style
+        self._quote = quote
         self.values: dict[str, Any] = {}
 
     def value(self, value: Any) -> str:
@@ -183,7 +185,8 @@ class Binding:
 
     def exists(self, row: ApplicationRow) -> str:
         """Return a query for the row that has this row's id."""
-        table, key = self.name(*split_name(row.table.name)), self.value(row.columns[row.table.id])
+        table = self.name(*split_name(row.table.name))
+        key = self.value(row.columns[row.table.id])
         return f"SELECT 1 FROM {table} WHERE {self.name(row.table.id)} = {key}"  # noqa: S608 -- quoted and bound
 
 
@@ -256,8 +259,10 @@ class Inserter(ABC):
 
     def key_sql(self, row: ApplicationRow, style: Style) -> UniqueKeySql:
         """Return the statements for the unique key of a row that is `keyed`."""
-        table, columns = row.table, row.columns
-        group, key = columns[table.group] if table.group else None, columns[table.unique_key or ""]
+        table = row.table
+        columns = row.columns
+        group = columns[table.group] if table.group else None
+        key = columns[table.unique_key or ""]
         return self.unique_keys(table, group, key, partial(Binding, style, self.quote))
 
     def on_conflict(self, row: ApplicationRow, style: Style) -> str:
@@ -403,7 +408,8 @@ class Inserter(ABC):
 
         if row.keyed is None:
             return row.result(await write())
-        sql, run = self.key_sql(row, self.style), partial(self.execute, connection)
+        sql = self.key_sql(row, self.style)
+        run = partial(self.execute, connection)
         if row.keyed is KeyAction.CANCEL:
             return await cancel_keyed(sql, now, run)
         try:
@@ -428,7 +434,8 @@ def _runs(rows: Sequence[ApplicationRow], max_parameters: float, max_size: int) 
         parameters = (len(run) + 1) * len(row.columns) + _TIME_PARAMETERS * len(row.times)
         if run and not (same and parameters <= max_parameters and size + _size(row) <= max_size):
             yield run
-            run, size = [], 0
+            run = []
+            size = 0
         run.append(row)
         size += _size(row)
     yield run

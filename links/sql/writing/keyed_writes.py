@@ -62,7 +62,8 @@ class _Identified(Insert):
     _call = "publish_once"
 
     def __init__(self, writer: TableWriter, group: str | None, new: NewMessage, column: str, identity: Any) -> None:
-        self._column, self.identity = column, identity
+        self._column = column
+        self.identity = identity
         super().__init__(writer, group, [new])
         self.lane = self.lane._replace(row=_row(writer.table, group, column, identity))
 
@@ -89,11 +90,15 @@ class _Identified(Insert):
 
     async def run_merged(self, session: Session, operations: Sequence[_Identified]) -> Merged:
         """Write rows in the order of their identities, so that two processes do not deadlock."""
-        shared, schema = self._writer.inserter.shared, self._writer.cache.known
+        shared = self._writer.inserter.shared
+        schema = self._writer.cache.known
         if shared is None or schema is None or not self._is_checked(schema):
             return Merged(untried=operations[1:])
-        chosen, rows, later = dict[Any, _Identified](), dict[Any, NewRow](), list[_Identified]()
-        shape, room = None, min(SMALL, self._writer.inserter.max_bytes(session))
+        chosen = dict[Any, _Identified]()
+        rows = dict[Any, NewRow]()
+        later = list[_Identified]()
+        shape = None
+        room = min(SMALL, self._writer.inserter.max_bytes(session))
         for each in (each for each in operations if shared.can_identify(schema[self._column], each.identity)):
             with contextlib.suppress(PublishNotAccepted, StatementFailed):
                 row = each.row(schema)
@@ -134,7 +139,8 @@ class InsertOnce(_Identified):
             self._writer.explicit_ids.inserted(schema, self.identity, (self._group, self._messages[0].message.key))
 
     async def _insert_one(self, session: Session, schema: TableSchema[Column]) -> None:
-        writer, self.inserted = self._writer, False
+        writer = self._writer
+        self.inserted = False
         writer.check(schema)
         row = self.row(schema)
         exists = partial(row_exists, session, schema, self._column, row.get(self._column))
@@ -160,7 +166,9 @@ class KeyedInsert(_Identified):
     def __init__(
         self, writer: TableWriter, group: str | None, new: NewMessage, key: str, action: KeyAction, *, ahead: bool
     ) -> None:
-        self._action, self._ahead, self._call = action, ahead, action.value
+        self._action = action
+        self._ahead = ahead
+        self._call = action.value
         super().__init__(writer, group, new, column_for(writer.table, "unique_key"), key)
 
     def _merges_as(self) -> Hashable:
@@ -181,7 +189,9 @@ class KeyedInsert(_Identified):
         )
 
     async def _insert_one(self, session: Session, schema: TableSchema[Column]) -> None:
-        writer, table, action = self._writer, self._table, self._action
+        writer = self._writer
+        table = self._table
+        action = self._action
         sql = await _statements(writer, self._group, self.identity, session, schema)
         row = self.row(schema)
         if self._ahead and table.fifo and (table.priority or schema[column_for(table, "retry_after")].nullable):
@@ -223,8 +233,11 @@ class Cancel(Call[bool]):
         super().__init__(
             lambda session: retrying(session, partial(writer.cache.run, session, partial(self._attempt, session)))
         )
-        self._writer, self._group, self.key = writer, group, key
-        table, merge_keys = writer.table, ((writer, Cancel, group),) if writer.inserter.shares("cancel") else ()
+        self._writer = writer
+        self._group = group
+        self.key = key
+        table = writer.table
+        merge_keys = ((writer, Cancel, group),) if writer.inserter.shares("cancel") else ()
         self.lane = Lane(
             table.name,
             max_connections=2,
@@ -240,7 +253,9 @@ class Cancel(Call[bool]):
 
     async def run_merged(self, session: Session, operations: Sequence[Cancel]) -> Merged:
         """Of several calls for one key, the first cancels the row."""
-        writer, shared, schema = self._writer, self._writer.inserter.shared, self._writer.cache.known
+        writer = self._writer
+        shared = self._writer.inserter.shared
+        schema = self._writer.cache.known
         if shared is None or schema is None or writer.unique_in is not schema:
             return Merged(untried=operations[1:])
         keys = sorted({each.key for each in operations})

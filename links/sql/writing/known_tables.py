@@ -25,7 +25,8 @@ def facts_of(owner: object, table: str) -> Facts:
         tables = _KNOWN.setdefault(owner, {})
     except TypeError:  # it cannot be a key, so each call reads the table
         return {}
-    now, known = time.monotonic(), tables.get(table)
+    now = time.monotonic()
+    known = tables.get(table)
     if known is None or now >= known[0] + TIMING.data_check:
         known = tables[table] = now, {}
     return known[1]

@@ -66,7 +66,10 @@ class Insert(Operation):
     def __init__(
         self, writer: TableWriter, group: str | None, messages: Sequence[NewMessage], *, returning: bool = False
     ) -> None:
-        self._writer, self._table, self._group, self._messages = writer, writer.table, group, messages
+        self._writer = writer
+        self._table = writer.table
+        self._group = group
+        self._messages = messages
         self._returning = writer.table.id if returning else None
         self._current = range(0)
         """The indexes of the messages that are being written."""
@@ -89,7 +92,8 @@ class Insert(Operation):
 
     async def run_merged(self, session: Session, operations: Sequence[Any]) -> Merged:
         """Write as many messages as one statement can. One that is rejected runs again alone, to get its error."""
-        writer, schema = self._writer, self._writer.cache.known
+        writer = self._writer
+        schema = self._writer.cache.known
         rows: list[NewRow] = []
         if schema is not None and writer.is_checked:
             messages = [(each._group, each._messages[0]) for each in operations]  # noqa: SLF001 -- the same class
@@ -190,7 +194,8 @@ class Insert(Operation):
     async def _insert_many(self, session: Session, schema: TableSchema[Column]) -> None:
         """If a statement for several messages is rejected, start again and write those singly, to find the culprit."""
         self._writer.check(schema)
-        singly, messages = set[int](), [(self._group, new) for new in self._messages]
+        singly = set[int]()
+        messages = [(self._group, new) for new in self._messages]
         while True:  # each round adds to `singly`
             try:
                 async with session.atomic():
@@ -218,7 +223,9 @@ class Insert(Operation):
     ) -> Iterator[list[NewRow]]:
         """Yield runs of rows that one statement can write, and keep `_current` up to date."""
         rows: list[NewRow] = []
-        shape, size, rejection = None, 0, None
+        shape = None
+        size = 0
+        rejection = None
         for index, (group, new) in enumerate(messages):
             try:
                 row = self._writer.row(schema, group, new)
@@ -229,12 +236,14 @@ class Insert(Operation):
             if rows and (row_shape != shape or len(rows) == _MAX_ROWS or size + row_size > max_bytes):
                 self._current = range(index - len(rows), index)
                 yield rows
-                rows, size = [], 0
+                rows = []
+                size = 0
             if rejection is not None:
                 self._current = range(index, index + 1)
                 raise rejection
             rows.append(row)
-            shape, size = row_shape, size + row_size
+            shape = row_shape
+            size = size + row_size
         self._current = range(len(messages) - len(rows), len(messages))
         yield rows
 
@@ -268,7 +277,9 @@ class TableWriter:
     """Builds the rows for one table. Raises `PublishNotAccepted` if the table cannot store a message."""
 
     def __init__(self, catalog: Catalog[Any, Any], inserter: Inserter, table: Table[Any]) -> None:
-        self.catalog, self.inserter, self.table = catalog, inserter, table
+        self.catalog = catalog
+        self.inserter = inserter
+        self.table = table
         self.cache = cached_schema(catalog, table, PublishNotAccepted)
         self.explicit_ids = ExplicitIds(catalog, table)
         connections = 1 if table.fifo else _INSERT_CONNECTIONS  # a second one could reorder rows
@@ -322,7 +333,8 @@ class TableWriter:
 
     def row(self, schema: TableSchema[Column], group: str | None, new: NewMessage) -> NewRow:
         """Build a row. Columns with defaults are omitted; a required due time, attempt or text id is supplied."""
-        table, message = self.table, new.message
+        table = self.table
+        message = new.message
         row = self._content(schema, message.body)
         if table.group:
             row[table.group] = group

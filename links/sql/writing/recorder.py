@@ -77,13 +77,15 @@ class Recorder(ABC):
         for role, what in (("consumer", "the consumer name"), ("message_id", "the id")):
             if problem := length_problem(texts[role], checked.schema[table.key[role]]):
                 raise ValueError(not_recorded(table, f"{what} {problem}; shorten it, or widen that"))
-        parameters, duplicate = {role: self._encoded(text) for role, text in texts.items()}, None
+        parameters = {role: self._encoded(text) for role, text in texts.items()}
+        duplicate = None
         try:
             new = (await self.execute(checked.insert, parameters)).rowcount > 0
         except Exception as error:
             if not self._is_duplicate(error):
                 raise
-            new, duplicate = False, error
+            new = False
+            duplicate = error
         # Compared here, so that neither a trigger nor a collation that was changed later makes anyone skip a message.
         doubtful = not new or checked.schema.triggers
         if doubtful and (*texts.values(),) not in (await self.execute(checked.find, parameters)).rows:
@@ -137,7 +139,8 @@ class PendingRecord(Coroutine[Any, Any, bool]):
     """The result of `InboxTable.record` on an async connection. A plain coroutine would count as True."""
 
     def __init__(self, table: InboxColumns, recording: Coroutine[Any, Any, bool]) -> None:
-        self._table, self._recording = table, recording
+        self._table = table
+        self._recording = recording
 
     def __bool__(self) -> NoReturn:
         self._recording.close()

@@ -37,7 +37,8 @@ def publishable_row(schema: TableSchema[Column], row: Mapping[str, Any]) -> byte
 
 async def restore_row(writer: TableWriter, queue: Statements[Any], message: OutgoingMessage, session: Session) -> None:
     """Insert the row, or reopen it if it is still in the table. Raises `PublishNotAccepted` and writes nothing."""
-    table, schema = queue.table, queue.schema
+    table = queue.table
+    schema = queue.schema
     try:
         state = {table.attempt, table.retry_after, table.locked_until, table.processed_at, table.dead_at, table.headers}
         row = {name: value for name, value in load_object(message.body).items() if name not in {*state, table.group}}

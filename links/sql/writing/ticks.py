@@ -21,7 +21,8 @@ async def list_ticks(writer: TableWriter, group: str | None, names: Sequence[str
         return []
 
     async def attempt(schema: TableSchema[Column]) -> list[str]:
-        key, values = schema[column], {"group": group, "tick": "%@%+00:00"}
+        key = schema[column]
+        values = {"group": group, "tick": "%@%+00:00"}
         ranges: list[str] = []
         for number, name in enumerate(names if len(names) <= _MAX_RANGES else ()):
             values |= {f"a{number}": f"{name}@0", f"z{number}": f"{name}@9999"}  # digits, which all collations sort

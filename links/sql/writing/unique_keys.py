@@ -69,7 +69,8 @@ class UniqueKeySql:
     """Makes a query see the row that an insert has just collided with."""
 
     def __init__(self, table: Table[Any], group: str | None, key: str, bind: Callable[[], Any]) -> None:
-        self.table, self._bind = table, bind
+        self.table = table
+        self._bind = bind
         self._name: Callable[..., str] = bind().name
         self._values = dict(zip(key_columns(table), [key] if group is None else [group, key], strict=True))
         self._source = self._name(*split_name(table.name))
@@ -96,16 +97,20 @@ class UniqueKeySql:
 
     def _set(self, action: KeyAction, columns: Iterable[str], same_key: str = "") -> str:
         """Overwrite a waiting row. Take the key from any other, last, because MySQL assigns from left to right."""
-        table, waiting = self.table, all_of(same_key, self.waiting)
+        table = self.table
+        waiting = all_of(same_key, self.waiting)
         roles = (table.headers, table.partition_key, table.priority, table.attempt, table.retry_after)
         assignments: list[str] = []
         for column in dict.fromkeys((*columns, *filter(None, roles))):  # one that is omitted gets its default
             if column not in (table.id, *self._values, *table.generated):
-                old, new, condition = self._stored(column), self._proposed(column), waiting
+                old = self._stored(column)
+                new = self._proposed(column)
+                condition = waiting
                 if column == table.retry_after and action is KeyAction.REPLACE_KEEPING_DUE:
                     condition += f" AND ({new} IS NULL OR {new} < {old})"
                 assignments.append(f"{self._name(column)} = CASE WHEN {condition} THEN {new} ELSE {old} END")
-        key, busy = [*self._values][-1], all_of(same_key, f"NOT ({self.waiting})")
+        key = [*self._values][-1]
+        busy = all_of(same_key, f"NOT ({self.waiting})")
         return ", ".join([*assignments, f"{self._name(key)} = CASE WHEN {busy} THEN NULL ELSE {self._stored(key)} END"])
 
     def lock(self) -> Query | None:
