@@ -19,14 +19,14 @@ from actors.supervision.restart_policy import backoff
 from links.abc import Link, Received, log, log_fields
 from links.errors import LinkBroken, OperationFailed
 
-__all__ = ["Intake", "Session"]
+__all__ = ["Intake", "SessionParts"]
 
 MAX_RECEIVE_FAILURES: Final = 5
 """Consecutive `receive` failures after which the link closes and its restart policy applies."""
 
 
 @attrs.frozen
-class Session:
+class SessionParts:
     """The parts of an attached link session.
 
     Attributes:
@@ -55,7 +55,7 @@ class Session:
 class Intake:
     """The receiving side of one link session. It calls `changed` when it changes `activity` or `end` by itself."""
 
-    def __init__(self, services: Services, session: Session, changed: Callable[[], None]) -> None:
+    def __init__(self, services: Services, session: SessionParts, changed: Callable[[], None]) -> None:
         self.activity = Activity.ALONE if session.isolated else Activity.RECEIVING
         self.end: SessionEnd | None = None
         """Set when the session stops receiving."""

@@ -34,7 +34,7 @@ from actors.session.dead_letter_publisher import DeadLetterPublisher
 from actors.session.decoding import Decoder
 from actors.session.handler_threads import HandlerThreads
 from actors.session.in_flight import InFlight
-from actors.session.intake import Intake, Session
+from actors.session.intake import Intake, SessionParts
 from actors.session.lease_keeper import LeaseKeeper
 from actors.session.outcomes import Outcomes
 from actors.session.postponer import Postponer
@@ -70,7 +70,7 @@ class LinkActor:
     running, because they may be slow to end.
     """
 
-    _session: Session
+    _session: SessionParts
     _intake: Intake
     """Both are set when the link is attached."""
 
@@ -207,7 +207,7 @@ class LinkActor:
         backlog = self._new_backlog(link, self._in_flight, keys)
         if keys is not None:
             capacity.free_keys = backlog.free_keys
-        self._session = Session(
+        self._session = SessionParts(
             link, traits, self._in_flight, backlog, keeper, self._pool, self._size, self._for_probe, self._isolated
         )
         intake = Intake if subscription.policy.max_attempts is None else SuspectIntake

@@ -12,7 +12,7 @@ from typing import Final
 import attrs
 import trio
 
-from actors.session.intake import Intake, Session
+from actors.session.intake import Intake, SessionParts
 from actors.session.outcomes import describe, fields_of
 from actors.session.services import Services
 from links.abc import log
@@ -67,7 +67,7 @@ def obstacle(load: Load, stuck_after: float, crowded_for: float) -> str | None:
     return f"{stopped}, because those in flight are waiting for a delay, a publish or their settlement"
 
 
-def _load(services: Services, session: Session, intake: Intake) -> Load | None:
+def _load(services: Services, session: SessionParts, intake: Intake) -> Load | None:
     """Return None if the session is stopped on purpose."""
     backlog = session.backlog
     capacity = session.in_flight.capacity
@@ -88,7 +88,7 @@ def _load(services: Services, session: Session, intake: Intake) -> Load | None:
     )
 
 
-def _log_long_calls(services: Services, session: Session, began_after: float, began_by: float) -> None:
+def _log_long_calls(services: Services, session: SessionParts, began_after: float, began_by: float) -> None:
     """Log the running calls that began in this period. They do not degrade the subscription while others can start."""
     subscription = services.subscription
     for worker in session.pool.workers:
@@ -103,7 +103,7 @@ def _log_long_calls(services: Services, session: Session, began_after: float, be
             )
 
 
-async def watch_progress(services: Services, session: Session, intake: Intake) -> None:
+async def watch_progress(services: Services, session: SessionParts, intake: Intake) -> None:
     """Keep the subscription degraded while it is stuck. Cancellation: the report is withdrawn."""
     recorder = services.recorder
     capacity = session.in_flight.capacity

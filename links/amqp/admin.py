@@ -88,7 +88,7 @@ class AmqpAdmin(QueueAdmin):
         """
         info = await self._info()
         broker = self._broker
-        traits = await self._source._find_traits(broker.connection, info)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        traits = await self._source._find_restrictions(broker.connection, info)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
         self._source.review(info, subscription, policy)
         if broker.durable is None and not isinstance(self._source, JobSource):  # a job's messages are durable
             await broker.durability_check.check(broker.connection, self._source.address)

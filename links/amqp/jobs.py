@@ -82,9 +82,9 @@ class JobSource(AmqpSource):
 
     def _best_delays(self, connection: AmqpConnection, info: QueueInfo | None) -> Delays:
         """Let the broker keep a delayed message where it can. Otherwise, and in doubt, keep it unsettled."""
-        if delays_natively(connection.peer, None if info is None else info.kind) and not self._traits.no_native:
+        if delays_natively(connection.peer, None if info is None else info.kind) and not self._restrictions.no_native:
             return Native()
-        if connection.peer.is_activemq and isinstance(self._address, Queue) and not self._traits.no_copies:
+        if connection.peer.is_activemq and isinstance(self._address, Queue) and not self._restrictions.no_copies:
             return _SCHEDULED
         return _HOLD
 
@@ -93,7 +93,7 @@ class JobSource(AmqpSource):
         if policy is READING_POLICY:
             return
         credit = int(link.limit) - (self.held or 0)
-        most = self._traits.max_prefetch
+        most = self._restrictions.max_prefetch
         fixed = self._credit is not None or self.at_most_once
         if 1 < credit < most and link.detaches_on_pause and not fixed:
             link.read_ahead(credit // 2, most)
@@ -105,7 +105,7 @@ class JobSource(AmqpSource):
     def _hold_limit(self) -> HoldLimit:
         """Return how much the link may hold. The queue decides that only if this source has chosen `Hold` itself."""
         if self._delays is _HOLD:
-            return self._traits.max_held
+            return self._restrictions.max_held
         return HoldLimit(max(self.held or 0, MAX_HELD), MAX_BYTES)
 
     def most_unsettled(self, limit: int, info: QueueInfo | None) -> int:
@@ -116,7 +116,7 @@ class JobSource(AmqpSource):
 
     def _most_waiting(self) -> int:
         if self._delays is _HOLD:
-            return self._traits.max_held.count
+            return self._restrictions.max_held.count
         return super()._most_waiting()
 
     @asynccontextmanager

@@ -32,7 +32,12 @@ from links.amqp.consuming.advice import (
 from links.amqp.consuming.keeping import MAX_KEPT, CopyPublisher, KeptMessages
 from links.amqp.consuming.link import AmqpLink
 from links.amqp.consuming.queue_type_probe import QueueTypeProbe
-from links.amqp.consuming.restrictions import UNKNOWN_ON_ARTEMIS, Traits, artemis_traits, rabbitmq_traits
+from links.amqp.consuming.restrictions import (
+    UNKNOWN_ON_ARTEMIS,
+    QueueRestrictions,
+    artemis_restrictions,
+    rabbitmq_restrictions,
+)
 from links.amqp.consuming.size_limits import apply_size_limit
 from links.amqp.consuming.stored import StoringPublisher, address_of, check_broker, message_of
 from links.amqp.deliveries import can_be_counted, raw_of
@@ -116,7 +121,7 @@ class AmqpSource(Source[bytes]):
         self._warnings: set[str] = set()
         self._info: QueueInfo | None = None
         """The result of the latest lookup on RabbitMQ that succeeded."""
-        self._traits = Traits()
+        self._restrictions = QueueRestrictions()
         self._examined_on = 0
         """The number of the connection on which Artemis last described the queue."""
 
@@ -246,7 +251,7 @@ class AmqpSource(Source[bytes]):
 
     def _keeping(self, plan: Plan[SettlementAction], retry: Kept, *, always: bool = False) -> Plan[SettlementAction]:
         """`Copies` rejects the original first, which is not done while its copy would probably be refused."""
-        traits = self._traits
+        traits = self._restrictions
         copies = traits.no_copies is None and not (plan.after and self._copies.problem)
         requeues = traits.requeues and not always
         return keeping(plan, retry, self._facts, copies=copies, native=traits.no_native is None, requeues=requeues)
@@ -256,9 +261,9 @@ class AmqpSource(Source[bytes]):
 
         That needs a policy by which a message that keeps failing leaves the queue without being lost.
         """
-        if not self._traits.overflows or policy.max_attempts is None or policy.dead_letter is None:
+        if not self._restrictions.overflows or policy.max_attempts is None or policy.dead_letter is None:
             return False
-        return (most := self._most_waiting()) > 0 and not self._traits.has_room(max(most, MAX_KEPT), math.inf)
+        return (most := self._most_waiting()) > 0 and not self._restrictions.has_room(max(most, MAX_KEPT), math.inf)
 
     def _most_waiting(self) -> int:
         """Return how many delayed retries can wait in this process, if the queue has a length limit."""
@@ -267,7 +272,7 @@ class AmqpSource(Source[bytes]):
         return MAX_KEPT if isinstance(self._delays, Native) else self.held or self.copies
 
     def _has_room(self, policy: Policy, count: int, size: int) -> bool:
-        return not self._hurries(policy) or (count <= MAX_KEPT and self._traits.has_room(count, size))
+        return not self._hurries(policy) or (count <= MAX_KEPT and self._restrictions.has_room(count, size))
 
     def _size_prefetch(self, link: AmqpLink, policy: Policy) -> None:
         """Keep the link's credit below its limit, or let it grow. By default it is the limit."""
@@ -347,7 +352,7 @@ class AmqpSource(Source[bytes]):
 
         async def look_up_on_rabbitmq(queue: str) -> None:
             info = await connection.queue(queue)
-            self._info, self._traits = info, rabbitmq_traits(connection.peer, info)
+            self._info, self._restrictions = info, rabbitmq_restrictions(connection.peer, info)
             self._check_support(connection, info, subscription, policy)
             link.counts = self._counted_by_broker and counts(connection.peer, info.kind)
             self._set_up_isolation(link, connection, info, subscription, policy)
@@ -363,22 +368,24 @@ class AmqpSource(Source[bytes]):
             queue = self._address.queue(connection.peer) if connection.peer.is_rabbitmq else None
             found = None if queue is None else await self._lookup_queue(connection, queue, subscription)
             info = self._info = found or self._info
-            await self._find_traits(connection, info)
+            await self._find_restrictions(connection, info)
             self._check_support(connection, info, subscription, policy)
             probe = None
             if queue and found is None:
                 probe = QueueTypeProbe(partial(look_up_on_rabbitmq, queue), add_context, may_be_stream=True)
-            elif self._traits is UNKNOWN_ON_ARTEMIS:
+            elif self._restrictions is UNKNOWN_ON_ARTEMIS:
                 probe = QueueTypeProbe(look_up_on_artemis, add_context, may_be_stream=False)
             link = await self._attach_link(connection, info, lost, probe, subscription, policy=policy)
         except LinkRefused as error:
             raise add_context(error) from error
         link.limit = limit
-        link.needs_consumer = self._traits.needs_consumer or (info is None and not isinstance(self._address, Queue))
+        link.needs_consumer = self._restrictions.needs_consumer or (
+            info is None and not isinstance(self._address, Queue)
+        )
         link.detaches_on_pause = not link.needs_consumer and self._may_release(connection, info)
         self._size_prefetch(link, policy)
         includes_hold = self.held is not None and link.prefetch is None
-        warning = overflow_warning(self._traits.max_length, link.prefetch or limit, includes_hold=includes_hold)
+        warning = overflow_warning(self._restrictions.max_length, link.prefetch or limit, includes_hold=includes_hold)
         if warning is not None and policy is not READING_POLICY:
             self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
         link.max_attempts = policy.max_attempts or math.inf
@@ -396,7 +403,7 @@ class AmqpSource(Source[bytes]):
 
     def _may_release(self, connection: AmqpConnection, info: QueueInfo | None) -> bool:
         """Return whether a pause may release. Without copies, each probe of a breaker would get the same message."""
-        if self._traits.overflows or not self._traits.requeues:
+        if self._restrictions.overflows or not self._restrictions.requeues:
             return False
         return releases_freely(connection.peer, info) or not (self._copies.refusal or connection.has_alarm)
 
@@ -419,7 +426,7 @@ class AmqpSource(Source[bytes]):
             return "its source is a topic or a raw address"
         if not self._counted_by_broker:
             return "count='copies' does not count crashes"
-        return self._traits.no_isolation
+        return self._restrictions.no_isolation
 
     @property
     def address(self) -> Address:
@@ -429,27 +436,27 @@ class AmqpSource(Source[bytes]):
     def review(self, info: QueueInfo | None, subscription: str, policy: Policy) -> None:
         """Do the checks of `attach` without a link, and warn now about what a first delayed retry would."""
         self._check_support(self._broker.connection, info, subscription, policy)
-        if self._delays is DEFAULT_DELAYS and not (self.at_most_once or self._traits.no_copies):
+        if self._delays is DEFAULT_DELAYS and not (self.at_most_once or self._restrictions.no_copies):
             self._warn_once(subscription, f"subscription {subscription!r}: {COPIES_IN_MEMORY}")
 
-    async def _find_traits(self, connection: AmqpConnection, info: QueueInfo | None) -> Traits:
+    async def _find_restrictions(self, connection: AmqpConnection, info: QueueInfo | None) -> QueueRestrictions:
         """Update and return the queue's traits. Artemis is asked once per connection. Cancellation: no effect."""
         if not connection.peer.is_artemis or isinstance(self._address, Topic):
-            self._traits = rabbitmq_traits(connection.peer, info)
+            self._restrictions = rabbitmq_restrictions(connection.peer, info)
         elif self._examined_on != connection.number:
             try:
                 await self._ask_artemis(connection)
             except LinkBroken:  # an overloaded broker needs its consumers
                 if not self._examined_on:
-                    self._traits = UNKNOWN_ON_ARTEMIS
-        return self._traits
+                    self._restrictions = UNKNOWN_ON_ARTEMIS
+        return self._restrictions
 
     async def _ask_artemis(self, connection: AmqpConnection) -> None:
         """Update the traits, or raise `LinkBroken`. A queue about which the user may not ask has none."""
         if found := await connection.artemis_queue(self.name):
-            self._traits, self._examined_on = artemis_traits(*found), connection.number
+            self._restrictions, self._examined_on = artemis_restrictions(*found), connection.number
         elif not self._examined_on:
-            self._traits = Traits()
+            self._restrictions = QueueRestrictions()
 
     def copy_need(self, info: QueueInfo | None, policy: Policy) -> CopyNeed | None:
         """Return when this source publishes retry copies to itself, or None if it never does."""
@@ -536,7 +543,7 @@ class AmqpSource(Source[bytes]):
 
     def _check_artemis_limit(self, subscription: str, policy: Policy) -> None:
         """Warn if Artemis's own delivery limit can remove a message before the policy has dealt with it."""
-        limit = self._traits.artemis_limit
+        limit = self._restrictions.artemis_limit
         warning = None
         if self._isolates_where_possible:
             warning = artemis_crash_warning(limit, policy, self._isolation_obstacle())
@@ -557,19 +564,19 @@ class AmqpSource(Source[bytes]):
         """Warn before a message with a stale count reaches its handler. Start-up cannot know if there will be one."""
         if any(len(each.raw) >= ARTEMIS_LARGE_MESSAGE for each in arrivals):
             obstacle = f"Artemis does not report the deliveries of a job of {ARTEMIS_LARGE_MESSAGE:,} bytes or more"
-            if warning := artemis_crash_warning(self._traits.artemis_limit, policy, obstacle):
+            if warning := artemis_crash_warning(self._restrictions.artemis_limit, policy, obstacle):
                 self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
 
     def _check_overflow(self, subscription: str, policy: Policy) -> None:
         """`Copies` is never refused, because a subscription that has no delayed retries has it too."""
         most = self._most_waiting()
-        length = self._traits.max_length
+        length = self._restrictions.max_length
         if self._hurries(policy):
             effect = (
                 "so delayed retries wait unsettled in this process, for at most 10 minutes. Once they would fill half "
                 "of it, further ones do not wait, and can soon be dead-lettered"
             )
-        elif not retries(policy) or self._traits.has_room(most, math.inf):
+        elif not retries(policy) or self._restrictions.has_room(most, math.inf):
             return
         elif most > length and not isinstance(self._delays, Copies):
             raise LinkRefused(
@@ -586,10 +593,12 @@ class AmqpSource(Source[bytes]):
         )
 
     def _warn_of_keeping(self, info: QueueInfo | None, subscription: str) -> None:
-        why = self._traits.no_native if isinstance(self._delays, Native) and info else self._traits.no_copies
+        why = (
+            self._restrictions.no_native if isinstance(self._delays, Native) and info else self._restrictions.no_copies
+        )
         if why is not None and not isinstance(self._delays, Hold):
             remedy = "change the queue if they must wait on the broker"
-            if self._traits is UNKNOWN_ON_ARTEMIS:
+            if self._restrictions is UNKNOWN_ON_ARTEMIS:
                 remedy = "the lookup is retried automatically"
             self._warn_once(
                 subscription,

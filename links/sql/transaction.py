@@ -252,7 +252,7 @@ async def own_transaction(database: Database, isolation: str | None) -> AsyncGen
             await database.patiently(current.begin, "broker.transaction()")
         except SessionError as error:
             raise OperationFailed(f"{name}: cannot begin a transaction: {error}") from error.__cause__
-        current.in_block = current.patient = True
+        current.in_block = current.waits_for_locks = True
         await current.enter()
         connection, token = current.connection, current.hold()
         try:

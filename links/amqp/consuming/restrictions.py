@@ -14,7 +14,7 @@ from links.amqp.vendors.artemis import ArtemisQueue
 from links.amqp.vendors.rabbitmq import Peer, QueueInfo, releases_freely
 from settlement.prefetch import MAX_BYTES, MAX_PREFETCH
 
-__all__ = ["UNKNOWN_ON_ARTEMIS", "ArtemisLimit", "Traits", "artemis_traits", "rabbitmq_traits"]
+__all__ = ["UNKNOWN_ON_ARTEMIS", "ArtemisLimit", "QueueRestrictions", "artemis_restrictions", "rabbitmq_restrictions"]
 
 _DEFAULT_MAX_DELIVERY_ATTEMPTS: Final = 10
 
@@ -48,7 +48,7 @@ class ArtemisLimit:
 
 
 @attrs.frozen
-class Traits:
+class QueueRestrictions:
     """The restrictions of one queue. The default has none.
 
     Attributes:
@@ -87,7 +87,7 @@ class Traits:
         return count <= max(self.max_length / 2, 1) and (count <= 1 or size <= self.max_bytes / 2)
 
 
-UNKNOWN_ON_ARTEMIS: Final = Traits(
+UNKNOWN_ON_ARTEMIS: Final = QueueRestrictions(
     no_copies="its settings are not known yet",
     needs_consumer=True,
     requeues=False,
@@ -95,16 +95,18 @@ UNKNOWN_ON_ARTEMIS: Final = Traits(
 )
 
 
-def rabbitmq_traits(peer: Peer, info: QueueInfo | None) -> Traits:
+def rabbitmq_restrictions(peer: Peer, info: QueueInfo | None) -> QueueRestrictions:
     """Return the traits of a RabbitMQ queue, or the worst if it is unknown. Other brokers' queues have none."""
     if not peer.is_rabbitmq:
-        return Traits()
+        return QueueRestrictions()
     if info is None:
-        return Traits(no_native="its settings are not known yet", needs_consumer=True, max_held=hold_limit(None))
+        return QueueRestrictions(
+            no_native="its settings are not known yet", needs_consumer=True, max_held=hold_limit(None)
+        )
     # Delayed messages count towards the limit, but only ready ones can be dropped, and RabbitMQ 4.3 tries for ever.
     freezes = "it has a length limit without x-overflow reject-publish, at which delayed messages can freeze RabbitMQ"
     limits: Mapping[str, object] = info.arguments if drops_head(info) and info.dead_letter is None else {}
-    return Traits(
+    return QueueRestrictions(
         no_native=freezes if drops_head(info) else None,
         needs_consumer=info.auto_delete or "x-expires" in info.arguments,
         max_length=usable_part(limits.get("x-max-length"), consumers=0),
@@ -122,7 +124,7 @@ def _max_prefetch(peer: Peer, info: QueueInfo) -> int:
     return int(min(MAX_PREFETCH, usable_part(info.arguments.get("x-max-length"), consumers=1)))
 
 
-def artemis_traits(queue: ArtemisQueue, settings: Mapping[str, Any]) -> Traits:
+def artemis_restrictions(queue: ArtemisQueue, settings: Mapping[str, Any]) -> QueueRestrictions:
     """Return the traits of an Artemis queue, given the settings of its address."""
     no_copies = None
     if queue.last_value:
@@ -139,7 +141,7 @@ def artemis_traits(queue: ArtemisQueue, settings: Mapping[str, Any]) -> Traits:
         no_isolation = "a last-value queue can discard a message that is returned to it"
     elif settings.get("redeliveryDelay"):
         no_isolation = "the address has a redelivery-delay"
-    return Traits(
+    return QueueRestrictions(
         no_copies=no_copies,
         needs_consumer=needs_consumer,
         requeues=not queue.last_value,

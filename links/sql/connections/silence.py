@@ -17,35 +17,39 @@ class Wait(NamedTuple):
     Attributes:
         seconds: For how long nothing has been transferred, and the server has not been seen working.
         heartbeat: Whether the reply to a heartbeat is missing, which the server never has to work on.
-        careful: Whether closing it would cost a handler's work, or a large transfer may be held in a proxy's buffers.
+        costly_to_close: Whether closing it would cost a handler's work, or a large transfer may be held in a
+            proxy's buffers.
         witnessed: Whether an older connection to the database has had a reply since, so that there was no failover.
         sent: At least as many bytes as the request has, if that is known. A proxy may still be passing them on.
     """
 
     seconds: float
     heartbeat: bool
-    careful: bool
+    costly_to_close: bool
     witnessed: bool
     sent: int
 
 
-def patience(*, careful: bool) -> float:
+def patience(*, costly_to_close: bool) -> float:
     """Return the seconds of silence after which the server is asked."""
-    return max(TIMING.patience, TIMING.silence) if careful else TIMING.silence
+    return max(TIMING.costly_silence, TIMING.silence) if costly_to_close else TIMING.silence
 
 
 def is_dead(wait: Wait, activity: Activity) -> bool:
     """Return whether to close a connection, given what the server says of its session."""
-    if wait.seconds < patience(careful=wait.careful):
+    if wait.seconds < patience(costly_to_close=wait.costly_to_close):
         return False
     if wait.heartbeat:
         return wait.seconds >= TIMING.unanswered or activity in (Activity.IDLE, Activity.ELSEWHERE)
     if activity in (Activity.WORKING, Activity.WAITING):
         return False
     if activity is Activity.IDLE:
-        return not wait.witnessed or wait.seconds >= patience(careful=wait.careful) + wait.sent / _SLOWEST_LINK
-    if activity is Activity.ELSEWHERE and not wait.careful:
+        return (
+            not wait.witnessed
+            or wait.seconds >= patience(costly_to_close=wait.costly_to_close) + wait.sent / _SLOWEST_LINK
+        )
+    if activity is Activity.ELSEWHERE and not wait.costly_to_close:
         return True
     if wait.witnessed:
-        return wait.seconds >= (TIMING.longest_statement if wait.careful else TIMING.statement)
+        return wait.seconds >= (TIMING.longest_statement if wait.costly_to_close else TIMING.statement)
     return wait.seconds >= TIMING.unanswered

@@ -113,7 +113,7 @@ class Transaction(ABC):
         """Whether a block is open, or is being opened."""
         self.entered = 0
         """How many blocks have been opened."""
-        self.patient = False
+        self.waits_for_locks = False
         """Whether COMMIT may wait long for a lock. A handler's gives up while its result is still certain."""
         self.holds_row = False
         """Whether a lock that it has taken is all that protects a claim, so that a rollback must wait."""
@@ -306,7 +306,7 @@ class Transaction(ABC):
         if keep and self._undone and not await session.handler.undo_to(self._savepoint):
             return False
         apply, statements, first = settlement or Settling()
-        limit = () if self.patient else session.handler.impatience
+        limit = () if self.waits_for_locks else session.handler.lock_timeout_statements
         if apply is None or (keep and statements):
             self._committing = True
             try:

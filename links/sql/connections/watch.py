@@ -80,12 +80,12 @@ class _Watched:
         return self._traffic.sent if self._traffic else 0
 
     @property
-    def careful(self) -> bool:
+    def costly_to_close(self) -> bool:
         return self.dedicated or self.runner.bulky or self._traffic is None
 
     @property
     def overdue(self) -> bool:
-        return self.quiet >= patience(careful=self.careful) and not self.session.closed
+        return self.quiet >= patience(costly_to_close=self.costly_to_close) and not self.session.closed
 
     @property
     def lost(self) -> bool:
@@ -98,7 +98,7 @@ class _Watched:
         return trio.current_time() - self._began[1], trio.current_time() - self._began[0]
 
     def wait(self, *, witnessed: bool) -> Wait:
-        return Wait(self.quiet, self.probe.pinging, self.careful, witnessed, self._sent - self._sent_before)
+        return Wait(self.quiet, self.probe.pinging, self.costly_to_close, witnessed, self._sent - self._sent_before)
 
     def observe(self, elapsed: float) -> None:
         """Note what has happened since the last call, and send a heartbeat if one is due."""
@@ -166,7 +166,7 @@ class Watch:
         for scope in self._connecting:
             scope.deadline = min(scope.deadline, self._failed_at + TIMING.reconnect)
         for each in self._watched:
-            if each.heard_at < self._failed_at - TIMING.tick:
+            if each.heard_at < self._failed_at - TIMING.reply_in_transit:
                 each.probe.ping()
 
     def is_outdated(self, runner: Runner) -> bool:
@@ -221,7 +221,7 @@ class Watch:
         for each in self._watched:
             before = each.quiet
             each.observe(elapsed)
-            if each.careful and before < TIMING.statement <= each.quiet:
+            if each.costly_to_close and before < TIMING.statement <= each.quiet:
                 log.warning(
                     "%s: a statement has had no reply for %.0f s, and the server has not been seen working on it; if "
                     "that lasts for %.0f s, its connection is closed and its transaction fails. Check that the user "
@@ -230,7 +230,7 @@ class Watch:
                     each.quiet,
                     TIMING.longest_statement,
                 )
-        if any(each.quiet >= TIMING.silence / 2 and not each.careful for each in self._watched):
+        if any(each.quiet >= TIMING.silence / 2 and not each.costly_to_close for each in self._watched):
             for each in self._watched:  # regular heartbeats are too rare to give these waits a witness
                 if not each.dedicated and each.heard_at < trio.current_time() - TIMING.silence / 2:
                     each.probe.ping()
@@ -332,7 +332,7 @@ class Watch:
             elif activity is Activity.IDLE:  # the request may still be on its way
                 each.runner.excuse()
         for _ in range(3 if asked else 0):  # a reply may be in transit, or unread because the event loop was blocked
-            await trio.sleep(TIMING.tick)
+            await trio.sleep(TIMING.reply_in_transit)
         for each, replies, activity in asked:
             each.observe(0.0)
             if each.replies == replies and self._is_dead(each, activity):

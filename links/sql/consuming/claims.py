@@ -82,7 +82,7 @@ Candidates: TypeAlias = tuple[Iterable[Candidate], bool]
 
 def gives_up(failures: int, waited: float) -> bool:
     """Return whether a claim ends with what it has, so that failing rows do not keep its connection."""
-    return failures >= MAX_FAILURES or waited > TIMING.tick
+    return failures >= MAX_FAILURES or waited > TIMING.blocked_claim
 
 
 class ClaimSearch:

@@ -125,7 +125,9 @@ class SqlLink(Link[R]):
             while not connections.closing.is_set():
                 with trio.move_on_after(TIMING.stall_report) as interval:
                     await connections.closing.wait()
-                punctual = 0 <= trio.current_time() - interval.deadline < TIMING.tick  # or the event loop was blocked
+                punctual = (
+                    0 <= trio.current_time() - interval.deadline < TIMING.late_timer
+                )  # or the event loop was blocked
                 if previous & (previous := self._running()) and punctual:
                     stalled_for = 2  # checks, so that an operation that timed out and is repeated is no recovery
                     self.degraded(_WAITING, f"table {spec.table.name!r} {_STALLED}")

@@ -139,7 +139,11 @@ class SetAside:
 
     def after_claim(self, request: ClaimRequest, result: ClaimResult, *, succeeded: bool) -> None:
         """Learn from a claim, and schedule the polls for the rows that it has left out."""
-        self.add(Step.CLAIM, result.failed, TIMING.skip_blocked if result.waited > TIMING.tick else TIMING.skip_first)
+        self.add(
+            Step.CLAIM,
+            result.failed,
+            TIMING.skip_blocked if result.waited > TIMING.blocked_claim else TIMING.skip_first,
+        )
         if not self._steps:
             return
         if succeeded:

@@ -15,7 +15,7 @@ from links.sql.model.timing import TIMING
 class SettleDeadline:
     """Bounds the waits of one settlement, which are shielded in rounds of one close timeout.
 
-    A wait for work that has begun is `patient`: it outlasts the limits that a watched connection has of its own.
+    A wait for work that has begun is `has_begun`: it outlasts the limits that a watched connection has of its own.
     The others end after a total of at least one round: shortly before `lease_end`, or at `TIMING.locked_database`.
     """
 
@@ -37,7 +37,11 @@ class SettleDeadline:
         return trio.current_time() - self._started
 
     async def wait(
-        self, event: trio.Event, *, patient: bool = False, every: tuple[float, Callable[[], object]] = (math.inf, bool)
+        self,
+        event: trio.Event,
+        *,
+        has_begun: bool = False,
+        every: tuple[float, Callable[[], object]] = (math.inf, bool),
     ) -> bool:
         """Wait for an event, or return False when only `grace` remains. `every` is an interval and what to call then.
 
@@ -45,7 +49,7 @@ class SettleDeadline:
         """
         interval, callback = every
         call_at = trio.current_time() + interval
-        end = self._started + (TIMING.longest_statement + TIMING.statement if patient else self.duration)
+        end = self._started + (TIMING.longest_statement + TIMING.statement if has_begun else self.duration)
         while not event.is_set():
             until = min(self._round_end, end) - self.grace
             with trio.move_on_at(min(until, call_at), shield=True):
@@ -61,7 +65,7 @@ class SettleDeadline:
             self._round_end = now + self._close_timeout
         return event.is_set()
 
-    async def run(self, *works: Callable[[], Awaitable[None]], patient: bool = False) -> bool:
+    async def run(self, *works: Callable[[], Awaitable[None]], has_begun: bool = False) -> bool:
         """Run functions concurrently for as long as `wait` would wait, and return whether all finished.
 
         Cancellation: as for `wait`.
@@ -81,7 +85,7 @@ class SettleDeadline:
                 running.add(scope := trio.CancelScope(shield=True))
                 nursery.start_soon(run, work, scope)
             try:
-                await self.wait(done, patient=patient)
+                await self.wait(done, has_begun=has_begun)
             finally:
                 for scope in running:
                     scope.cancel()

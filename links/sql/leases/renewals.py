@@ -42,7 +42,7 @@ class LeaseRenewals:
         self._transactions = transactions
         self._releases = releases
         self._row_waited = store.queue.row_may_have_waited
-        self._pause = min(TIMING.settlement_turn, store.duration / 12)
+        self._pause = min(TIMING.settlement_slice, store.duration / 12)
         self._repeating = self._closed = False
 
     def close(self) -> None:

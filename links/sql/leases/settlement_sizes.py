@@ -77,7 +77,7 @@ class SettlementSizes:
     def record_move(self, actions: Collection[SettlementAction], seconds: float) -> None:
         """Like `record`, for dead letters that took a transaction of their own."""
         self.record(actions, seconds)
-        if seconds > 2 * TIMING.settlement_turn:
+        if seconds > 2 * TIMING.settlement_slice:
             self.rows_per_move = max(min(self.rows_per_move, len(actions)) // 2, 1)
-        elif seconds < TIMING.settlement_turn / 4 and len(actions) >= self.rows_per_move:
+        elif seconds < TIMING.settlement_slice / 4 and len(actions) >= self.rows_per_move:
             self.rows_per_move = min(4 * self.rows_per_move, _MAX_MOVED)

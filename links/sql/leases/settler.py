@@ -165,11 +165,11 @@ class LeaseSettler:
         wait = partial(deadline.wait, submission.done, every=(self._store.duration / 6, renew))
         in_time = await wait()
         if not in_time and submission.blocked_at is not None:  # the executor limits the wait for a lock
-            in_time = await wait(patient=True)
+            in_time = await wait(has_begun=True)
         if not in_time:
             submission.deadline = trio.current_time()  # the running attempt is the last
             executor.withdraw(submission)
-            in_time = submission.started_at is not None and await wait(patient=True)
+            in_time = submission.started_at is not None and await wait(has_begun=True)
             with trio.move_on_after(deadline.grace, shield=True):
                 await submission.done.wait()
         if not submission.done.is_set():

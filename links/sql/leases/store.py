@@ -66,7 +66,7 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
     @property
     def wait_limit(self) -> float:
         """The seconds for which a statement may wait for a lock, while all other work of the queue waits for it."""
-        return self.waits.limit(min(TIMING.settlement_turn, self.duration / 6))
+        return self.waits.limit(min(TIMING.settlement_slice, self.duration / 6))
 
     @property
     def has_side_effects(self) -> bool:

@@ -169,7 +169,7 @@ class LeaseTransactions:
         Returns the verdicts of the deliveries that need no other statement. Cancellation: shielded within `deadline`.
         """
         verdicts: dict[Received[Any], Verdict] = {}
-        await deadline.run(*(partial(self._end, *each, verdicts) for each in groups.items()), patient=True)
+        await deadline.run(*(partial(self._end, *each, verdicts) for each in groups.items()), has_begun=True)
         return verdicts
 
     async def _end(

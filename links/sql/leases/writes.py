@@ -174,7 +174,7 @@ async def settle_in_transaction(
             raise LeaseLost(LEASE_LOST)
         if time.monotonic() >= (deadline := min(deadline, time.monotonic() + patience)):
             raise RowLocked
-        await session.sleep(pause := backoff(pause, TIMING.locked_row[0], TIMING.tick))
+        await session.sleep(pause := backoff(pause, TIMING.locked_row[0], TIMING.recheck))
 
 
 class _RowOperation(Operation):
@@ -294,7 +294,7 @@ class _RowOperation(Operation):
 class Settle(_RowOperation):
     """Apply settlement actions, then optionally claim rows, one fewer for each settlement that has failed.
 
-    Actions that need a transaction come last, because they may be slow. After `TIMING.settlement_turn`, the deliveries
+    Actions that need a transaction come last, because they may be slow. After `TIMING.settlement_slice`, the deliveries
     that have not been reached are left without a result, so that leases can be renewed and other work gets its turn.
     """
 
@@ -361,7 +361,7 @@ class Settle(_RowOperation):
         return bool(error.failure & (Failure.BAD_ROW | Failure.DENIED))
 
     async def run(self, session: Session) -> None:
-        self._turn_end = time.monotonic() + min(TIMING.settlement_turn, self._store.duration / 6)
+        self._turn_end = time.monotonic() + min(TIMING.settlement_slice, self._store.duration / 6)
         claim = self.claim if self.claim and self.claim.search.has_room else None
         quick = [*self.actions]
         slow = []

@@ -67,7 +67,7 @@ async def _dead_letter(session: Session, store: QueueStore[Any], batch: Mapping[
                 raise
         else:
             return
-        await session.sleep(TIMING.tick)
+        await session.sleep(TIMING.recheck)
 
 
 class LockClaim(ABC):

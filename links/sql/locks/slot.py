@@ -336,7 +336,7 @@ class Slot:
 
     async def _watch_block(self) -> None:
         """Poll, because only the handler may wait for the connection's socket."""
-        with trio.move_on_after(TIMING.tick):
+        with trio.move_on_after(TIMING.recheck):
             await self._changed.park()
         if self._in_block and self.holder.is_lost():
             self.holder.close()

@@ -477,7 +477,7 @@ class HandlerHost(ABC, Generic[N]):
     """Whether the connection can serve another handler."""
     driver_error: ClassVar[type[Exception]]
     """What `HandlerConnection` raises if the connection is closed."""
-    impatience: ClassVar[Sequence[str]] = ()
+    lock_timeout_statements: ClassVar[Sequence[str]] = ()
     """Statements after which the end of a handler's transaction waits at most a second for a locked row.
 
     MySQL needs none. Its other locks keep their longer limit, so that a backup does not make handlers run again.

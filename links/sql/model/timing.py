@@ -8,116 +8,154 @@ from typing import Final
 
 
 class Timing:
-    """Durations in seconds. They are read at each use, so a test can replace them on `TIMING`."""
+    """The durations that `links.sql` uses, in seconds. Each use reads `TIMING` anew, so a test can replace a value."""
 
-    locked_database = 10.0
-    """How long to wait for a database that another connection keeps locked."""
+    # --- Statements
+
     statement = 30.0
-    """How long one of the library's statements may take, unless the server is seen working on it."""
+    """How long one of the library's requests may take, unless the server is seen working on it."""
     longest_statement = 600.0
-    """How long it may take even then."""
-    settlement_turn = 1.0
-    """How long the settlement of many leased rows runs before it lets lease renewals and other queues go first."""
-    locked_destination = 5.0
-    """How long locked rows wait for a locked dead-letter table before they are released."""
-    blocked_search = 5.0
-    """How long the statements on a table wait for no lock after one has given up."""
+    """How long a statement may take although the server is seen working on it."""
     cancellation = 5.0
-    """How long to wait, shielded, for an interrupted statement or the end of a transaction."""
+    """How long a cancelled task waits, shielded, for its interrupted statement or for the end of its transaction."""
+    recheck = 0.1
+    """The pause between two checks of a condition whose change wakes no task."""
+
+    # --- Opening and closing connections
+
     reconnect = 5.0
     """How long to keep trying to replace a lost connection."""
     reconnect_interval = 1.0
-    """The minimum time between two connections, in case the server closes each one at once."""
-    tick = 0.1
-    """A short pause between two checks of a condition, and the time from which a wait counts as noticeable."""
+    """The pause before a failed connection, or the work that failed with it, is tried again."""
+    spare_connection = 10.0
+    """How long a connection stays open without being used, unless it is a broker's last."""
+    lost_session = 60.0
+    """How long to try to end the server session of a lost connection. The server may have no connection to spare."""
+
+    # --- Noticing a dead connection
+
+    heartbeat = 5.0
+    """How long a connection may be idle before it is pinged."""
+    silence = 2.0
+    """How long to wait for a reply before asking the server whether it is working on one."""
+    costly_silence = 10.0
+    """How long to wait for a reply before asking the server, if closing the connection would lose a handler's work."""
+    unanswered = 15.0
+    """How long to wait for a reply if the server cannot be asked, and no other connection gets replies either."""
+    reply_in_transit = 0.1
+    """How long a reply that the server has sent is assumed to take until it is read."""
+    vanished = 25
+    """How long the server keeps the session of a client that has vanished. Such a client gives up sooner."""
+    keepalive = (10, 5, 3)
+    """TCP keepalive: the idle time, the time between probes, and their number. They add up to `vanished`."""
+    watch = 0.05
+    """How long a claimed row stays locked before its connection is monitored. Quick handlers thus avoid that cost."""
+
+    # --- Sharing connections among tables
+
     age_step = 0.1
     """The time in which the age of an executor's operations and batches grows by one."""
-    first_lock_wait = 0.05
-    """How long a shared connection waits for a lock that it meets, before the operation waits in the queue instead."""
-    lock_round = 0.5
-    """How long one connection takes to wait once for each of the locks for which operations are queued."""
-    long_try_after = 2.0
-    """How long an operation is queued for a row before it may wait for it on the server."""
-    longest_try = 8.0
-    """How long it then waits there at most, before another has that chance."""
     shared_statement = 0.3
     """How long a statement may take in a transaction that several tables share."""
     kept_apart = 5.0
-    """How long a table shares no transaction after it was slow, or has made a shared one fail."""
+    """How long a table shares no transaction after it was slow, has met a lock, or has made a shared one fail."""
     merged_poll = 0.25
     """How long one query may take to poll several tables. After that each is polled alone, in case one is locked."""
-    silence = 2.0
-    """How long to wait for a reply before asking the server whether it is working on one."""
-    patience = 10.0
-    """The same, if closing the connection would cost a handler's work."""
-    unanswered = 15.0
-    """How long to wait for a reply if the server cannot be asked, and no other connection gets replies either."""
-    heartbeat = 5.0
-    """How long a connection may be idle before it is checked."""
-    vanished = 25
-    """How long the server keeps the session of a client that has vanished. Such a client gives up sooner."""
-    lost_session = 60.0
-    """How long to try to end the session of a lost connection. The server may never have a connection to spare."""
-    spare_connection = 10.0
-    """How long a connection stays open without being used, unless it is a broker's last."""
-    stall_report = 3.0
-    """How long a queue waits for the database before it may be reported as degraded."""
-    schema_cache = 1.0
-    """How long a table's schema is assumed to be unchanged."""
-    data_check = 60.0
-    """The time between an idle queue's checks for malformed values, and between two inserts' looks at a table."""
-    crowding_check = 5.0
-    """The time between checks for priorities that have many future rows."""
-    keepalive = (10, 5, 3)
-    """TCP keepalive: the idle time, the time between probes, and their number. They add up to `vanished`."""
+    settlement_slice = 1.0
+    """How long the settlement of many leased rows runs before it lets lease renewals and other queues go first."""
+
+    # --- Waiting for locks
+
+    locked_database = 10.0
+    """How long to wait for a database that another connection keeps locked."""
+    first_lock_wait = 0.05
+    """How long a shared connection waits for a lock, before the operation waits in the executor's queue instead."""
+    lock_round = 0.5
+    """How long one connection takes to try, one after another, all the locks for which operations are queued."""
+    long_try_after = 2.0
+    """How long an operation is queued for a locked row before it may wait for that row on the server."""
+    longest_try = 8.0
+    """The longest that one operation waits on the server for a locked row, before another operation may do so."""
+    locked_destination = 5.0
+    """How long a consumer keeps rows locked while their dead-letter table is locked. Then it releases them."""
+    blocked_search = 5.0
+    """For how long after a lock timeout the statements on that table give up at once if they meet a lock."""
     refused_ack = 1.0
-    """How long an ack that carries a handler's writes waits for its leased row. See also `HandlerHost.impatience`."""
-    skip_first = 1.0
-    """How long a row that cannot be claimed is skipped. The time doubles after each failure."""
-    skip_blocked = 10.0
-    """The same if a trigger has waited for a lock, because each try holds up the queue."""
-    unsettled_first = 1.0
-    """How long a locked row that could not be settled is skipped at first."""
-    skip_longest = 60.0
-    """The limit of all three."""
-    skip_overdue = 5.0
-    """How long after its pause a skipped row is forgotten, if claims find only other rows."""
-    watch = 0.05
-    """How long a lock is held before its connection is monitored. For a quick handler, monitoring would cost most."""
+    """How long an ack that carries a handler's writes waits for the lock on its leased row."""
     locked_row: Sequence[float] = (0.001, 0.004, 0.016)
     """Pauses between attempts to write a leased row. Another consumer's claim briefly locks the rows that it visits."""
     fifo_guard: Sequence[float] = (0.001, 0.002, 0.004, 0.008, 0.016)
-    """Pauses between attempts to take a FIFO group's guard, which another consumer holds while it takes a lease."""
+    """Pauses between attempts to lock a FIFO group under leases, where another consumer locks it only to claim."""
     fifo_row_lock: Sequence[float] = (0.005,)
-    """The same under row locks, where the guard is usually held for as long as a handler runs."""
+    """Pauses between attempts to lock a FIFO group under row locks, where it stays locked while a handler runs."""
+
+    # --- Skipping rows that fail
+
+    blocked_claim = 0.1
+    """How long a claim's failed statements must have taken to count as waits for a lock."""
+    skip_first = 1.0
+    """How long a row that cannot be claimed is skipped at first. The time doubles after each failure."""
+    skip_blocked = 10.0
+    """How long a row is skipped at first if claiming it has waited for a lock, because each try holds up the queue."""
+    unsettled_first = 1.0
+    """How long a row that could not be settled is skipped at first."""
+    skip_longest = 60.0
+    """The longest that a row is skipped, however often claiming or settling it has failed."""
+    skip_overdue = 5.0
+    """How long after its pause a skipped row is forgotten, if claims find only other rows."""
+
+    # --- Finding new rows
+
     look_ahead = 0.02
     """The shortest pause between two of a queue's queries for its next due times."""
     longest_look_ahead = 3.0
-    """The longest, if those queries are slow."""
+    """The longest pause between two of a queue's queries for its next due times, however slow they are."""
     routine_look_ahead = 0.5
-    """The time between two such queries of a broker whose queues are all idle."""
+    """The time between two queries for next due times, on a broker whose queues are all idle."""
     change_check = 0.05
     """The time between checks for other connections' commits, if the database is a file."""
     notification = 0.01
-    """The shortest pause between two notifications."""
+    """The shortest pause between two of a broker's notifications of new rows."""
     longest_notification = 0.25
-    """The longest, while notifications keep publishers waiting."""
+    """The longest pause between two notifications of new rows, while sending them keeps publishers waiting."""
     further_look = 0.25
     """The time between a queue's polls while the application's inserts may be skipping their notifications."""
     room_check = 10.0
     """The time between checks that the server can spare a connection for an optional listener."""
-    dead_row_check = 5.0
-    """The time between checks for finished rows at the head of a queue."""
-    snapshot_check = 1.0
-    """The same while there are many, and the age from which a snapshot counts as their cause."""
-    old_snapshot = 30.0
-    """The age from which it is reported, if it slows down claims."""
-    longest_skip = 10.0
-    """How long claims may then overlook a row, if finding the first row from the head is very slow."""
+    crowding_check = 5.0
+    """The time between checks for priorities that have many rows which are not yet due."""
     key_search = 0.1
     """How long one claim looks for keys that have work before it lets settlements and renewals go first."""
     between_laps = 20.0
-    """The longest pause between two searches of all keys, while most of them are waiting."""
+    """The longest pause between two searches through all keys of an ordered table, while most keys are waiting."""
+
+    # --- Finished rows that PostgreSQL cannot vacuum
+
+    dead_row_check = 5.0
+    """The time between checks for finished but unvacuumed rows at the head of a queue."""
+    snapshot_check = 1.0
+    """The time between checks for an old snapshot, while unvacuumed rows slow down claims."""
+    blamed_snapshot = 1.0
+    """The age from which a snapshot counts as the reason why finished rows are not vacuumed."""
+    old_snapshot = 30.0
+    """The age from which a snapshot that slows down claims is reported."""
+    skip_step = 0.1
+    """The time between two updates of the position at which claims start, behind the unvacuumed rows."""
+    longest_skip = 10.0
+    """How long claims that start behind the unvacuumed rows may overlook a ready row among them."""
+
+    # --- Checks and reports
+
+    schema_cache = 1.0
+    """How long a table's schema is assumed to be unchanged."""
+    known_table = 60.0
+    """How long the application's inserts reuse what they have learned about a table."""
+    data_check = 60.0
+    """The time between an idle queue's checks for malformed values."""
+    stall_report = 3.0
+    """How long a queue waits for the database before it may be reported as degraded."""
+    late_timer = 0.1
+    """How late a timer must fire to show that the event loop was blocked, so that the database is not blamed."""
 
 
 TIMING: Final = Timing()

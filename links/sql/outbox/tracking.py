@@ -76,7 +76,7 @@ class _Copies:
                 while not marked.is_set():
                     if handle is not None and handle.owner.is_settling(handle):
                         patience.deadline = trio.current_time() + TIMING.locked_database
-                    with trio.move_on_after(TIMING.tick):
+                    with trio.move_on_after(TIMING.recheck):
                         await marked.wait()
         self.settling = None
 

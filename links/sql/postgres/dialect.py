@@ -111,7 +111,7 @@ class PostgresDialect(Dialect):
             except NoFreeConnection:
                 if not (self._listener and self._listener.make_room()):
                     raise
-            await trio.sleep(TIMING.tick)
+            await trio.sleep(TIMING.recheck)
 
     def outbox_mutex(self, table: str) -> SessionMutex:
         async def acquire(session: PostgresSession) -> Result:

@@ -90,7 +90,7 @@ class DeadRows(FinishedRows):
         if (now := time.monotonic()) >= self._next_scan or self._skipping is not self._queue.statements:
             await self._scan(session, request)
         elif now >= self._next_step:
-            self._next_step = now + TIMING.tick
+            self._next_step = now + TIMING.skip_step
             try:
                 self._move((await session.execute(*self._bounded(*self._first_row(request)))).rows)
             except StatementFailed:  # the claim reports it
@@ -133,7 +133,7 @@ class DeadRows(FinishedRows):
         else:
             self.suspected = slow
             pause = TIMING.snapshot_check if slow else pause
-            rows = first.rows if age >= TIMING.snapshot_check else None
+            rows = first.rows if age >= TIMING.blamed_snapshot else None
             self.slowdown = None if rows is None or age < TIMING.old_snapshot else self._describe()
         now = time.monotonic()
         self._next_scan = max(started + pause, now + pace(now - started, 0.0, TIMING.longest_skip))

@@ -610,7 +610,7 @@ class PostgresProbe(Probe):
 class PostgresHandlerHost(HandlerHost[PostgresSession]):
     """A handler's settings are reset in the round trip that ends its transaction."""
 
-    impatience = ("SET LOCAL lock_timeout = '1s'",)
+    lock_timeout_statements = ("SET LOCAL lock_timeout = '1s'",)
 
     async def enter(self, *first: Statement) -> Sequence[Result]:
         self.session.stop_preparing()  # the handler may deallocate what has been prepared

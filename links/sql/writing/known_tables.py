@@ -27,7 +27,7 @@ def facts_of(owner: object, table: str) -> Facts:
         return {}
     now = time.monotonic()
     known = tables.get(table)
-    if known is None or now >= known[0] + TIMING.data_check:
+    if known is None or now >= known[0] + TIMING.known_table:
         known = tables[table] = now, {}
     return known[1]
 

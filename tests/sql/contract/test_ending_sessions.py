@@ -24,7 +24,7 @@ POLICY = Policy(on_error=Backoff(0.05))
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch) -> None:
-    for name, seconds in {"heartbeat": 0.4, "silence": 0.4, "patience": 0.4, "vanished": 600}.items():
+    for name, seconds in {"heartbeat": 0.4, "silence": 0.4, "costly_silence": 0.4, "vanished": 600}.items():
         monkeypatch.setattr(TIMING, name, seconds)
 
 
@@ -99,7 +99,7 @@ async def test_silence_is_reported_and_ends_if_sessions_cannot_be_inspected(
 async def test_a_session_that_was_closed_in_good_order_is_not_ended(backend: Backend, monkeypatch) -> None:
     """A pooler may have given it to another client. Here the proxy keeps it, while another connection is silent."""
     monkeypatch.setattr(TIMING, "heartbeat", 4.0)
-    monkeypatch.setattr(TIMING, "patience", 2.0)
+    monkeypatch.setattr(TIMING, "costly_silence", 2.0)
     handled = []
 
     async def handler(delivery):

@@ -161,7 +161,7 @@ async def test_a_silent_database_stops_the_runtime_even_with_a_short_time_limit(
 @every_server
 async def test_a_silent_connection_in_the_pool_uses_no_attempt(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing answers the request to cancel the insert either."""
-    for name in ("cancellation", "silence", "patience", "heartbeat"):
+    for name in ("cancellation", "silence", "costly_silence", "heartbeat"):
         monkeypatch.setattr(TIMING, name, 600.0)
     async with (
         shop.behind_proxy() as (network, broker),

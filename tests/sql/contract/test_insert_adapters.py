@@ -185,7 +185,7 @@ def test_a_change_that_causes_no_error_is_noticed_in_time(tables, monkeypatch):
         insert(connection, keyed, b"a", unique_key="k")
     ((index,),) = {each[2:3] for each in tables.run("SHOW INDEX FROM keyed WHERE Column_name = 'unique_key'")}
     tables.run(f"DROP INDEX `{index}` ON keyed")
-    monkeypatch.setattr(TIMING, "data_check", 0.0)
+    monkeypatch.setattr(TIMING, "known_table", 0.0)
     with engine.begin() as connection, pytest.raises(PublishNotAccepted, match="lacks a unique index"):
         insert(connection, keyed, b"b", unique_key="k")
 

@@ -147,7 +147,7 @@ async def test_a_settlement_waits_for_its_own_table_instead_of_failing(backend, 
 
 async def test_giving_up_on_a_locked_table_is_not_reported_as_a_recovery(backend, monkeypatch, caplog):
     monkeypatch.setattr(TIMING, "stall_report", 0.05)
-    monkeypatch.setattr(TIMING, "tick", 600.0)  # no check counts as late
+    monkeypatch.setattr(TIMING, "late_timer", 600.0)  # no check counts as late
     job = JOBS[0]
     app = app_with(backend, [job], accept)
 

@@ -215,7 +215,7 @@ class SkippingClock(trio.abc.Clock):
 def test_a_settlement_that_outlasts_its_leases_renews_them(backend, monkeypatch):
     """Each transaction takes 6 s of a 30 s lease, and moves fewer rows than the one before."""
     clock, on_settled, margins = SkippingClock(), LeaseSettler._on_settled, []
-    monkeypatch.setattr(TIMING, "settlement_turn", 0.0)
+    monkeypatch.setattr(TIMING, "settlement_slice", 0.0)
     monkeypatch.setattr("links.sql.leases.settlement_sizes.SettlementSizes.rows_per_move", 4)
 
     def slowly(link, job):

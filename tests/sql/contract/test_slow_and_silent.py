@@ -47,7 +47,7 @@ def set_timing(monkeypatch, **seconds) -> None:
 @pytest.fixture
 def impatient(monkeypatch) -> None:
     """Only the watch can end a wait: the statement timeout is out of reach."""
-    set_timing(monkeypatch, heartbeat=0.4, silence=0.4, patience=1.5, statement=600.0, reconnect_interval=0.05)
+    set_timing(monkeypatch, heartbeat=0.4, silence=0.4, costly_silence=1.5, statement=600.0, reconnect_interval=0.05)
 
 
 def pause(backend: Backend, seconds: float) -> str:
@@ -105,7 +105,7 @@ async def test_slow_settlements_become_smaller_and_claim_nothing(backend: Backen
         return [RetryAfter(600), *[Ack()] * (len(batch) - 1)]
 
     monkeypatch.setattr(SettlementSizes, "record", deleting_takes_half_the_lease)
-    set_timing(monkeypatch, settlement_turn=600)
+    set_timing(monkeypatch, settlement_slice=600)
     settlements = record_calls(monkeypatch, Settle, "__init__")
     queue = backend.broker().queue(backend.table(), claim=Lease(30))
     async with queue.broker.connect():
@@ -144,7 +144,7 @@ async def test_rows_that_wait_for_a_slow_settlement_are_renewed(backend: Backend
 
 @backends("lease")
 async def test_a_long_settlement_reports_and_renews_the_rows_that_failed(backend: Backend, monkeypatch) -> None:
-    set_timing(monkeypatch, settlement_turn=0.0)
+    set_timing(monkeypatch, settlement_slice=0.0)
     backend.create_trigger("BEFORE DELETE", "raise")
     backend.add(*[b"bad"] * 4)
     take_turn, events, renewed = LeaseSettler._take_turn, [], record_calls(monkeypatch, Extend, "__init__")
@@ -220,7 +220,7 @@ async def test_a_slow_commit_of_a_publish_is_waited_for(backend: Backend, monkey
 
 @backends("postgres lease", "postgres row lock", "mariadb lease", "mysql lease")
 async def test_a_statement_gets_more_time_while_the_server_works_on_it(backend: Backend, monkeypatch) -> None:
-    set_timing(monkeypatch, silence=0.2, patience=0.2, statement=4.0)
+    set_timing(monkeypatch, silence=0.2, costly_silence=0.2, statement=4.0)
     backend.create_trigger("BEFORE DELETE", pause(backend, 5))
     backend.add(b"bad")
 
@@ -295,7 +295,7 @@ async def test_a_long_statement_of_a_handler_is_not_taken_for_silence(
     backend: Backend, monkeypatch, *, refusing: bool
 ) -> None:
     """Not even if the server cannot be asked, as when it has no connection to spare."""
-    set_timing(monkeypatch, heartbeat=0.1, patience=0.0, unanswered=3.0)
+    set_timing(monkeypatch, heartbeat=0.1, costly_silence=0.0, unanswered=3.0)
     async with proxied(backend) as (url, network):
 
         async def handler(delivery):
@@ -314,7 +314,7 @@ async def test_a_long_statement_of_a_handler_is_not_taken_for_silence(
 async def test_a_large_statement_in_the_buffer_of_a_proxy_is_not_taken_for_silence(
     backend: Backend, monkeypatch
 ) -> None:
-    set_timing(monkeypatch, heartbeat=0.1, silence=1.0, patience=1.0)
+    set_timing(monkeypatch, heartbeat=0.1, silence=1.0, costly_silence=1.0)
     async with proxied(backend) as (url, network):
 
         async def pass_on_later(connection):
@@ -632,7 +632,7 @@ async def test_a_connection_that_is_being_opened_in_a_failover_is_replaced(backe
 
 @backends("postgres lease", "mariadb lease", "mysql lease")
 async def test_a_time_limit_that_a_failover_causes_uses_no_attempt(backend: Backend, monkeypatch) -> None:
-    set_timing(monkeypatch, cancellation=1.0, patience=600.0)
+    set_timing(monkeypatch, cancellation=1.0, costly_silence=600.0)
     attempts = []
 
     async def handler(delivery):
@@ -656,7 +656,7 @@ async def test_a_time_limit_that_a_failover_causes_uses_no_attempt(backend: Back
 @pytest.mark.parametrize("ending", ["drain", "cancellation"])
 async def test_a_silent_statement_does_not_hold_up_a_shutdown(backend: Backend, monkeypatch, ending: str) -> None:
     """Without the close timeout, every wait would outlast the test."""
-    set_timing(monkeypatch, cancellation=600.0, silence=600.0, patience=600.0, statement=600.0)
+    set_timing(monkeypatch, cancellation=600.0, silence=600.0, costly_silence=600.0, statement=600.0)
     sending = trio.Event()
 
     async def handler(delivery):
@@ -689,8 +689,8 @@ async def test_renewals_that_keep_failing_do_not_postpone_a_settlement_forever(b
                 each.expires = trio.current_time() + 1000
         submit(executor, job)
 
-    async def often(deadline, event, *, patient=False, every=(0, bool)):
-        return await wait(deadline, event, patient=patient, every=(0.01, every[1]))
+    async def often(deadline, event, *, has_begun=False, every=(0, bool)):
+        return await wait(deadline, event, has_begun=has_begun, every=(0.01, every[1]))
 
     async def refused(extend, session):
         raise StatementFailed("not today", Failure(0))

@@ -118,7 +118,7 @@ async def test_a_cancelled_create_stops_on_the_server(mariadb_database) -> None:
 @pytest.mark.parametrize("kind", ["mariadb", "mysql"])
 async def test_a_client_that_got_our_id_after_a_restart_is_not_killed(kind, monkeypatch) -> None:
     """On a Unix socket, the server shows the same address for all clients."""
-    for name, seconds in {"heartbeat": 600, "patience": 600}.items():
+    for name, seconds in {"heartbeat": 600, "costly_silence": 600}.items():
         monkeypatch.setattr(TIMING, name, seconds)
     with own_server(kind) as server, ExitStack() as stack:
         run(server.url, "CREATE DATABASE shop")

@@ -37,7 +37,7 @@ def report(backend):
         connection.execute("SELECT 1")
         backend.run("INSERT INTO jobs (payload) SELECT 'done' FROM generate_series(1, ?)", FINISHED)
         backend.run("DELETE FROM jobs")
-        connection.execute("SELECT pg_sleep(%s)", [TIMING.snapshot_check])
+        connection.execute("SELECT pg_sleep(%s)", [TIMING.blamed_snapshot])
         yield connection
 
 
