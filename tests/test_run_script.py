@@ -25,9 +25,10 @@ class Checkout:
         (folder / "a.py").write_text("async def a")
         for script in ("run", "lint"):
             shutil.copy(Path(__file__).with_name(script), folder / "tests")
-        for name in ("python", "ruff", "flake8", "mypy", "pyright", "lint-imports", "docs"):
+        for name in ("python", "ruff", "flake8", "mypy", "pyright", "lint-imports", "docs", "count_words"):
             self.stub(name)
         (folder / "docs/run").symlink_to(folder / ".venv/tests/bin/docs")
+        (folder / "docs/count_words.py").symlink_to(folder / ".venv/tests/bin/count_words")
 
     def stub(self, name, body=""):
         script = self.folder / ".venv/tests/bin" / name
@@ -118,6 +119,17 @@ def test_flake8_skips_only_files_that_passed_under_the_same_rules(checkout):
     assert checked("bad") == (1, ["./b.py"])
     assert checked("bad") == (1, ["./b.py"])
     assert checked("good", "other rules") == (0, ["./a.py", "./b.py"])
+
+
+def test_flake8_keeps_its_progress_although_a_later_file_fails(checkout):
+    checkout.stub("flake8", 'shift 2; ! grep -q bad "$@"')
+    for number in range(40):
+        (checkout.folder / f"good{number}.py").write_text("async def good")
+    (checkout.folder / "z.py").write_text("async def bad")
+    checkout.run()
+
+    assert checkout.run().returncode == 1
+    assert "./a.py" not in checkout.arguments_of("flake8 --select ASYNC")
 
 
 def test_a_long_run_does_the_work_of_every_part_once(checkout):

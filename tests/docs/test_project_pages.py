@@ -1,16 +1,10 @@
-"""The changelog, the list of public modules, and the pages that the source code cites."""
+"""The list of public modules, and the pages that the source code cites."""
 
 import re
 
 from tests.compat.public_api import MODULES, PACKAGES
 from tests.support.manual_pages import Page
 from tests.support.programs import ROOT
-
-
-def test_each_release_has_at_most_500_words():
-    _, *releases = (ROOT / "CHANGELOG.md").read_text().split("\n## ")
-    assert max(len(each.split()) for each in releases) <= 500
-    assert len(releases[0].split()) <= 400
 
 
 def test_the_compatibility_page_lists_the_modules_that_are_checked():

@@ -29,7 +29,7 @@ from tests.support.rabbitmq_fixtures import DEFAULT_VERSION, shapes
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow]
 ROOT = Path(__file__).parents[2]
-LONG_VARIANTS = ("lowest", "git", "python3.12", "python3.13", "python3.14")
+LONG_VARIANTS = ("lowest", "git", "python3.12", "python3.13", "python3.14", "python3.15")
 
 
 class Environment:
