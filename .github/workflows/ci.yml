@@ -1,4 +1,4 @@
-# All checks and their set-up are in .ci/run, so that they also run on a contributor's machine.
+# All checks are in .ci/run, so that they also run on a contributor's machine.
 name: CI
 
 on:
@@ -18,4 +18,8 @@ jobs:
         with:
           fetch-depth: 0 # The compatibility tests run the code of earlier releases.
           persist-credentials: false
+      # Google's emulator is the only server that .ci/run cannot install.
+      - uses: google-github-actions/setup-gcloud@v3
+        with:
+          install_components: pubsub-emulator
       - run: bash .ci/run
