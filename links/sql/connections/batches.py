@@ -19,22 +19,26 @@ Group: TypeAlias = Sequence[Submission[Any]]
 
 
 class BatchRun(ABC):
-    """One run of a batch. Its records are valid even if `run` raises an exception."""
+    """One run of a batch of operations on a connection. Its records are valid even if `run` raises an exception."""
 
     def __init__(self, batch: Batch[Submission[Any]], session: Session) -> None:
         self.batch = batch
         self._session = session
         self.new = {submission for submission in batch.operations if submission.started_at is None}
-        """The submissions that had certainly written nothing before."""
+        """The submissions that had certainly written nothing before this run."""
         self.results: dict[Submission[Any], Exception | None] = {}
         """The submissions that have ended, with their errors."""
         self.setbacks: list[tuple[Setback, Group]] = []
+        """The groups of submissions that must be queued again, each with the reason."""
         self.under_way: set[Submission[Any]] = set()
         """The submissions whose latest statement may or may not have taken effect."""
 
     @abstractmethod
     async def run(self) -> None:
-        """Raises `Disconnected`, or `Busy` if the whole database is locked. Cancellation: close the session."""
+        """Run the batch's operations. Raises `Disconnected`, or `Busy` if the whole database is locked.
+
+        Cancellation: the caller must close the session.
+        """
 
     def _check_connection(self) -> None:
         """Notice a lost connection while it is still certain that nothing was sent."""
@@ -69,6 +73,7 @@ class ServerRun(BatchRun):
         return min(self.batch.lock_wait, TIMING.lock_round)
 
     async def _run_member(self, group: Group, session: Session) -> None:
+        """Run one group of operations in a shared transaction, and record a setback if the group has to leave."""
         try:
             await self._run_group(group, session)
         except Dismissed as dismissed:
@@ -76,6 +81,7 @@ class ServerRun(BatchRun):
             self.setbacks.append((dismissed.setback, group))
 
     async def _run_alone(self, group: Group) -> None:
+        """Run a batch's only group. If it meets a lock, record whether that lock is on the table or on a row."""
         started = monotonic()
         try:
             await self._run_group(group, self._session)
@@ -83,12 +89,16 @@ class ServerRun(BatchRun):
             self.under_way.difference_update(group)
         else:
             return
+
         table = self.batch.lane.table
         whole_table = table is not None and not self.batch.tries_rows and await self._session.is_locked(table)
         self.setbacks.append((Setback.TABLE_LOCKED if whole_table else Setback.ROW_LOCKED, group))
+
         # A statement that does not wait at all, as with NOWAIT in a trigger, would be repeated without a pause.
-        if self.batch.awaits_lock and (unused := started + self._brief_wait - monotonic()) > 0:
-            await self._session.sleep(unused)
+        if self.batch.awaits_lock:
+            unused = started + self._brief_wait - monotonic()
+            if unused > 0:
+                await self._session.sleep(unused)
 
     async def _run_group(self, group: Group, session: Session) -> None:
         if self.batch.expects_locks:
@@ -139,7 +149,7 @@ class SingleWriterRun(BatchRun):
             self.under_way.difference_update(self.results)
 
     async def _run_combined(self) -> bool:
-        """Try to use one transaction. Returns False if nothing was written."""
+        """Try to run all of the batch's operations in one transaction. Returns False if nothing was written."""
         submissions = self.batch.operations
         # An operation that has committed something cannot be replayed.
         if len(self.new) < len(submissions) or all(each.operation.reads_only for each in submissions):

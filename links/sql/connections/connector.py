@@ -23,7 +23,7 @@ class Connector(ABC):
     """The part of a `Dialect` that opens connections, which is all that the layers below it need."""
 
     title: ClassVar[str]
-    """The product's name, for messages."""
+    """The name of the database product, such as "PostgreSQL", for messages."""
     single_writer: ClassVar[bool] = False
     """Whether a transaction locks the whole database, so that claims cannot have connections of their own."""
     reconnects: ClassVar[bool] = True
@@ -32,9 +32,9 @@ class Connector(ABC):
     name: str
     """The URL without credentials."""
     location: Hashable
-    """Equal for two URLs that obviously name the same database."""
+    """A value that is equal for two URLs that obviously name the same database."""
     end_sessions = True
-    """The broker's option."""
+    """Whether to end the server sessions of lost connections. This is the broker's option of the same name."""
 
     @abstractmethod
     def session(self, *, durable: bool = False, exclusive: bool = False) -> Session:
@@ -47,23 +47,33 @@ class Connector(ABC):
 
     @cached_property
     def watch(self) -> Watch:
-        """Watches the connections while the broker runs."""
+        """The `Watch` that looks for dead connections to this database while the broker runs."""
         return Watch(self.name, end_sessions=self.end_sessions)
 
     @cached_property
     def pools(self) -> WeakSet[Pool]:
-        """The results of `pool` that are in use."""
+        """The connection pools that `pool` has created and that are still in use."""
         return WeakSet()
 
     def pool(self, *, keep: int = 0, **options: bool) -> Pool:
         """Return a pool that calls `connect` with these options. Its connections expire while the broker runs."""
-        self.pools.add(pool := Pool(partial(self.connect, **options), keep))
+        pool = Pool(partial(self.connect, **options), keep)
+        self.pools.add(pool)
         return pool
 
     async def connect(
         self, *, durable: bool = False, exclusive: bool = False, dedicated: bool = True, for_user: bool = False
     ) -> Runner:
-        """Open a watched `session`. Raises `LinkRefused` or `ConnectionBroken`. Cancellation: there is none."""
+        """Open a connection, and have it watched if it leads to a server. Raises `LinkRefused` or `ConnectionBroken`.
+
+        Args:
+            durable: Its commits must survive a power failure.
+            exclusive: It must not be shared through a pooler.
+            dedicated: False if only executors use it, so that it never holds a handler's lock or transaction.
+            for_user: It belongs to a `TransactionPool`.
+
+        Cancellation: no connection is left open.
+        """
         session = self.session(durable=durable, exclusive=exclusive)
         session.for_user = for_user
         session.for_executor = not dedicated
@@ -83,7 +93,7 @@ class Connector(ABC):
         """Return what `links.sql.transaction` yields, a `BlockScoped`."""
 
     def notifier(self, publishing: Executor, consumers: Consumers) -> Notifier:
-        """Return the notifier."""
+        """Return the object that exchanges news of new rows with other processes. The default one does nothing."""
         return Notifier()
 
     @abstractmethod

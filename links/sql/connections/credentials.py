@@ -22,7 +22,7 @@ HIDDEN_DETAILS: Final = (
 KEY_VALUE: Final = re.compile(r"\s*\w+\s*=")
 """The start of a connection string that is not a URL."""
 POOL_OPTIONS: Final = ("connection_limit", "pgbouncer", "pool", "pool_timeout", "reconnect", "serverVersion")
-"""Parameters that only configure Prisma, Rails or Doctrine, and are ignored."""
+"""URL parameters that only configure Prisma, Rails or Doctrine, and are ignored."""
 _MISPLACED_PARAMETER: Final = re.compile(r"[?&;]\w*password=", re.IGNORECASE)
 
 
@@ -34,11 +34,13 @@ def is_ambiguous(credentials: str, location: str) -> bool:
         location: The rest of the URL without its query, not decoded.
     """
     before, at, _ = location.rpartition("@")
-    return bool(at and ":" in credentials + before) or bool(_MISPLACED_PARAMETER.search(credentials + location))
+    if at and ":" in credentials + before:
+        return True
+    return bool(_MISPLACED_PARAMETER.search(credentials + location))
 
 
 def fetch_password(callback: Callable[[], object], name: str) -> str:
-    """Call the user's function. Its error is neither quoted nor chained, because it may contain a secret."""
+    """Call the user's password function. Its error is neither quoted nor chained, because it may contain a secret."""
     try:
         password = callback()
     except Exception as error:  # noqa: BLE001 -- reported below

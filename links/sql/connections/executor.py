@@ -1,8 +1,30 @@
 """Give a broker's shared connections their work, and replace a connection that is lost.
 
-`links.sql.connections.scheduling` decides what runs when, and `links.sql.connections.batches` runs it. A batch is
-started by whoever submits an operation, and completed by a callback. Waking a task in between would cost more than the
-statements do.
+Many queues and publishers share a few connections, any of which can fail at any moment. Each caller must still learn
+whether its operation has succeeded, has written nothing, or may have written something.
+
+A *submission* is an operation in the executor's queue, and a *batch* is the submissions that one connection runs
+together. `links.sql.connections.scheduling` decides what runs when, and `links.sql.connections.batches` runs it. A
+batch is started by whoever submits an operation, and completed by a callback. Waking a task in between would cost more
+than the statements do.
+
+When a batch ends, each submission that has a result is finished. All others go back into the queue, and `_recover` then
+fails those that must not run again:
+
+* After a lost connection, an operation that was under way runs again only if its `resume` agrees.
+* After a timeout, every operation that was under way fails, and the connection is closed.
+* An operation that has met a lock on a server waits for `TIMING.statement` (30 s), or the server's lock timeout if that
+  is shorter. If the whole database is locked, the operation is tried again until its own deadline.
+* A submission that its caller has withdrawn fails if it has certainly written nothing.
+
+For example, the server restarts while a batch is inserting message A, and the insert of B is still queued:
+
+1. The batch ends with `Disconnected`. Its connection and all idle ones are closed.
+2. An insert never resumes, because it may have committed. So A fails, and its result is unknown.
+3. B needs a connection, so the executor tries to open one. That succeeds after 2 s, and B runs as usual.
+
+Had there been no connection after `TIMING.reconnect` (5 s), the executor would have stopped, and failed B and all
+later submissions with `ConnectionBroken`.
 """
 
 from __future__ import annotations
@@ -36,11 +58,17 @@ from links.sql.model.session import (
 from links.sql.model.timing import TIMING, backoff
 
 _MAX_RESUMES: Final = 30
-"""A submission that loses this many connections may be the cause, so the executor gives up."""
+"""How often a submission may resume. If it loses yet another connection it may be the cause, so the executor stops."""
+_FIRST_CONNECT_PAUSE: Final = 0.05
+"""The seconds before the second attempt to connect, if the executor has no connection. The pause then doubles."""
+_LONGEST_CONNECT_PAUSE: Final = 1.0
+"""The most seconds between two attempts to connect, if the executor has no connection."""
+_CALLER_CHECKPOINTS: Final = 4
+"""For how many checkpoints the next batch waits, so that the callers of the previous one can submit again."""
 
 
 class WriterMutex:
-    """Lets executors take turns. On a single-writer database, they would otherwise only wait for each other's lock."""
+    """Lets one executor at a time use a single-writer database. They would otherwise wait for each other's lock."""
 
     def __init__(self) -> None:
         self._locked = False
@@ -91,15 +119,20 @@ class Executor:
         self._failed = failed
         self._scheduler: Scheduler[Submission[Any]] = Scheduler() if mutex is None else SingleWriterScheduler()
         self._lock_timeout = Session.lock_timeout
-        """The server's own limit, which also applies to a wait in the queue."""
+        """The server's lock timeout in seconds, and the setting's name. It also limits lock waits in the queue."""
         self._running: dict[BatchRun, Runner] = {}
-        self._connect_after = self._replace_after = -math.inf
+        self._connect_after = -math.inf
+        """The earliest time at which to connect after a loss, so that connections are not replaced in a tight loop."""
+        self._replace_after = -math.inf
+        """The earliest time at which to replace another connection because its server is read-only."""
         self._pauses = 1
-        """No batch starts until `_unpause` has been called this many times."""
+        """The number of reasons why no batch may start now. Each ends with `_unpause`, the first when `run` begins."""
         self._idle_clock = trio.lowlevel.ParkingLot()
         """Where `_keep_time` waits while there are no operations."""
         self._connecting = False
-        self._database_locked = self._closing = False
+        self._database_locked = False
+        """Whether the latest batch found the whole database locked."""
+        self._closing = False
         self._stopped = trio.Event()
         self._scope = trio.CancelScope(shield=True)
         self._bug: BaseException | None = None
@@ -107,7 +140,7 @@ class Executor:
         """Why the executor accepts no more submissions."""
 
     async def open(self) -> None:
-        """Connect. Raises `LinkRefused` or `ConnectionBroken`. Cancellation: there is no connection."""
+        """Add an idle connection to the pool. Raises `LinkRefused` or `ConnectionBroken`. Cancellation: no effect."""
         self._pool.give_back(await self._pool.open())
 
     async def run(self) -> None:
@@ -122,6 +155,7 @@ class Executor:
                 self._unpause()
                 await self._stopped.wait()
                 self._nursery.cancel_scope.cancel()
+
         abandoned = [submission for run in self._running for submission in run.batch.operations]
         self._running = {}
         for submission in abandoned:
@@ -215,6 +249,7 @@ class Executor:
             return
         if self._idle_clock:
             self._idle_clock.unpark()
+
         while not self._pauses and self._scheduler.wants_connection:
             if not self._pool.idle:
                 self._pool.when_idle(self._continue)
@@ -230,6 +265,7 @@ class Executor:
                 self._mutex.acquire(partial(self._start_with_mutex, self._mutex))
 
     def _stop(self, error: ConnectionBroken) -> None:
+        """Accept no more submissions, fail the waiting ones, and interrupt the running batches."""
         self.error = self.error or error
         for submission in self._scheduler.remove_all():
             submission.finish(self.error)
@@ -249,7 +285,8 @@ class Executor:
         if (batch := self._scheduler.start(now)) is None:
             return False
         runner = cast("Runner", self._pool.take())
-        run = (ServerRun if self._mutex is None else SingleWriterRun)(batch, runner.session)
+        run_type = ServerRun if self._mutex is None else SingleWriterRun
+        run = run_type(batch, runner.session)
         for submission in run.new:
             submission.started_at = now
         self._running[run] = runner
@@ -282,22 +319,27 @@ class Executor:
     def _complete(self, run: BatchRun, runner: Runner, failure: BaseException | None) -> None:
         """Report the results of a batch, and queue the operations that have none."""
         now = trio.current_time()
-        if runner.session.read_only and failure is None and self.error is None and now >= self._replace_after:
+        found_read_only = runner.session.read_only and failure is None
+        if found_read_only and self.error is None and now >= self._replace_after:
             self._pause_for(partial(self._replace, runner))
             _discard_read_only_errors(run)
+
         unfinished = [submission for submission in run.batch.operations if submission not in run.results]
         self._scheduler.end(run.batch, _setbacks(run, unfinished), now)
         for submission in unfinished:
             if submission in run.new and submission not in run.under_way and not submission.operation.has_progress:
-                submission.started_at = None
+                submission.started_at = None  # It has certainly written nothing, so it can still be withdrawn.
         for submission, error in run.results.items():
             submission.finish(error)
+
         if failure is not None or unfinished:
             self._recover(run, runner, unfinished, failure)
         elif len(run.results) > 1 and self._mutex is None and self.error is None:
             self._pause_for(_let_callers_return)
 
     def _pause_for(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Run `work` in the background, and start no batch until it has ended."""
+
         async def task() -> None:
             await work()
             self._unpause()
@@ -310,6 +352,7 @@ class Executor:
         interrupted = [submission for submission in unfinished if submission in run.under_way]
         if failure is not None and not isinstance(failure, SessionError | trio.TooSlowError):
             raise failure
+
         if self.error is not None:
             self._stop(self.error)
         elif failure is None:
@@ -326,6 +369,7 @@ class Executor:
                 self._fail(submission, Disconnected(f"{self._name}: {too_slow()}"))
         else:
             self._after_loss(runner, interrupted, failure)
+
         for submission in unfinished:
             if submission.withdrawn:
                 self.withdraw(submission)
@@ -335,15 +379,18 @@ class Executor:
         if not self._reconnects or any(submission.resumes >= _MAX_RESUMES for submission in interrupted):
             self._stop(caused_by(ConnectionBroken(f"{self._name}: {failure}"), failure))
             return
+
         if interrupted:
             log.warning("%s: connection lost, reconnecting: %s", self._name, failure)
         for submission in interrupted:
             submission.resumes += 1
             if not submission.operation.resume():
                 self._fail(submission, caused_by(Disconnected(f"{self._name}: {failure}"), failure))
+
         self._connect_after = lost.created_at + TIMING.reconnect_interval
         self._failed()
-        for runner in (lost, *self._pool.idle):  # trying each could take as long as this failure has
+        # The idle connections are closed untried, because trying each could take as long as this failure has.
+        for runner in (lost, *self._pool.idle):
             self._pool.discard(runner)
 
     def _fail(self, submission: Submission[Any], error: Exception) -> None:
@@ -354,7 +401,7 @@ class Executor:
 
     async def _add_connection(self) -> None:
         """Connect for a batch. Failing is fatal only if there is no other connection to wait for."""
-        only = not self._pool
+        had_no_connection = not self._pool
         pause = 0.0
         failure: Exception | None = None
         with trio.move_on_after(TIMING.reconnect) as timeout:
@@ -365,16 +412,23 @@ class Executor:
                     break
                 except (ConnectionBroken, LinkRefused) as error:
                     failure = error
-                await trio.sleep(pause := backoff(pause, 0.05, 1.0) if only else TIMING.reconnect_interval)
+                if had_no_connection:
+                    pause = backoff(pause, _FIRST_CONNECT_PAUSE, _LONGEST_CONNECT_PAUSE)
+                else:
+                    pause = TIMING.reconnect_interval
+                await trio.sleep(pause)
+
         self._connecting = False
-        if timeout.cancelled_caught and only and not self._pool:
+        if timeout.cancelled_caught and had_no_connection and not self._pool:
             message = f"{self._name}: the connection was lost and reconnecting failed: {failure or 'timed out'}"
             self._stop(caused_by(ConnectionBroken(message), failure))
         self._continue()
 
     async def _replace(self, runner: Runner) -> None:
         """Look for a new primary. If there is none yet, keep the read-only connection, so that writes fail soon."""
-        runner.session.read_only, self._replace_after, began = False, math.inf, trio.current_time()
+        began = trio.current_time()
+        runner.session.read_only = False
+        self._replace_after = math.inf  # Only one replacement runs at a time.
         with trio.move_on_after(TIMING.reconnect), contextlib.suppress(ConnectionBroken, LinkRefused):
             new = await self._pool.open()
             self._pool.retire(before=began)
@@ -386,6 +440,7 @@ class Executor:
     # --- time
 
     async def _keep_time(self) -> None:
+        """While there are operations, regularly age them, review their waits for locks, and start what is overdue."""
         while True:
             if self._scheduler.idle:
                 await self._idle_clock.park()
@@ -433,5 +488,5 @@ def _setbacks(run: BatchRun, unfinished: Group) -> list[tuple[Setback, Group]]:
 
 async def _let_callers_return() -> None:
     """Yield until the tasks that a batch has woken can submit again. The first would otherwise run alone."""
-    for _ in range(4):
+    for _ in range(_CALLER_CHECKPOINTS):
         await trio.lowlevel.checkpoint()

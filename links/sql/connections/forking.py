@@ -16,14 +16,18 @@ OPEN_SESSIONS: Final = weakref.WeakSet[Session]()
 
 
 def _disconnect_child() -> None:
-    """Replace the sockets rather than close them, because the drivers' objects still own those numbers."""
+    """In a forked child, replace the inherited database sockets with the null device.
+
+    They are not simply closed, because the drivers' objects still own those descriptor numbers.
+    """
     sessions = [each for each in OPEN_SESSIONS if not each.closed]
     OPEN_SESSIONS.clear()
     if sessions:
         with open(os.devnull, "r+b", buffering=0) as null:  # noqa: PTH123 -- a device
-            for descriptor in (each for session in sessions for each in session.probe.descriptors()):
-                with contextlib.suppress(OSError):
-                    os.dup2(null.fileno(), descriptor, inheritable=False)
+            for session in sessions:
+                for descriptor in session.probe.descriptors():
+                    with contextlib.suppress(OSError):
+                        os.dup2(null.fileno(), descriptor, inheritable=False)
 
 
 if hasattr(os, "register_at_fork"):

@@ -20,7 +20,10 @@ class OutboxMutex(Protocol):
     """Lets one process at a time republish from an outbox. It is released if the process dies."""
 
     async def try_acquire(self) -> bool:
-        """Raises `LinkRefused` or `ConnectionBroken`. Cancellation: it may have been acquired; call `release`."""
+        """Take the mutex if it is free, and return whether it was. Raises `LinkRefused` or `ConnectionBroken`.
+
+        Cancellation: it may have been acquired; call `release`.
+        """
         ...
 
     async def is_held(self) -> bool:
@@ -48,7 +51,9 @@ class SessionMutex:
         self._runner: Runner | None = None
 
     async def try_acquire(self) -> bool:
-        runner = self._runner = self._runner or await self._dialect.connect()
+        if self._runner is None:
+            self._runner = await self._dialect.connect()
+        runner = self._runner
         try:
             with trio.fail_after(TIMING.statement):
                 return bool((await runner.run(partial(self._acquire, runner.session))).value)

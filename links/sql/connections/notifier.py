@@ -13,19 +13,19 @@ class Consumers(Protocol):
     """This process's consumers of a database, as a `Notifier` sees them."""
 
     def wake(self, table: str, group: str | None) -> None:
-        """See `Wake`."""
+        """Make the consumers of a table poll now: those of one group, or with None all of them."""
         ...
 
     def catch_up(self, table: str) -> None:
-        """Make those of a table poll, because notifications may have been missed."""
+        """Make the consumers of a table poll, because notifications may have been missed."""
         ...
 
     def look_again(self, table: str) -> None:
-        """Make those of a table poll shortly, because rows may be about to commit without a notification."""
+        """Make the consumers of a table poll shortly, because rows may be about to commit without a notification."""
         ...
 
     def changed(self) -> int:
-        """Tell all that something was written to the database, and return their number."""
+        """Tell all consumers that something was written to the database, and return how many consumers there are."""
         ...
 
 

@@ -36,15 +36,17 @@ class Pool:
         return len(self.lent) + len(self.idle)
 
     async def open(self) -> Runner:
-        """Lend a new connection. Raises `LinkRefused` or `ConnectionBroken`. Cancellation: there is none."""
-        self.lent.add(runner := await self._connect())
+        """Open a connection and lend it. Raises `LinkRefused` or `ConnectionBroken`. Cancellation: no effect."""
+        runner = await self._connect()
+        self.lent.add(runner)
         return runner
 
     def take(self) -> Runner | None:
         """Lend an idle connection, if there is one. The server may have closed it."""
         if not self.idle:
             return None
-        self.lent.add(runner := self.idle.popitem()[0])
+        runner, _ = self.idle.popitem()
+        self.lent.add(runner)
         return runner
 
     def give_back(self, runner: Runner) -> None:

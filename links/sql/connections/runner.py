@@ -9,7 +9,7 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, Final, TypeAlias, TypeVar, cast
 
 import trio
 
@@ -31,6 +31,8 @@ from links.sql.model.timing import TIMING, jitter
 
 T = TypeVar("T")
 Work: TypeAlias = Callable[[], Coroutine[Any, Any, T]]
+_BUSY_PAUSE: Final = 0.0275
+"""The average number of seconds between two attempts to lock a database."""
 
 
 class LockedOut(ConnectionBroken):
@@ -49,7 +51,7 @@ def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
 
 def busy_pause() -> float:
     """Return the pause between two attempts to lock a database."""
-    return jitter(0.0275, 0.8)
+    return jitter(_BUSY_PAUSE, spread=0.8)
 
 
 def too_slow() -> str:
@@ -77,7 +79,7 @@ class Mutex:
         self._waiting = trio.lowlevel.ParkingLot()
 
     async def __aenter__(self) -> None:
-        """Cancellation: the lock was not acquired."""
+        """Acquire the lock. Cancellation: it was not acquired."""
         while self._locked:
             await self._waiting.park()
         self._locked = True
@@ -89,22 +91,24 @@ class Mutex:
 
 
 class Runner:
-    """Owns a session whose driver is async."""
+    """Runs coroutines on one connection whose driver is async, and limits how long the library's statements take."""
 
     def __init__(self, session: Session) -> None:
         self.session = session
         self.created_at = trio.current_time()
         self.watched = False
-        """Whether a `Watch` has the connection. A database that is a file needs none."""
+        """Whether a `Watch` checks that the connection is alive. A database that is a file needs no such check."""
         self.bulky = False
-        """Whether the running work is not `Operation.monitored`."""
+        """Whether the running work sends so much that it can look idle while it makes progress."""
         self.closed_by_cancellation = False
         """Whether the connection was closed to stop a statement, so that its loss is no sign of an outage."""
         self._limit = trio.CancelScope()
         self._limit_end = 0.0
         self._work = deque[tuple[trio.Nursery, Work[None], Callable[[BaseException | None], None]]]()
+        """The arguments of each call of `start` whose work has not ended. The first is running."""
 
     def _limited(self) -> trio.CancelScope:
+        """Return a new cancel scope for the library's statements. It has a deadline if the connection is watched."""
         now = trio.current_time()
         self._limit = trio.CancelScope(deadline=now + TIMING.statement if self.watched else math.inf)
         self._limit_end = now + TIMING.longest_statement
@@ -157,6 +161,7 @@ class Runner:
 
     @trio.lowlevel.enable_ki_protection  # Ctrl-C inside the driver would leave `done` uncalled
     async def _serve(self) -> None:
+        """Run the queued work that belongs to this task's nursery, and start another task for any that follows."""
         nursery = self._work[0][0]
         while self._work and self._work[0][0] is nursery:
             await self._complete(*self._work[0][1:])
@@ -195,7 +200,9 @@ class ThreadRunner(Runner):
         self._token = trio.lowlevel.current_trio_token()
         self._mutex = Mutex()
         self._flags = threading.Lock()
-        self._in_use = self._closing = False
+        """Guards `_in_use` and `_closing`, which both trio and the worker thread use."""
+        self._in_use = False
+        self._closing = False
 
     def _in_thread(self, function: Callable[[], Any], done: Callable[[Any], None]) -> None:
         def deliver(outcome: Any) -> None:
@@ -205,6 +212,7 @@ class ThreadRunner(Runner):
         trio.lowlevel.start_thread_soon(function, deliver)
 
     def _call(self, work: Work[T]) -> T:
+        """Run work in the worker thread, and then close the session if that was requested meanwhile."""
         with self._flags:
             if self._closing:
                 raise Disconnected("the connection was closed")
@@ -213,7 +221,8 @@ class ThreadRunner(Runner):
             return run_blocking(work())
         finally:
             with self._flags:
-                self._in_use, closing = False, self._closing
+                self._in_use = False
+                closing = self._closing
             if closing:
                 self.session.close()
 
@@ -254,6 +263,7 @@ class ThreadRunner(Runner):
                     return
             on_server = keep_locks
             silent = not finished.is_set()
+
         session.interrupt()
         with cleaning_up(0 if abandon else TIMING.cancellation):
             await finished.wait()
@@ -264,7 +274,7 @@ class ThreadRunner(Runner):
             self.close()
 
     async def _wait_for(self, function: Callable[[], None]) -> None:
-        """Cancellation: the function still runs."""
+        """Call a function in a thread, and wait until it has ended. Cancellation: the function still runs."""
         finished = trio.Event()
         self._in_thread(function, lambda _: finished.set())
         await finished.wait()
@@ -278,7 +288,10 @@ class ThreadRunner(Runner):
             if self._closing:
                 return False
             self._closing = True
-            (self.session.interrupt if self._in_use else self.session.retire)()
+            if self._in_use:
+                self.session.interrupt()
+            else:
+                self.session.retire()
             return not self._in_use
 
     def close(self) -> None:
@@ -313,7 +326,7 @@ class BlockScoped:
     """A connection that is valid for one `links.sql.transaction` block."""
 
     runner: Runner
-    """Used by the library."""
+    """The runner of the underlying connection. Used by the library."""
     _ended = False
     _inserts: Sequence[Coroutine[Any, Any, Any]] = ()
 
@@ -325,7 +338,9 @@ class BlockScoped:
         """Return an insert's coroutine, and remember it for `unawaited`. Called by the library."""
         if self._ended:
             raise used_outside_block()
-        self._inserts = [*self.unawaited(), coroutine := insert()]
+        earlier = self.unawaited()
+        coroutine = insert()
+        self._inserts = [*earlier, coroutine]
         return coroutine
 
     def unawaited(self) -> list[Coroutine[Any, Any, Any]]:
@@ -367,7 +382,8 @@ class HandlerConnection(BlockScoped):
             The statement is interrupted, and the cancellation must leave the block, which is then undone. The whole
             transaction is lost if the statement writes to SQLite, or if a server does not stop it within 2 seconds.
         """
-        return [*(await self._run(partial(self.runner.session.handler.execute, statement, parameters))).rows]
+        result = await self._run(partial(self.runner.session.handler.execute, statement, parameters))
+        return [*result.rows]
 
     async def fetch(self, statement: str, parameters: Sequence[Any] | Mapping[str, Any] = ()) -> list[tuple[Any, ...]]:
         """The same as `execute`, under the name that returns rows on PostgreSQL too."""

@@ -1,9 +1,13 @@
 """Decide when a waiting operation runs, with which others, and on which connection. No I/O; callers pass the time.
 
+A connection for each queue would exhaust the server. But if all queues simply lined up for one connection, each would
+pay for its own round trips, and one locked table would stop them all. The two rules in bold below avoid both.
+
 An *operation* is one call's work, such as a publish, a renewal, or a settlement together with the claim that refills
 its slots. A *batch* is the operations that one connection works on. A broker has two executors, one for its queues and
 one for its publishers. Each has a scheduler, and runs at most six batches at once. They share a pool, which usually has
 two connections. Any connection can take any batch, so the connections below are only roles.
+Each operation has a `Lane`, which names its table and says what it may run with.
 
 **Whatever is ready shares its round trips.** The *main connection* runs one batch at a time, and meanwhile new
 operations collect. The next batch is the oldest of them, and all that can join it. Operations of one kind, such as
@@ -54,8 +58,12 @@ from links.sql.model.operation import Lane
 from links.sql.model.timing import TIMING
 
 MAX_CONNECTIONS: Final = 6
+"""The most batches that one executor runs at once, each on a connection of its own."""
 STALLED_AGE: Final = 3
-"""The age at which a batch is stalled. Ages are counted by a task, so a blocked event loop does not look like that."""
+"""The age, in steps of `TIMING.age_step`, at which a running batch is slow and a waiting operation is overdue.
+
+A task counts the steps, so that a blocked event loop does not look like a slow server.
+"""
 MAX_OPERATIONS: Final = 200
 """The most operations in one batch."""
 USUAL_CONNECTIONS: Final = 2
@@ -63,7 +71,7 @@ USUAL_CONNECTIONS: Final = 2
 _UNSHARED_CONNECTIONS: Final = 4
 """How many connections serve the `Lane.parallel` operations that cannot share a transaction."""
 _SMALLEST_STAGE: Final = 4
-"""So many settlements can always share a batch."""
+"""How many settlements may always share a batch. A greater number may be divided among several batches."""
 
 
 class Waiting(Hashable, Protocol):
@@ -112,7 +120,7 @@ class Role(enum.Enum):
 
     Attributes:
         READY: It runs operations that are not known to need a lock.
-        TRY: It tries the locks in turn, each with its oldest operation, and divides half a second among them.
+        TRY: It tries one lock after another, each with its oldest operation, and divides half a second among them.
         LONG_TRY: It waits for one row for several seconds, unless its operation is cancelled. Every try joins the
             server's queue for the row at the back, so brief ones might never get a row that is much in demand.
         SEARCH: It finds out which operations of a group have met a locked row, by trying ever smaller parts.
@@ -131,7 +139,10 @@ class _TableLock(NamedTuple):
 
 
 class _Part:
-    """Stands for the lock of operations that may need none, because they are a part of a group that has met one."""
+    """A placeholder for a lock, under which some operations wait until a `Role.SEARCH` batch tries them.
+
+    They are one part of a group that has met a locked row. It is not known yet whether this part needs that row.
+    """
 
 
 def _row_lock(operation: Waiting) -> Hashable:
@@ -163,27 +174,27 @@ class Batch(Generic[W]):
         self.lock = lock
         self.operations = [operation for group in groups for operation in group]
         self.lane = self.operations[0].lane
-        """The lane of the operation that leads it."""
+        """The lane of the batch's first operation."""
         self.tables = {operation.lane.table for operation in self.operations}
         self.age = 0
         self.slow = lock is not None
-        """Whether it is known or expected to take long, so that it does not count as the main connection."""
+        """Whether the batch is known or expected to take long, so that it does not count as the main connection."""
         self.expects_locks = False
         """Whether there have been signs of a lock, so that it is worth a round trip to check for one first."""
 
     @cached_property
     def rows(self) -> set[Hashable]:
-        """The keys and ids that its operations write."""
+        """The keys and ids that the batch's operations write."""
         return {operation.lane.row for operation in self.operations}
 
     @property
     def awaits_lock(self) -> bool:
-        """Whether it tries a lock that its operation has certainly met before."""
+        """Whether the batch tries a lock that its operation has certainly met before."""
         return self.role in (Role.TRY, Role.LONG_TRY)
 
     @property
     def tries_rows(self) -> bool:
-        """Whether its operations have already met a lock that was not their table's."""
+        """Whether the batch's operations have already met a lock other than one on their whole table."""
         return self.lock is not None and not isinstance(self.lock, _TableLock)
 
 
@@ -191,10 +202,11 @@ class Scheduler(Generic[W]):
     """The operations of one executor on a server. Each is ready, waits for a lock, or is in a running batch."""
 
     _stages = USUAL_CONNECTIONS
+    """Among how many batches a large number of settlements is divided."""
 
     def __init__(self) -> None:
         self.ready: list[W] = []
-        """In the order of arrival."""
+        """The operations that wait only for a connection, in the order of arrival."""
         self.running: list[Batch[W]] = []
         self._blocked: dict[Hashable, list[W]] = {}
         """By lock, the operations that wait for it. The first lock is the next to be tried."""
@@ -202,7 +214,9 @@ class Scheduler(Generic[W]):
         self._last_try = 0
         """The scheduler's age when the latest try of a lock ended."""
         self._apart_until: dict[str | None, float] = {}
+        """By table, the time until which its operations share no batch with those of other tables."""
         self._locks_expected_until = -math.inf
+        """The time until which new batches check for locks first, because a recent one has met a lock or failed."""
 
     @property
     def idle(self) -> bool:
@@ -264,7 +278,8 @@ class Scheduler(Generic[W]):
         if (first := self._first_to_start()) is None:
             return False
         lane = first.lane
-        return self._is_overdue(first) or lane.overlaps or (lane.parallel and lane.sharing_key is None)
+        unshared_settlement = lane.parallel and lane.sharing_key is None
+        return self._is_overdue(first) or lane.overlaps or unshared_settlement
 
     def _is_overdue(self, operation: W) -> bool:
         return self._age - operation.arrival >= STALLED_AGE
@@ -287,8 +302,11 @@ class Scheduler(Generic[W]):
         return batch
 
     def _first_to_start(self) -> W | None:
-        if not (self.running and self.ready):
-            return self.ready[0] if self.ready else None
+        """Return the oldest ready operation that may have a connection now, or None."""
+        if not self.ready:
+            return None
+        if not self.running:
+            return self.ready[0]
         refused: set[Lane] = set()  # what is true of the oldest operation of a lane is true of the others
         for operation in self.ready:
             if operation.lane not in refused:
@@ -308,7 +326,7 @@ class Scheduler(Generic[W]):
         # Only the first in line may overlap, or the others might never find both connections free.
         if lane.overlaps and operation is self.ready[0] and [each.lane.overlaps for each in self.running] == [True]:
             return True
-        return (self._has_its_turn(lane) or self._is_overdue(operation)) and self._table_has_room(lane)
+        return (self._may_run_alongside(lane) or self._is_overdue(operation)) and self._table_has_room(lane)
 
     def _is_being_written(self, row: Hashable) -> bool:
         """Return whether a running batch writes a key or id.
@@ -317,15 +335,18 @@ class Scheduler(Generic[W]):
         """
         return row is not None and any(row in batch.rows for batch in self.running)
 
-    def _has_its_turn(self, lane: Lane) -> bool:
-        """Return whether none of the quick batches that are running is one for which an operation should wait."""
+    def _may_run_alongside(self, lane: Lane) -> bool:
+        """Return whether an operation need not wait for any running batch. Slow batches are not waited for."""
         quick = 0
         for batch in self.running:
             if not batch.slow:
                 if lane.table in batch.tables or not (lane.parallel or batch.lane.parallel):
                     return False
                 quick += 1
-        return not lane.parallel or quick < (_UNSHARED_CONNECTIONS if lane.sharing_key is None else USUAL_CONNECTIONS)
+        if not lane.parallel:
+            return True
+        allowed = _UNSHARED_CONNECTIONS if lane.sharing_key is None else USUAL_CONNECTIONS
+        return quick < allowed
 
     def _table_has_room(self, lane: Lane) -> bool:
         """Return whether an operation's table uses fewer connections than it allows. The try of a lock is not counted.
@@ -333,7 +354,10 @@ class Scheduler(Generic[W]):
         Two batches that overlap count as one, so that their table's leases can still be renewed.
         """
         overlaps = [batch.lane.overlaps for batch in self.running if lane.table in batch.tables and batch.lock is None]
-        return overlaps.count(False) + any(overlaps) < lane.max_connections
+        used = overlaps.count(False)
+        if any(overlaps):
+            used += 1
+        return used < lane.max_connections
 
     def _batch_from(self, first: W) -> Batch[W]:
         """Take a ready operation, and the later ones that can join it."""
@@ -348,7 +372,7 @@ class Scheduler(Generic[W]):
         """Return how many `Lane.parallel` operations one batch may take.
 
         Queues that are settled together also run their handlers together. If all did, this process and the server
-        would be idle in turns. So they are divided into stages, which are in different phases of their work.
+        would alternately be idle. So they are divided into stages, which are in different phases of their work.
         """
         if len(self.ready) <= _SMALLEST_STAGE:
             return _SMALLEST_STAGE
@@ -357,18 +381,21 @@ class Scheduler(Generic[W]):
         return max(math.ceil(settlements / self._stages), _SMALLEST_STAGE)
 
     def _groups_from(self, first: W) -> list[list[W]]:
+        """Choose the ready operations for the batch that `first` leads, grouped by the statement that serves them."""
         apart = first.lane.table in self._apart_until
         shares = first.lane.sharing_key is not None and not apart
         if not shares and first.lane.merge_key is None:
             return [[first]]
+
         # This is only a shortcut, for a burst of publishes to one table.
         oldest = self.ready[:MAX_OPERATIONS]
         if first.lane.merge_keys and all(operation.lane is first.lane for operation in oldest):
             return [oldest]
+
         groups: dict[Hashable, list[W]] = {}
         sharing_keys: set[Hashable] = set()
         left_behind: set[str | None] = set()
-        """The tables that have an operation which does not join."""
+        """The tables that have a ready operation which does not join this batch."""
         room_for_settlements = self._most_settlements()
 
         def joins(lane: Lane) -> bool:
@@ -388,9 +415,11 @@ class Scheduler(Generic[W]):
         for operation in self.ready:
             lane = operation.lane
             if operation is first or (groups and joins(lane)):
-                groups.setdefault(operation if lane.merge_key is None else lane.merge_key, []).append(operation)
+                key = operation if lane.merge_key is None else lane.merge_key
+                groups.setdefault(key, []).append(operation)
                 sharing_keys.add(lane.sharing_key)
-                room_for_settlements -= lane.parallel
+                if lane.parallel:
+                    room_for_settlements -= 1
                 count += 1
                 if count == MAX_OPERATIONS:
                     break
@@ -402,11 +431,14 @@ class Scheduler(Generic[W]):
 
     @property
     def _first_lock_wait(self) -> float:
-        """The wait for a lock that is not known yet. It shrinks, so that finding many takes little longer than one."""
+        """The seconds for which a statement may wait for a lock that no operation has met yet.
+
+        The wait shrinks as locks are found, so that finding many takes little longer than finding one.
+        """
         return TIMING.first_lock_wait / (1 + len(self._blocked) + len(self._apart_until))
 
     def _lock_to_try(self) -> Hashable:
-        """Return the next lock whose connection is free, or None."""
+        """Return the next lock to try, or None. A lock is passed over while a batch runs in the role that it needs."""
         if not self._blocked or len(self.running) >= MAX_CONNECTIONS:
             return None
         roles = {batch.role for batch in self.running}
@@ -418,14 +450,17 @@ class Scheduler(Generic[W]):
         return None
 
     def _try_lock(self, lock: Hashable, now: float) -> Batch[W]:
+        """Form a batch that tries a lock: with its oldest waiting operation or, for a `_Part`, with all of them."""
         waiting = self._blocked[lock]
         if isinstance(lock, _Part):
             self._blocked[lock] = []
             return Batch([waiting], self._first_lock_wait, Role.SEARCH, lock)
+
         is_long = waiting[0] is self._next_for_long_try(now)
         oldest = waiting.pop(0)
         if not is_long:
             return Batch([[oldest]], TIMING.lock_round / len(self._blocked), Role.TRY, lock)
+
         oldest.long_tries += 1
         waited = _time_blocked(oldest, now)
         seconds = min(waited, TIMING.longest_try, TIMING.statement - waited)
@@ -442,8 +477,9 @@ class Scheduler(Generic[W]):
     def _joins_known_lock(self, operation: W, now: float) -> bool:
         """Let an operation wait for a lock that others have met, if it needs that one too."""
         lane = operation.lane
-        locks = () if lane.may_only_read else (_TableLock(lane.table), _row_lock(operation))
-        for lock in locks:
+        if lane.may_only_read:
+            return False
+        for lock in (_TableLock(lane.table), _row_lock(operation)):
             if lock in self._blocked:
                 self._block([operation], lock, now)
                 return True
@@ -467,12 +503,14 @@ class Scheduler(Generic[W]):
             self.ready += self._blocked.pop(batch.lock, ())
         elif batch.age >= STALLED_AGE and len(batch.tables) == 1:
             self._apart_until[batch.lane.table] = now + TIMING.kept_apart
+
         for setback, operations in setbacks:
             if operations:
                 changed = True
                 self._set_back(setback, operations, now)
         if isinstance(batch.lock, _TableLock) and batch.lock not in self._blocked:
             self._unblock_tables(now)
+
         if changed:
             self.ready.sort(key=attrgetter("number"))
             if self._blocked:
@@ -481,8 +519,8 @@ class Scheduler(Generic[W]):
     def _unblock_tables(self, now: float) -> None:
         """Let the operations of all locked tables run side by side, the oldest first.
 
-        A backup may lock the tables again in a moment. Tried in turn, some could miss every such gap, and lose their
-        leases. They are kept apart, in case they are still locked.
+        A backup may lock the tables again in a moment. Tried one by one, some could miss every such gap, and lose
+        their leases. They are kept apart, in case they are still locked.
         """
         for lock in [*self._blocked]:
             if isinstance(lock, _TableLock):
@@ -490,6 +528,7 @@ class Scheduler(Generic[W]):
                 self._apart_until[lock.table] = now + TIMING.kept_apart
 
     def _set_back(self, setback: Setback, operations: Sequence[W], now: float) -> None:
+        """Queue a group's unfinished operations again: behind a lock, or as ready, and perhaps with less sharing."""
         first = operations[0]
         table = first.lane.table
         if setback in (Setback.SPOILED, Setback.TABLE_LOCKED, Setback.ROW_LOCKED):
@@ -499,6 +538,7 @@ class Scheduler(Generic[W]):
         # MySQL can lock a range of an index, which the table's next insert would meet too.
         if setback is Setback.SPOILED or (setback is Setback.ROW_LOCKED and first.lane.row is None):
             self._apart_until[table] = now + TIMING.kept_apart
+
         match setback:
             case Setback.TABLE_LOCKED:
                 self._block(operations, _TableLock(table), now)
@@ -520,7 +560,7 @@ class Scheduler(Generic[W]):
 
 
 class SingleWriterScheduler(Scheduler[W]):
-    """The operations of one executor on SQLite."""
+    """Schedules one executor's operations on SQLite: one batch at a time, in the order of arrival."""
 
     _stages = 4  # more commits cost little, because those of settlements do not wait for the disk
 
@@ -535,7 +575,8 @@ class SingleWriterScheduler(Scheduler[W]):
         if not self.wants_connection:
             return None
         end = len(self.ready)
-        if end > (wanted := self._most_settlements()):
+        wanted = self._most_settlements()
+        if end > wanted:
             settlements = [index for index, operation in enumerate(self.ready) if operation.lane.parallel]
             if len(settlements) > wanted:
                 end = settlements[wanted]

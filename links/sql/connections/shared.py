@@ -26,19 +26,22 @@ class Connections:
         mutex = WriterMutex() if dialect.single_writer else None
         # Only a file commits a publish more carefully than a settlement. On a server, both can use any connection.
         durable = dialect.pool(keep=1, durable=True, dedicated=False)
-        self._pools = [dialect.pool(keep=1, dedicated=False) if dialect.single_writer else durable, durable]
-        self._executors = self.queues, self.publishing = [
+        for_queues = dialect.pool(keep=1, dedicated=False) if dialect.single_writer else durable
+        self._pools = [for_queues, durable]
+        self._executors = [
             Executor(dialect.name, pool, mutex, dialect.watch.failed, reconnects=dialect.reconnects)
             for pool in self._pools
         ]
+        self.queues, self.publishing = self._executors
         self.notifier = dialect.notifier(self.publishing, consumers)
         self.count = len(self._executors) + self.notifier.required_connections
+        """How many shared connections the broker needs."""
         self._links = 0
         self._changed = trio.lowlevel.ParkingLot()
         self.closing = trio.Event()
         """Set when links must close."""
         self.failure: ConnectionBroken | None = None
-        """Why, unless the broker was closed on purpose."""
+        """The failure that has ended the connections. None while they work, or if they were closed on purpose."""
 
     def announce(self, table: str, group: str | None) -> None:
         """Tell other processes that a queue has rows."""
@@ -114,7 +117,7 @@ class Connections:
 
     @contextmanager
     def in_use(self) -> Generator[None, None, None]:
-        """Make closing wait for a link."""
+        """Register a link for the duration of the block, so that the connections wait for it before they close."""
         self._links += 1
         try:
             yield
@@ -124,6 +127,10 @@ class Connections:
 
 
 def _expire(pools: Iterable[Pool]) -> None:
-    """In a task, the loop variable would keep the pool of a closed link in memory."""
+    """Close the pools' connections that have long been idle.
+
+    This is a separate function because, in the calling task, the loop variable would keep the pool of a closed link in
+    memory.
+    """
     for pool in pools:
         pool.expire()

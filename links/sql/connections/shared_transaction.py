@@ -38,9 +38,12 @@ from links.sql.model.session import (
 Work: TypeAlias = Callable[[Session], Coroutine[Any, Any, None]]
 
 _MAX_REQUESTS: Final = 12
-"""An operation that needs more round trips continues alone, because the results of all others wait for it."""
+"""The most round trips that an operation makes in a shared transaction.
+
+One that needs more continues alone, because the results of all others wait for it.
+"""
 _UNSHAREABLE: Final = ("COMMIT", "ROLLBACK", "SAVEPOINT", "SET ")
-"""How the statements begin that would affect the other members."""
+"""The prefixes of statements that cannot run in a shared transaction, because they would affect the other members."""
 _NO_RESULT: Final = Result((), 0)
 
 
@@ -54,6 +57,7 @@ class Dismissed(Postponed):
 
 @types.coroutine
 def _suspend(request: Request | None) -> Generator[Request | None, list[Result], list[Result]]:
+    """Pass a request to the `_Member.resume` that drives this coroutine, and return the results that are sent back."""
     return (yield request)
 
 
@@ -68,7 +72,7 @@ class _Member(Session):
         self._in_transaction = False
         self.pooled = session.pooled
         self.request: Request | None = None
-        """The statements for which it is suspended. None means that it cannot go on in a shared transaction."""
+        """The statements whose results the operation awaits, or None if it cannot go on in a shared transaction."""
         self.ended = False
 
     def __getattr__(self, name: str) -> Any:
@@ -99,7 +103,9 @@ class _Member(Session):
         if self._error is not None:
             raise self._error
         self._request_count += 1
-        return await _suspend(request if self._request_count <= _MAX_REQUESTS else None)
+        if self._request_count > _MAX_REQUESTS:
+            request = None
+        return await _suspend(request)
 
     async def execute(self, sql: str, parameters: Parameters = NO_PARAMETERS) -> Result:
         return (await self._send(Request([(sql, parameters)], prepared=True)))[0]
@@ -108,17 +114,25 @@ class _Member(Session):
         return await self._send(Request(statements, prepared=True, binary=binary)) if statements else []
 
     async def batch(self, *statements: Statement) -> list[Result]:
+        """Send statements without their own BEGIN and COMMIT, which get empty results."""
         begins = statements[0] == self.begin
         commits = statements[-1] == "COMMIT"
-        others = statements[begins : len(statements) - commits]
+        start = 1 if begins else 0
+        end = -1 if commits else None
+        others = statements[start:end]
         if any(isinstance(each, str) and each.startswith(_UNSHAREABLE) for each in others):
             return await self._send(None)
+
         self._in_transaction = (self._in_transaction or begins) and not commits
         results = await self._send(Request(others)) if others or commits else []
-        return [_NO_RESULT] * begins + results + [_NO_RESULT] * commits
+        if begins:
+            results = [_NO_RESULT, *results]
+        if commits:
+            results = [*results, _NO_RESULT]
+        return results
 
     async def select_within(self, limit: float, sql: str, parameters: Parameters) -> Result:
-        """The shared transaction has a time limit of its own."""
+        """Run a SELECT and ignore `limit`, because the shared transaction has a time limit of its own."""
         return (await self.batch((sql, parameters)))[0]
 
     async def execute_custom(self, sql: str, parameters: Parameters) -> Result:
@@ -156,7 +170,9 @@ class _Member(Session):
 
 
 async def run_shared(session: Session, works: Sequence[Work]) -> None:
-    """Run functions until each has ended. They must await nothing but their session, and handle `Dismissed`.
+    """Run functions side by side in a shared transaction, until each has ended.
+
+    They must await nothing but their session, and handle `Dismissed`.
 
     Raises `Disconnected`, after raising it in those that have not ended. Cancellation: they get `Disconnected` too, and
     the caller must close the session, whose transaction may be open.
@@ -174,19 +190,22 @@ async def run_shared(session: Session, works: Sequence[Work]) -> None:
 
 
 async def _take_step(session: Session, members: Sequence[_Member]) -> None:
-    """Make one round trip, or dismiss some members."""
+    """Send the members' waiting statements in one round trip, or dismiss members from the shared transaction."""
     requests = {member: member.request for member in members if member.request is not None}
     if leaving := [member for member in members if member not in requests]:
         # The open transaction may have statements of theirs.
         staying = [*requests] if session.in_transaction else []
         await _dismiss(session, leaving, Setback.NOT_SHARED, staying)
         return
+
+    # Members that are ready to commit are held back while any other is still within its transaction.
     unfinished = {member: request for member, request in requests.items() if member.in_transaction}
     sending = unfinished or requests
     begin = [] if session.in_transaction else [session.begin]
     commit = [] if unfinished else ["COMMIT"]
     if begin and commit and session.round_trip_is_atomic:
         begin = commit = []
+
     try:
         results = await session.send_together([Request(begin), *sending.values(), Request(commit)])
     except (StatementFailed, Locked):
@@ -198,6 +217,7 @@ async def _take_step(session: Session, members: Sequence[_Member]) -> None:
             member.resume(results[start:end])
             start = end
         return
+
     if culprit is None:
         await _dismiss(session, members, Setback.NOT_SHARED, [])
     else:
@@ -205,7 +225,7 @@ async def _take_step(session: Session, members: Sequence[_Member]) -> None:
 
 
 def _sender_of(position: int, requests: dict[_Member, Request]) -> _Member | None:
-    """Return whose statement has a position among those of all requests. BEGIN and COMMIT are nobody's."""
+    """Return the member that sent the statement at a position in a round trip, or None for BEGIN and COMMIT."""
     for member, request in requests.items():
         if 0 <= position < len(request.statements):
             return member
@@ -214,7 +234,7 @@ def _sender_of(position: int, requests: dict[_Member, Request]) -> _Member | Non
 
 
 async def _dismiss(session: Session, causes: Sequence[_Member], setback: Setback, others: Sequence[_Member]) -> None:
-    """End some members, and roll back any open transaction."""
+    """Make members leave the shared transaction, and roll it back. `causes` get the setback; `others` are untried."""
     for member in causes:
         member.fail(Dismissed(setback))
     for member in others:

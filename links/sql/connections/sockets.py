@@ -17,7 +17,9 @@ def ready_now(socket: int, *, write: bool) -> tuple[bool, bool]:
         if hasattr(select, "poll"):  # one system call; a selector can take four
             poll = select.poll()
             poll.register(socket, (select.POLLIN | select.POLLOUT) if write else select.POLLIN)
-            events = found[0][1] if (found := poll.poll(0)) else 0
+            events = 0
+            if found := poll.poll(0):
+                _, events = found[0]
             return bool(events & ~select.POLLOUT), bool(events & select.POLLOUT)
         with selectors.DefaultSelector() as selector:
             selector.register(socket, selectors.EVENT_READ | (selectors.EVENT_WRITE if write else 0))

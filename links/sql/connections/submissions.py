@@ -65,13 +65,14 @@ class Submission(Generic[P]):
         self.blocked_at: float | None = None
         self.long_tries = 0
         self.on_long_wait: Callable[[Submission[P]], None] | None = None
-        """Called once, if it has waited for a lock for `TIMING.stall_report`."""
+        """A function that is called once, if the operation has waited for a lock for `TIMING.stall_report`."""
         self.withdrawn = False
         self.resumes = 0
+        """How often the operation has had to run again because its connection was lost or read-only."""
         self.error: Exception | None = None
         """Why the operation did not complete. `ConnectionBroken` means that the executor has stopped."""
         self.late = False
-        """Whether it has failed only because the database was locked or busy until its deadline."""
+        """Whether the submission has failed only because the database was locked or busy until its deadline."""
         self.done = trio.Event()
 
     def finish(self, error: Exception | None) -> None:
@@ -83,7 +84,7 @@ class Submission(Generic[P]):
 
     @property
     def awaited_lock(self) -> str:
-        """Describes the lock that it has met, for a message. A key may be personal data, so it is left out."""
+        """Words for the lock that the operation has met, for an error. They omit the key, which may be personal."""
         what = "a row that the operation needs" if self.lane.row is None else "the message's key or id"
         return f"another transaction's lock on table {self.lane.table!r} or on {what}"
 
@@ -96,7 +97,7 @@ class Submission(Generic[P]):
 
     @property
     def gave_up_on_lock(self) -> bool:
-        """Whether it has failed because a lock on a server was held for too long."""
+        """Whether the submission has failed because a lock on a server was held for too long."""
         return self.late and self.blocked_at is not None
 
     @property

@@ -19,12 +19,15 @@ from links.sql.model.session import Busy, Disconnected, Session, StatementFailed
 from links.sql.model.timing import TIMING
 
 Begin: TypeAlias = Callable[[Session], Coroutine[Any, Any, object]]
-"""Calls `HandlerHost.enter`. If it leaves the session outside a handler, no transaction has begun."""
+"""A function that begins a transaction with `HandlerHost.enter`.
+
+If it leaves `HandlerHost.active` unset, no transaction has begun.
+"""
 _HELD: Final = ContextVar[tuple["PooledTransaction", ...]]("held_transactions", default=())
 
 
 class PoolFull(TransactionUsageError, Unavailable):
-    """A nested transaction has given way, so that the others can end."""
+    """A nested transaction did not begin, because every connection of the pool is waiting for a nested one."""
 
 
 def held() -> tuple[PooledTransaction, ...]:
@@ -33,16 +36,16 @@ def held() -> tuple[PooledTransaction, ...]:
 
 
 def let_go(token: Token[tuple[PooledTransaction, ...]]) -> None:
-    """Undo `hold`, so that the runtime need not restore the task's context."""
+    """Undo `PooledTransaction.hold`, so that the runtime need not restore the task's context variables."""
     with contextlib.suppress(ValueError):  # a fixture may leave a block in another context
         _HELD.reset(token)
 
 
 def self_deadlock(dialect: Connector) -> OperationFailed | None:
     """Return an error if this task's own transaction has locked the database."""
-    if not dialect.single_writer or not any(
-        each.is_open and each.dialect.location == dialect.location for each in held()
-    ):
+    if not dialect.single_writer:
+        return None
+    if not any(each.is_open and each.dialect.location == dialect.location for each in held()):
         return None
     return OperationFailed(
         "this handler's transaction has locked the database, so the call would deadlock; write through the connection "
@@ -69,7 +72,7 @@ class TransactionPool:
         self._borrowers: set[PooledTransaction] = set()
         self._waiting: dict[PooledTransaction, trio.Event] = {}
         self._nested: dict[PooledTransaction, set[PooledTransaction]] = {}
-        """For some of those that wait, the borrowers that cannot end before they are served."""
+        """For each nested transaction that waits for a connection, the outer ones, which cannot end before it does."""
 
     async def take(self, borrower: PooledTransaction, begin: Begin) -> Runner:
         """Wait for a free connection, and return it after `begin`. Raises `SessionError` if that fails.
@@ -86,16 +89,19 @@ class TransactionPool:
             if len(self._borrowers) < self._size:
                 self._borrowers.add(borrower)
             else:
-                await self._wait_for_turn(borrower)
+                await self._wait_for_room(borrower)
             return await self._begin(begin_at_level)
         except BaseException:
             self._leave(borrower)
             raise
 
-    async def _wait_for_turn(self, borrower: PooledTransaction) -> None:
+    async def _wait_for_room(self, borrower: PooledTransaction) -> None:
+        """Wait until the full pool admits a borrower. Raises `TransactionUsageError` if that could never happen."""
         if own := self._borrowers.intersection(held()):
-            if own.union(*self._nested.values()) >= self._borrowers:
-                raise (TransactionUsageError if own == self._borrowers else PoolFull)(
+            stuck = own.union(*self._nested.values())
+            if stuck >= self._borrowers:
+                kind = TransactionUsageError if own == self._borrowers else PoolFull
+                raise kind(
                     f"{self.dialect.name}: all {self._size} connection(s) of the pool belong to transactions that are "
                     "waiting for a nested one, which would deadlock, so this one did not begin; use the outer "
                     "transaction's connection, or raise SqlBroker(…, pool_size=…) above the number of tasks that nest"
@@ -105,12 +111,13 @@ class TransactionPool:
         await served.wait()
 
     def _leave(self, borrower: PooledTransaction) -> None:
-        """Forget a borrower or a request, and pass on its place."""
+        """Forget a transaction that has or awaits a connection, and admit the next one if there is room."""
         self._borrowers.discard(borrower)
         self._waiting.pop(borrower, None)
         self._nested.pop(borrower, None)
         if self._waiting and len(self._borrowers) < self._size:
-            self._borrowers.add(following := next(iter(self._nested or self._waiting)))
+            following = next(iter(self._nested or self._waiting))
+            self._borrowers.add(following)
             self._nested.pop(following, None)
             self._waiting.pop(following).set()
 
@@ -185,7 +192,10 @@ class PooledTransaction(Transaction):
         self.pool = pool
 
     async def begin(self, begin: Begin = _enter_handler) -> None:
-        """Raises `SessionError`, or `TransactionUsageError` instead of a deadlock. Cancellation: no effect."""
+        """Borrow a connection from the pool, and begin the transaction on it.
+
+        Raises `SessionError`, or `TransactionUsageError` instead of a deadlock. Cancellation: no effect.
+        """
         if error := self_deadlock(self.dialect):
             raise TransactionUsageError(f"{self.dialect.name}: {error}")
         self._runner = await self.pool.take(self, begin)
@@ -194,7 +204,8 @@ class PooledTransaction(Transaction):
 
     def hold(self) -> Token[tuple[PooledTransaction, ...]]:
         """Note that the transaction cannot end while this task, or one that it starts, waits for another."""
-        return _HELD.set((*[each for each in held() if each.is_open and each is not self], self))
+        others = [each for each in held() if each.is_open and each is not self]
+        return _HELD.set((*others, self))
 
     async def _tidy(self, session: Session) -> None:
         await session.rollback()

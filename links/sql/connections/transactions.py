@@ -1,11 +1,24 @@
 """The application's writes on one connection: the blocks in which it makes them, and the one way to end them.
 
+A *block* is one `async with transaction(…)`. A handler and its middleware can open several, one after another, and all
+belong to one database transaction. Leaving a block commits nothing: only `Transaction.finish` does, together with the
+message's settlement. Yet a block that fails must be undone without the blocks before it.
+
 Each block begins at a savepoint. The first uses the one that begins the transaction, so it costs no round trip. Undoing
 a block only notes that, since the task may have been cancelled; the rollback precedes the transaction's next statement.
 
 On PostgreSQL, each savepoint with writes holds an entry in the server's shared lock table. So the round trip that opens
 a block also releases the previous block's savepoint. Only the first block of each call of a handler or middleware keeps
 its savepoint, because that call may yet be undone as a whole.
+
+For example, a handler opens three blocks, catches an exception that leaves the third, and returns `Ack`:
+
+1. Block A begins the transaction, with the savepoint `handling`.
+2. Block B creates `handling_1`.
+3. Block C releases `handling_1` and creates it again. From now on, B can only be undone together with A.
+4. The exception leads to `undo_since`, which forgets C and sends nothing. Whichever of `undo_now`, `enter` and
+   `finish` comes next rolls back to `handling_1`.
+5. `finish` commits the writes of A and B with the ack, and reports `End.COMMITTED`.
 """
 
 from __future__ import annotations
@@ -91,8 +104,11 @@ def blame(error: Exception, *, committing: bool) -> End:
     """Decide whether the application's writes have caused an error in the settlement or, if `committing`, in COMMIT."""
     if not isinstance(error, StatementFailed):
         return End.REFUSED
-    theirs = isinstance(error, WritesFailed) or Failure.SERIALIZATION in error.failure
-    return End.FAILED if theirs or (committing and not is_passing(error)) else End.REFUSED
+    if isinstance(error, WritesFailed) or Failure.SERIALIZATION in error.failure:
+        return End.FAILED
+    if committing and not is_passing(error):
+        return End.FAILED
+    return End.REFUSED
 
 
 async def _move_savepoint(session: Session, savepoint: str) -> None:
@@ -114,9 +130,12 @@ class Transaction(ABC):
         self.entered = 0
         """How many blocks have been opened."""
         self.waits_for_locks = False
-        """Whether COMMIT may wait long for a lock. A handler's gives up while its result is still certain."""
+        """Whether COMMIT may wait long for a lock.
+
+        False for handlers: a lock timeout certainly rolls back, whereas an interrupted COMMIT may not.
+        """
         self.holds_row = False
-        """Whether a lock that it has taken is all that protects a claim, so that a rollback must wait."""
+        """Whether only this transaction's row lock protects the claimed row, so that a rollback must wait."""
         self._runner: Runner | None = None
         self._blocks: list[int] = []
         """The `moment` of each block that has a savepoint. One whose savepoint was released is part of the previous."""
@@ -127,13 +146,21 @@ class Transaction(ABC):
         self._marked = True
         """Whether the savepoint of the next block exists."""
         self._undone = False
-        """Whether a rollback to that savepoint is due."""
-        self._cut_short = self._committing = self._committed = False
+        """Whether blocks have been undone, but the rollback to their savepoint has not been sent yet."""
+        self._cut_short = False
+        """Whether a block was still open when the handler returned, so that the writes must not commit."""
+        self._committing = False
+        """Whether COMMIT may have been sent."""
+        self._committed = False
+        """Whether the server has confirmed COMMIT."""
         self._finished: Finished | None = None
 
     @abstractmethod
     async def begin(self) -> None:
-        """Set `_runner` to a connection that has entered a handler. Raises `SessionError`. Cancellation: no effect."""
+        """Begin the transaction, and set `_runner` to its connection, on which `HandlerHost.enter` has been called.
+
+        Raises `SessionError`. Cancellation: no effect.
+        """
 
     @abstractmethod
     def abort(self) -> None:
@@ -152,20 +179,24 @@ class Transaction(ABC):
 
     @property
     def has_writes(self) -> bool:
-        """Whether a block has not been undone. If the transaction has ended without committing, its writes are lost."""
+        """Whether any block was opened and not undone. Its writes are lost if the transaction ended uncommitted."""
         return bool(self._blocks)
 
     @property
     def interrupted(self) -> bool:
         """Whether the server has closed the connection or refused a write, as it does in a failover."""
-        if (runner := self._runner) is None or runner.closed_by_cancellation:
+        runner = self._runner
+        if runner is None or runner.closed_by_cancellation:
             return False
-        return runner.session.read_only or (not runner.session.statement_running and runner.session.is_lost())
+        if runner.session.read_only:
+            return True
+        return not runner.session.statement_running and runner.session.is_lost()
 
     # --- blocks
 
     @property
     def _savepoint(self) -> str:
+        """The statement that creates the savepoint of the next block."""
         return HANDLER_SAVEPOINT + (f"_{len(self._blocks)}" if self._blocks else "")
 
     async def enter(self) -> bool:
@@ -180,15 +211,18 @@ class Transaction(ABC):
             await self._prepare()
         if self._runner is None or not self.in_block:
             return False
+
         if self.isolation is None and (level := self._runner.session.handler.default_isolation):
             warn_once(
                 f"{self.dialect.name}: default_transaction_isolation is {level!r}, but the transactions that this "
                 "library begins for the application are read committed; choose their level with isolation=… of Inbox "
                 "or broker.transaction(), or with RowLock(…)"
             )
+
+        # The new block's savepoint can be released later, unless it is the first block of the latest call.
         self._releasable = bool(self._blocks) and self._blocks[-1] > self._latest_call
         self._blocks.append(moment())
-        self.entered = self.entered + 1
+        self.entered += 1
         self._marked = False
         self.connection = self.dialect.handler_connection(self._runner)
         return True
@@ -210,7 +244,10 @@ class Transaction(ABC):
         self._undone = False
 
     async def in_own_block(self, work: Callable[[Any, str], Coroutine[Any, Any, None]]) -> None:
-        """Run the library's statements in the open block. They end with the given one, which marks the next block."""
+        """Run the library's statements in the open block.
+
+        `work` gets the session and a SAVEPOINT statement, which it must send last, to mark the start of the next block.
+        """
         if (runner := self._runner) is not None:
             await runner.run_own(partial(work, runner.session, self._savepoint))
             self._marked = True
@@ -237,7 +274,8 @@ class Transaction(ABC):
 
         The moment must precede the first block, directly precede the open one, or have been given to `call_began`.
         """
-        if (kept := bisect_left(self._blocks, since)) == len(self._blocks):
+        kept = bisect_left(self._blocks, since)
+        if kept == len(self._blocks):
             return False
         del self._blocks[kept:]
         self._marked = self._undone = True
@@ -246,9 +284,12 @@ class Transaction(ABC):
 
     async def undo_now(self) -> None:
         """Free the locks of the blocks that were undone, if that is safe. Cancellation: they are freed later."""
-        if self._undone and not (self.holds_row or self._runner is None or self._runner.session.statement_running):
-            with contextlib.suppress(SessionError):  # the next block or `finish` meets it again
-                await self._prepare()
+        if not self._undone or self.holds_row:
+            return
+        if self._runner is None or self._runner.session.statement_running:
+            return
+        with contextlib.suppress(SessionError):  # The next block or `finish` meets the error again.
+            await self._prepare()
 
     # --- the end
 
@@ -261,7 +302,9 @@ class Transaction(ABC):
         self.cut_short()
         runner = self._runner
         if runner is not None and (runner.session.statement_running or runner.closed_by_cancellation):
-            self._finished = Finished(End.FAILED, WritesFailed(_CANCELLED if runner.session.closed else _STILL_RUNNING))
+            why = _CANCELLED if runner.session.closed else _STILL_RUNNING
+            self._finished = Finished(End.FAILED, WritesFailed(why))
+
         if runner is None or self._finished is not None or runner.session.is_lost():
             finished = self.abandon()
         else:
@@ -270,55 +313,74 @@ class Transaction(ABC):
                 self._release()
             except Disconnected as error:
                 finished = self.abandon(error)
-        return Finished(End.ROLLED_BACK) if not keep and finished.end in (End.FAILED, End.LOST) else finished
+
+        if not keep and finished.end in (End.FAILED, End.LOST):  # The writes are gone, as the caller wanted.
+            return Finished(End.ROLLED_BACK)
+        return finished
 
     def abandon(self, error: Exception | None = None) -> Finished:
-        """Close the connection, and return what is certain."""
+        """Close the connection, and return what is known about how the transaction has ended."""
         self.abort()
-        if self._finished is None:
-            end = End.COMMITTED if self._committed else End.UNKNOWN if self._committing else End.LOST
-            return Finished(end) if error is None else Finished(end, error)
-        return self._finished
+        if self._finished is not None:
+            return self._finished
+        if self._committed:
+            end = End.COMMITTED
+        elif self._committing:
+            end = End.UNKNOWN
+        else:
+            end = End.LOST
+        return Finished(end) if error is None else Finished(end, error)
 
     async def _finish(self, session: Session, settlement: Settling | None, *, keep: bool) -> Finished:
+        """Send the statements that end the transaction, and record the result at once, in case of a cancellation."""
         try:
             if keep or settlement is not None:
-                end = End.COMMITTED if await self._commit(session, settlement, keep=keep) else End.BY_HANDLER
+                intact = await self._commit(session, settlement, keep=keep)
+                end = End.COMMITTED if intact else End.BY_HANDLER
             else:
-                end = End.ROLLED_BACK if await session.handler.leave(keep=False) else End.BY_HANDLER
+                intact = await session.handler.leave(keep=False)
+                end = End.ROLLED_BACK if intact else End.BY_HANDLER
             self._finished = Finished(end)
         except (StatementFailed, LinkError) as error:
             end = End.COMMITTED if self._committed else blame(error, committing=self._committing)
             self._finished = Finished(end, error)
+
         undone = end is End.ROLLED_BACK
         if session.handler.active:
             with contextlib.suppress(StatementFailed):
                 undone = await session.handler.leave(keep=False)
-        if not undone:  # otherwise a row lock, which was taken before the savepoint, stays
+        # If the writes were undone at their savepoint, a full rollback would only cost a claim its row locks.
+        if not undone:
             await session.rollback()
         await self._tidy(session)
         return self._finished
 
     async def _commit(self, session: Session, settlement: Settling | None, *, keep: bool) -> bool:
-        """Return False if the application has ended the transaction itself."""
+        """Commit any settlement and, if `keep` is set, the application's writes.
+
+        Returns False if the application has ended the transaction itself.
+        """
         if keep and self._cut_short:
             raise WritesFailed(_STILL_RUNNING)
         if keep and self._undone and not await session.handler.undo_to(self._savepoint):
             return False
+
         apply, statements, first = settlement or Settling()
         limit = () if self.waits_for_locks else session.handler.lock_timeout_statements
         if apply is None or (keep and statements):
+            # COMMIT shares the round trip of the settlement. If only the settlement fails, `apply` gets a try.
             self._committing = True
             try:
                 settling = [_SETTLING, *statements] if apply else statements
                 return await session.handler.commit(*settling, first=limit, confirm=self._confirm)
             except StatementFailed as error:
-                self._committing = not session.in_transaction
+                self._committing = not session.in_transaction  # If it is still open, COMMIT was not reached.
                 if apply is None or self._committing or isinstance(error, WritesFailed):
                     raise
             await session.batch(f"ROLLBACK TO {_SETTLING}")
         elif not await session.handler.leave(*first, *limit, keep=keep):
             return False
+
         await apply(session)
         self._committing = True
         await session.commit((), (), self._confirm)

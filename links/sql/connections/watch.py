@@ -1,5 +1,8 @@
 """Watch all of a broker's connections to a server, whatever they are used for.
 
+After a failover or a network fault, a connection can stay open and never reply. A plain timeout cannot tell that from
+a slow statement, which must be left to finish.
+
 An idle connection gets a heartbeat, so every connection is soon either answered or waiting for a reply. When a reply is
 overdue, the watch asks the server on a new connection what the session is doing, and `links.sql.connections.silence`
 decides. A dead connection is closed, so that its user gets the error of a lost connection. Its session is ended on the
@@ -7,7 +10,19 @@ server too, at once or when the server can be reached again, because it may hold
 connection that the network has closed, perhaps only on our side. A session that was closed in good order is never
 ended, because a pooler may have given it to another client.
 
-Silence is counted in the ticks of a task, so that a blocked event loop does not look like it.
+A reply is overdue after 2 s of silence, or after 10 s if the connection is *costly to close*, for example because it
+holds a handler's transaction. A task adds up the silence in small steps, so that a blocked event loop does not look
+like it. A *route* is one way to reach the server; a session is asked about on its own route.
+
+For example, a shared connection sends a claim, and then transfers nothing for 2 s:
+
+1. The watch connects and asks. The server is working on the statement, so the silence counts from 0 again.
+2. The network drops the reply. After another 2 s the watch asks again, and the session is idle.
+3. The watch waits 0.3 s, in case the reply is on its way. It then ends the session, closes the connection, and pings
+   the other connections.
+
+If the server cannot be asked and no other connection gets replies, a silent connection is closed after 15 s. If older
+connections still get replies, its statement has 30 s, or 600 s if it is costly to close. These times are in `Timing`.
 """
 
 from __future__ import annotations
@@ -29,7 +44,7 @@ import trio
 from links.abc import log
 from links.errors import ConnectionBroken, LinkError
 from links.sql.connections.runner import Runner, connect
-from links.sql.connections.silence import Wait, is_dead, patience
+from links.sql.connections.silence import Wait, allowed_silence, is_dead
 from links.sql.model.probe import Activity
 from links.sql.model.session import Session, SessionError, StatementFailed
 from links.sql.model.timing import TIMING
@@ -37,6 +52,11 @@ from links.sql.model.timing import TIMING
 _TCP_INFO: Final = struct.Struct("120xQQ")
 """`tcpi_bytes_acked` and `tcpi_bytes_received` of Linux's `struct tcp_info`. Keepalive probes change neither."""
 _MAX_ABANDONED: Final = 1000
+"""The most sessions of lost connections that are remembered in order to end them on the server."""
+_CHECKS_PER_INTERVAL: Final = 8
+"""How often the connections are checked within one heartbeat interval, or within the allowed silence."""
+_TRANSIT_WAITS: Final = 3
+"""How often the watch sleeps for `TIMING.reply_in_transit` before it closes a connection that seems dead."""
 
 
 class _Traffic(NamedTuple):
@@ -51,14 +71,13 @@ def _traffic(session: Session) -> _Traffic | None:
             contextlib.suppress(OSError, struct.error),
             socket.socket(fileno=os.dup(session.probe.fileno())) as duplicate,
         ):
-            return _Traffic(
-                *_TCP_INFO.unpack(duplicate.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
-            )
+            info = duplicate.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            return _Traffic(*_TCP_INFO.unpack(info))
     return None
 
 
 class _Watched:
-    """What the ticks have shown of one connection."""
+    """What the watch's regular checks have shown of one connection."""
 
     def __init__(self, runner: Runner, *, dedicated: bool) -> None:
         self.runner = runner
@@ -67,12 +86,16 @@ class _Watched:
         self.dedicated = dedicated
         self.replies: int = self.probe.replies
         self._traffic = _traffic(self.session)
-        self.heard_at = self._observed_at = now = trio.current_time()
+        now = trio.current_time()
+        self._observed_at = now
+        self.heard_at = now
         """When a reply was last seen, or the server was seen working on one."""
         self.quiet = 0.0
-        """See `Wait.seconds`."""
-        self._began, self._sent_before = (now, now), self._sent
-        """The times between which the current request began, and the bytes that were sent before."""
+        """For how many seconds a request has waited without any traffic, or any sign that the server works on it."""
+        self._began = (now, now)
+        """The earliest and the latest time at which the current request can have begun."""
+        self._sent_before = self._sent
+        """How many bytes the connection had sent before the current request."""
         self._waiting = False
 
     @property
@@ -81,11 +104,12 @@ class _Watched:
 
     @property
     def costly_to_close(self) -> bool:
+        """Whether closing the connection could cost a handler's work, or cut off a transfer that cannot be seen."""
         return self.dedicated or self.runner.bulky or self._traffic is None
 
     @property
     def overdue(self) -> bool:
-        return self.quiet >= patience(costly_to_close=self.costly_to_close) and not self.session.closed
+        return self.quiet >= allowed_silence(costly_to_close=self.costly_to_close) and not self.session.closed
 
     @property
     def lost(self) -> bool:
@@ -95,17 +119,20 @@ class _Watched:
     @property
     def ages(self) -> tuple[float, float]:
         """The least and the most seconds for which the current request can have been waiting."""
-        return trio.current_time() - self._began[1], trio.current_time() - self._began[0]
+        earliest, latest = self._began
+        return trio.current_time() - latest, trio.current_time() - earliest
 
-    def wait(self, *, witnessed: bool) -> Wait:
-        return Wait(self.quiet, self.probe.pinging, self.costly_to_close, witnessed, self._sent - self._sent_before)
+    def wait(self, *, others_answered: bool) -> Wait:
+        sent = self._sent - self._sent_before
+        return Wait(self.quiet, self.probe.pinging, self.costly_to_close, others_answered, sent)
 
     def observe(self, elapsed: float) -> None:
-        """Note what has happened since the last call, and send a heartbeat if one is due."""
+        """Note the connection's replies and traffic since the last call, and send a heartbeat if one is due."""
         session = self.session
         now = trio.current_time()
         if session.closed:
             return
+
         if session.probe.pinging:
             session.is_lost()  # reads the reply
         if answered := session.probe.replies != self.replies:
@@ -114,19 +141,28 @@ class _Watched:
         traffic = _traffic(session)
         if answered or traffic != self._traffic:
             self.runner.excuse()
+
         if answered or not self._waiting:  # a request that waits now has begun since the last call
-            self._began, self._sent_before, self.quiet = (self._observed_at, now), self._sent, 0.0
+            self._began = (self._observed_at, now)
+            self._sent_before = self._sent
+            self.quiet = 0.0
         elif traffic != self._traffic:
             self.quiet = 0.0
         else:
             self.quiet += elapsed
-        self._traffic, self._observed_at, self._waiting = traffic, now, session.probe.waiting
+        self._traffic = traffic
+        self._observed_at = now
+        self._waiting = session.probe.waiting
+
         if not self._waiting and now - self.heard_at >= session.probe.heartbeat:
             session.probe.ping()
 
 
 class Watch:
-    """The watch of one broker. It outlives the connections, because their sessions may outlive them too."""
+    """Finds and closes one broker's dead connections, and ends their sessions on the server.
+
+    It outlives the connections, because their sessions may outlive them too.
+    """
 
     def __init__(self, name: str, *, end_sessions: bool) -> None:
         self._name = name
@@ -135,7 +171,10 @@ class Watch:
         self._abandoned: deque[Session] = deque(maxlen=_MAX_ABANDONED)
         """The sessions that were closed while the server may not have been listening."""
         self._lost: deque[tuple[float, Session]] = deque(maxlen=_MAX_ABANDONED)
-        """Those of them that the server has probably ended itself, with the `time.monotonic` at which to give up."""
+        """The abandoned sessions that the server has probably ended itself.
+
+        Each comes with the `time.monotonic` at which to stop trying to end it.
+        """
         self._asking = self._warned = False
         self._unreachable: set[Hashable] = set()
         """The routes on which the server could not be asked about connections that are still overdue."""
@@ -178,25 +217,32 @@ class Watch:
         self._failed_at = -math.inf  # each trio.run has its own clock
         async with trio.open_nursery() as nursery:
             while True:
-                tick = min(TIMING.silence, TIMING.heartbeat) / 8
-                idle = min((each.probe.heartbeat for each in self._watched), default=TIMING.heartbeat) / 8
-                await trio.sleep(tick if any(each.probe.waiting for each in self._watched) else idle)
-                self._tick(tick)
+                step = min(TIMING.silence, TIMING.heartbeat) / _CHECKS_PER_INTERVAL
+                heartbeat = min((each.probe.heartbeat for each in self._watched), default=TIMING.heartbeat)
+                awaits_reply = any(each.probe.waiting for each in self._watched)
+                await trio.sleep(step if awaits_reply else heartbeat / _CHECKS_PER_INTERVAL)
+                self._check_all(step)
                 if not self._asking and (self._abandoned or any(each.overdue for each in self._watched)):
                     self._asking = True
                     nursery.start_soon(self._ask_and_pause)
         raise AssertionError("unreachable")
 
     def _forget_closed(self) -> None:
+        """Stop watching closed connections, and update the list of their sessions that are still to be ended."""
         if closed := [each for each in self._watched if each.session.closed]:
             orphans = [each.session for each in closed if each.lost and self._may_end(each.session)]
             if all(each.quiet < TIMING.silence for each in self._watched):
                 self._lost.extend((time.monotonic() + TIMING.lost_session, each) for each in orphans)
             self._abandoned.extend(orphans)
             self._watched = [each for each in self._watched if each not in closed]
-        while self._lost and self._lost[0][0] < time.monotonic():
-            with contextlib.suppress(ValueError):  # it has been ended
-                self._abandoned.remove(self._lost.popleft()[1])
+
+        while self._lost:
+            give_up_at, session = self._lost[0]
+            if give_up_at >= time.monotonic():
+                break
+            self._lost.popleft()
+            with contextlib.suppress(ValueError):  # It has been ended already.
+                self._abandoned.remove(session)
 
     def _may_end(self, session: Session) -> bool:
         """Return whether to try to end a lost session. Warn if that is impossible."""
@@ -216,7 +262,8 @@ class Watch:
                 why,
             )
 
-    def _tick(self, elapsed: float) -> None:
+    def _check_all(self, elapsed: float) -> None:
+        """Observe every connection, and close those that count as dead even without the server's answer."""
         self._forget_closed()
         for each in self._watched:
             before = each.quiet
@@ -230,10 +277,13 @@ class Watch:
                     each.quiet,
                     TIMING.longest_statement,
                 )
+
         if any(each.quiet >= TIMING.silence / 2 and not each.costly_to_close for each in self._watched):
-            for each in self._watched:  # regular heartbeats are too rare to give these waits a witness
+            # Ping the other connections now: a reply rules out a failover, and regular heartbeats would come too late.
+            for each in self._watched:
                 if not each.dedicated and each.heard_at < trio.current_time() - TIMING.silence / 2:
                     each.probe.ping()
+
         overdue = [each for each in self._watched if each.overdue]
         self._unreachable &= {each.probe.route for each in overdue}
         for each in overdue:
@@ -244,12 +294,12 @@ class Watch:
     def _is_dead(self, watched: _Watched, activity: Activity) -> bool:
         now = trio.current_time()
         since = now - min(watched.quiet, TIMING.heartbeat + TIMING.silence)
-        witnessed = any(
+        others_answered = any(
             each.runner.created_at < now - watched.quiet and each.heard_at > since and not each.session.closed
             for each in self._watched
             if each is not watched
         )
-        return watched.overdue and is_dead(watched.wait(witnessed=witnessed), activity)
+        return watched.overdue and is_dead(watched.wait(others_answered=others_answered), activity)
 
     def _close(self, watched: _Watched) -> None:
         log.warning("%s: closing a connection that has not responded for %.0f s", self._name, watched.quiet)
@@ -271,7 +321,7 @@ class Watch:
                 nursery.start_soon(self._ask, session.probe.route, session.probe.sibling())
 
     async def end_lost_sessions(self) -> None:
-        """Try once more, at shutdown. Cancellation: some may remain."""
+        """Try once more, at shutdown, to end the server sessions of lost connections. Cancellation: some may remain."""
         self._forget_closed()
         if lost := [each for each in self._abandoned if each.probe.broken]:
             await self._ask_about(lost)
@@ -284,7 +334,7 @@ class Watch:
         with contextlib.ExitStack() as on_failure:
             on_failure.callback(runner.close)
             try:
-                await self._end_abandoned(runner, runner.session.probe.route, 2)
+                await self._end_abandoned(runner, runner.session.probe.route, most=2)
             except SessionError as error:
                 raise ConnectionBroken(f"{self._name}: {error}") from error.__cause__
             on_failure.pop_all()
@@ -310,6 +360,8 @@ class Watch:
                 await self._judge(runner, route)
                 await self._end_abandoned(runner, route)
             return
+
+        # The server could not be asked, or did not answer in time.
         for each in self._overdue(route):
             if asker.probe.logged_in and each.session.pooled and not each.probe.pinging:
                 each.quiet = 0.0  # the pooler is there, but has no session to spare
@@ -320,24 +372,33 @@ class Watch:
         return [each for each in self._watched if each.overdue and each.probe.route == route]
 
     async def _judge(self, runner: Runner, route: Hashable) -> None:
-        asked: list[tuple[_Watched, int, Activity]] = []
+        """Ask the server, through `runner`, about the overdue connections of a route, and close the dead ones."""
+        seem_dead: list[tuple[_Watched, int, Activity]] = []
         for each in self._overdue(route):
-            replies, activity = each.replies, await _activity(runner, each)
+            replies = each.replies  # This is read first, so that a reply that arrives during the query counts.
+            activity = await _activity(runner, each)
             if activity in (Activity.WORKING, Activity.WAITING) and not each.probe.pinging:
-                each.quiet, each.heard_at = 0.0, trio.current_time()
+                each.quiet = 0.0
+                each.heard_at = trio.current_time()
                 if activity is Activity.WORKING:
                     each.runner.excuse()
             elif self._is_dead(each, activity):
-                asked.append((each, replies, activity))
+                seem_dead.append((each, replies, activity))
             elif activity is Activity.IDLE:  # the request may still be on its way
                 each.runner.excuse()
-        for _ in range(3 if asked else 0):  # a reply may be in transit, or unread because the event loop was blocked
+        if not seem_dead:
+            return
+
+        # A reply may be in transit, or unread because the event loop was blocked.
+        for _ in range(_TRANSIT_WAITS):
             await trio.sleep(TIMING.reply_in_transit)
-        for each, replies, activity in asked:
+
+        for each, replies, activity in seem_dead:
             each.observe(0.0)
             if each.replies == replies and self._is_dead(each, activity):
                 try:
-                    await self._terminate(runner, each.session)  # first, or it could still run what is sent again
+                    # The session is ended first, or it could still run a statement that its user then sends again.
+                    await self._terminate(runner, each.session)
                 finally:
                     self._close(each)
                 with contextlib.suppress(ValueError):
@@ -345,6 +406,7 @@ class Watch:
 
 
 async def _activity(runner: Runner, watched: _Watched) -> Activity:
+    """Ask the server, through `runner`, what the session of a watched connection is doing."""
     session = watched.session
     if session.probe.backend and runner.session.probe.server:
         if session.probe.server != runner.session.probe.server:
