@@ -14,6 +14,7 @@ from links.sql.model.session import Failure, Session, StatementFailed, lock_time
 from links.sql.model.timing import TIMING
 
 MAX_FAILURES: Final = 500
+"""After how many rows that cannot be claimed one claim stops looking for more."""
 
 
 class ClaimRequest(NamedTuple):
@@ -40,7 +41,7 @@ class ClaimRequest(NamedTuple):
         return row_id in self.held or row_id in self.skipped
 
     def excluded(self) -> list[Any]:
-        """Return the ids of all those rows."""
+        """Return the ids of the rows that the claim must leave out, because they are held or skipped."""
         return [*self.held, *self.skipped]
 
     def skipping(self, ids: Iterable[Any]) -> ClaimRequest:
@@ -77,7 +78,7 @@ class Candidate(NamedTuple):
 
 
 Candidates: TypeAlias = tuple[Iterable[Candidate], bool]
-"""The next rows to try, and whether they are the last."""
+"""The next rows that a claim tries one by one, and whether no more rows follow them."""
 
 
 def gives_up(failures: int, waited: float) -> bool:
@@ -96,10 +97,11 @@ class ClaimSearch:
         self._failed: dict[Any, BaseException] = {}
         self._waited = 0.0
         self._rows_are_suspect = False
+        """Whether causes that concern the whole table have been ruled out for this claim's failures."""
 
     @property
     def result(self) -> ClaimResult:
-        """What has been found so far."""
+        """The rows that the claim has claimed so far, and those that have failed."""
         return ClaimResult(self.rows, self._failed, self.complete, self._waited)
 
     @property
@@ -112,12 +114,14 @@ class ClaimSearch:
 
     @property
     def has_room(self) -> bool:
-        """Whether to look for more rows."""
+        """Whether the claim should look for more rows: it is not full, has not given up, and its link still runs."""
         request = self.request
-        return len(self.rows) < request.limit and not (gives_up(len(self._failed), self._waited) or request.stopped())
+        if len(self.rows) >= request.limit or gives_up(len(self._failed), self._waited):
+            return False
+        return not request.stopped()
 
     def add(self, found: ClaimResult) -> None:
-        """Include the result of a statement."""
+        """Add the rows that one statement has claimed, and those that it could not claim."""
         self.rows += found.rows
         self.complete = found.complete
         if found.failed:
@@ -155,8 +159,9 @@ class ClaimSearch:
         The search ends after `most_missed` candidates that it did not get, because they failed or others hold them.
         """
         tried = list[Candidate]()
-        others = len(self.rows)
-        while self.has_room and (missed := len(tried) + others - len(self.rows)) < most_missed:
+        claimed_earlier = len(self.rows)
+        missed = 0
+        while self.has_room and missed < most_missed:
             request = self.rest
             before = len(tried)
             if missed:  # the pages grow, so that a long run of bad rows takes few queries
@@ -167,8 +172,11 @@ class ClaimSearch:
                 await self._try(session, candidate, take)
                 if not self.has_room:
                     return
+
+            missed_before = missed
+            missed = len(tried) - (len(self.rows) - claimed_earlier)
             # A row that was missed may have hidden others with its key.
-            self.complete = last and missed == len(tried) + others - len(self.rows)
+            self.complete = last and missed == missed_before
             if self.complete or len(tried) == before:
                 return
 
@@ -189,7 +197,7 @@ class ClaimSearch:
         self._failed[candidate.id] = failure
 
     async def _suspect_rows(self, session: Session, error: StatementFailed, also: Failure = Failure.BAD_ROW) -> None:
-        """Raise an error unless a row may have caused it."""
+        """Raise the error of a failed claim again, unless a single row may have caused it."""
         queue = self._store.queue
         if not error.failure & (queue.row_failures | also):
             raise error

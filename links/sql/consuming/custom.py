@@ -29,7 +29,7 @@ _PARAMETERS: Final[Mapping[str, Sequence[str]]] = {
     "unlock": ("key",),
 }
 CUSTOM_PARAMETERS: Final = frozenset({"room"}).union(*_PARAMETERS.values())
-"""Every parameter name, including the released alias of `limit`."""
+"""Every parameter name that a custom statement may use, including `room`, the released alias of `limit`."""
 _REQUIRED: Final = {"fetch": ("id",), "extend": ("id", "until"), "lock": ("key",), "unlock": ("key",)}
 _TOKENS: Final = re.compile(
     r"""'(?:[^']|'')*' | "(?:[^"]|"")*" | `[^`]*` | --[^\n]* | /\*.*?\*/ | \$(\w*)\$.*?\$\1\$ | ::
@@ -116,7 +116,7 @@ def to_pyformat(sql: str, placeholders: Mapping[str, str], tokens: re.Pattern[st
 
 @contextmanager
 def _naming(event: str) -> Generator[None, None, None]:
-    """Name the custom statement in an error, unless it will be repeated."""
+    """Turn a custom statement's failure into an `OperationFailed` that names it, unless it will be repeated."""
     try:
         yield
     except StatementFailed as error:
@@ -141,7 +141,8 @@ async def run_for_row(session: Session, queue: PreparedQueue[Any], sql: str, tok
 async def settle_custom(session: Session, queue: PreparedQueue[Any], token: Token, action: Custom) -> None:
     """Settle a row that the transaction holds with a user's statement. The caller rolls back errors."""
     group = queue.group if action.group is None else action.group
-    if not (await run_for_row(session, queue, action.text, token, delay=action.delay, group=group)).rowcount:
+    result = await run_for_row(session, queue, action.text, token, delay=action.delay, group=group)
+    if not result.rowcount:
         raise NoRowsAffected(f"the custom {action.event!r} statement affected no rows")
 
 
@@ -157,6 +158,7 @@ async def custom_claim(
     ids = claimed_ids(await run_custom(session, queue, "claim", limit=wanted, room=wanted, until=until), wanted)
     if not ids:
         return ClaimResult(complete=True)
+
     with _naming("claim"):  # its ids may have the wrong type
         verified = await session.execute(statements.verify_claim, {"ids": ids, "group": queue.group, "until": until})
     found = [(due, statements.row(values, until, counted=leased)) for due, *values in verified.rows]
@@ -190,19 +192,23 @@ def claimed_ids(result: Result, limit: int) -> list[Any]:
 def _eligible(
     ids: Sequence[Any], found: Sequence[tuple[Any, ClaimedRow]], held: Container[Any], *, leased: bool
 ) -> ClaimResult:
-    """Return the rows to deliver, in the order of `ids`, and why the others have failed."""
+    """Return those rows of a custom claim that can be delivered, in the order of `ids`, and why the others cannot."""
     failed: dict[Any, BaseException] = {}
 
     def reject(row_id: Any, why: str) -> None:
         failed[row_id] = ValueError(f"the custom 'claim' statement returned the row, but it is {why}")
 
     # The statement may return an id as another type, such as text.
-    positions = {form: position for position, row_id in enumerate(ids) for form in (name_of(row_id), row_id)}
+    positions: dict[Any, int] = {}
+    for position, row_id in enumerate(ids):
+        positions[name_of(row_id)] = position
+        positions[row_id] = position
     order = {row.id: positions.get(row.id, positions.get(name_of(row.id), len(ids))) for _, row in found}
     if len(order) < len(ids):
         missing = "missing, not due, already finished, in another group or locked by another transaction"
         for position in sorted(set(range(len(ids))).difference(order.values())):
             reject(ids[position], "missing, or its locked_until was not set to :until" if leased else missing)
+
     rows: dict[Any, ClaimedRow] = {}
     for due, row in found:
         if leased and row.id in held:  # its lease was overwritten, so the whole claim must be rolled back

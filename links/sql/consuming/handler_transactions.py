@@ -31,6 +31,7 @@ Callback: TypeAlias = Callable[[FinalStatus], Awaitable[None]]
 Handler: TypeAlias = Callable[[Any], Awaitable[Any]]
 ROLLED_BACK: Final = "the handler's writes were rolled back"
 INCOMPLETE: Final = Finished(End.REFUSED, OperationFailed("the transaction cannot commit with all of its deliveries"))
+"""The result of a transaction that was rolled back because not all of its deliveries could be acknowledged in it."""
 _BATCH: Final = ContextVar[Sequence[Delivery[Any]]]("batch", default=())
 
 
@@ -38,9 +39,15 @@ class ClaimHandle:
     """Connects a delivery to its claim. A later claim of the same row has another handle."""
 
     transaction: Transaction | None = None
-    """It stays after an early end, so that the delivery is not acknowledged without its writes."""
+    """The transaction of the delivery's handler, if it has begun one.
+
+    It stays here after an early end, so that the delivery is not acknowledged without its writes.
+    """
     callbacks: list[tuple[Callback, str]] | None = None
-    """See `after_transaction`. None until the handler begins a transaction."""
+    """The callbacks that `after_transaction` has registered, each with the warning to log if it times out.
+
+    None until the handler begins a transaction.
+    """
     forgiven = False
     """Whether the database has failed the handler's transaction, so that a retry uses no attempt."""
     handled = False
@@ -56,7 +63,7 @@ class TransactionOwner(Protocol):
 
     @property
     def dialect(self) -> Connector:
-        """The database of the transactions."""
+        """The connector of the database in which the handlers' transactions run."""
         ...
 
     @property
@@ -66,7 +73,7 @@ class TransactionOwner(Protocol):
 
     @property
     def isolation(self) -> str | None:
-        """The level of the transactions, if not read committed."""
+        """The isolation level of the handlers' transactions, or None for read committed."""
         ...
 
     async def enter_block(self, delivery: Delivery[Any], batch: Sequence[ClaimHandle] | None) -> Transaction:
@@ -81,7 +88,7 @@ class TransactionOwner(Protocol):
         ...
 
     def is_settling(self, handle: ClaimHandle) -> bool:
-        """Return whether the transaction is being ended, which the limits of its connection bound."""
+        """Return whether a delivery's transaction is being ended. The connection's timeouts limit that wait."""
         ...
 
 
@@ -91,9 +98,10 @@ def handle_of(delivery: Delivery[Any]) -> Any:
 
 
 def attach(members: Sequence[Received[Any]], current: Transaction | None) -> None:
-    """Make a transaction that of some deliveries, or with None let them be settled without one."""
+    """Assign a transaction to some deliveries, or with None let them be settled without one."""
     for received in members:
-        handle_of(received.delivery).transaction, received.commits = current, current is not None
+        handle_of(received.delivery).transaction = current
+        received.commits = current is not None
 
 
 def not_in_flight(delivery: Delivery[Any]) -> TransactionUsageError:
@@ -105,7 +113,7 @@ def not_in_flight(delivery: Delivery[Any]) -> TransactionUsageError:
 
 
 def reserve_block(current: Transaction, delivery: Delivery[Any]) -> None:
-    """Set `in_block`. Raises `TransactionUsageError` for nested or concurrent blocks."""
+    """Mark a transaction as having an open block. Raises `TransactionUsageError` for nested or concurrent blocks."""
     if current.in_block:
         raise TransactionUsageError(
             f"{delivery.source!r}: delivery {delivery.id} already has an open transaction(…) block, and blocks cannot "
@@ -149,10 +157,15 @@ def guarded(handler: Handler) -> Handler:
 
 
 async def _call_with_batch(handler: Handler, argument: Any) -> Any:
-    """If the writes of a whole batch are undone, replace its acks with `UNDONE`."""
+    """Call a batch handler, and undo the writes of the deliveries that it does not acknowledge.
+
+    An ack whose delivery shares an undone transaction is replaced with `UNDONE`.
+    """
     given = cast("Sequence[object]", argument) if isinstance(argument, list | tuple) else ()
-    if not (batch := cast("list[Delivery[Any]]", [each for each in given if isinstance(each, Delivery)])):
+    batch = cast("list[Delivery[Any]]", [each for each in given if isinstance(each, Delivery)])
+    if not batch:
         return await handler(argument)  # middleware passes something of its own
+
     since = _begin_call(batch)
     token = _BATCH.set(batch_of(batch[0]) or batch)
     try:
@@ -165,12 +178,17 @@ async def _call_with_batch(handler: Handler, argument: Any) -> Any:
         _BATCH.reset(token)
     if is_ack(result):
         return result
+
     results = [*per_delivery(result, len(batch))]
-    undone = {_undo(each, since) for n, each in enumerate(batch) if n >= len(results) or not is_ack(results[n])}
+    undone: set[Transaction | None] = set()
+    for index, delivery in enumerate(batch):
+        if index >= len(results) or not is_ack(results[index]):
+            undone.add(_undo(delivery, since))
     undone.discard(None)
-    for n, each in enumerate(batch[: len(results)] if undone else ()):
-        if is_ack(results[n]) and getattr(handle_of(each), "transaction", None) in undone:
-            results[n] = UNDONE
+    if undone:
+        for index, delivery in enumerate(batch[: len(results)]):
+            if is_ack(results[index]) and getattr(handle_of(delivery), "transaction", None) in undone:
+                results[index] = UNDONE
     return results if any(each is UNDONE for each in results) else result
 
 
@@ -185,8 +203,9 @@ def _begin_call(deliveries: Sequence[Delivery[Any]]) -> int:
 
 
 def _undo(delivery: Delivery[Any], since: int, *, failed: bool = False) -> Transaction | None:
-    """Return the delivery's transaction if it had writes to undo."""
-    if not isinstance(handle := handle_of(delivery), ClaimHandle) or handle.transaction is None:
+    """Undo what a delivery's handler has written since a `moment`. Returns the transaction if there was anything."""
+    handle = handle_of(delivery)
+    if not isinstance(handle, ClaimHandle) or handle.transaction is None:
         return None
     if failed and handle.callbacks:
         handle.callbacks.clear()
@@ -204,7 +223,7 @@ def batch_of(delivery: Delivery[Any]) -> Sequence[Delivery[Any]]:
 
 
 def _identity(delivery: Delivery[Any]) -> tuple[str, str, int]:
-    """Middleware may have replaced a delivery's message."""
+    """Return a value that identifies a delivery, even in a copy whose message middleware has replaced."""
     return delivery.source, delivery.id, id(handle_of(delivery))
 
 
@@ -232,11 +251,12 @@ class InboxTransaction(PooledTransaction):
             let_go(token)
 
     def handle_for(self, delivery: Delivery[Any]) -> ClaimHandle | None:
-        """Return a handle if this is the delivery's transaction."""
+        """Return a handle that leads to this transaction, or None if it was not begun for this delivery."""
         if _identity(delivery) not in self._deliveries:
             return None
         handle = ClaimHandle(self)
-        handle.transaction, handle.callbacks = self, self._callbacks
+        handle.transaction = self
+        handle.callbacks = self._callbacks
         return handle
 
     async def enter_block(self, delivery: Delivery[Any], batch: Sequence[ClaimHandle] | None) -> Transaction:
@@ -292,7 +312,8 @@ def acks_with_writes(current: Transaction, settlements: Sequence[Settlement]) ->
 
 def failure_for_handler(error: Exception) -> Exception:
     """Return the driver's error that has kept a handler's writes from committing, or else one that describes it."""
-    if not isinstance(failure := error.__cause__, Exception):
+    failure = error.__cause__
+    if not isinstance(failure, Exception):
         return OperationFailed(f"{ROLLED_BACK}: {error}")
     note = ROLLED_BACK if str(error) in str(failure) else f"{ROLLED_BACK}: {error}"
     if note not in getattr(failure, "__notes__", ()):

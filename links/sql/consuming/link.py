@@ -27,6 +27,11 @@ R = TypeVar("R")
 _WAITING: Final = "waiting for the database"
 _REMOVING: Final = "removing finished rows"
 _STALLED: Final = "is locked or slow, or the server is not responding"
+_CHECKS_TO_RECOVER: Final = 2
+"""How many checks in a row must find no stalled operation before a link is no longer reported as degraded.
+
+With only one, an operation that has timed out and is being repeated would look like a recovery.
+"""
 
 
 class LinkContext(NamedTuple):
@@ -46,7 +51,7 @@ class LinkContext(NamedTuple):
 
     @property
     def spec(self) -> QueueSpec:
-        """What the link consumes."""
+        """The description of the queue that the link consumes: its table, group and claim strategy."""
         return self.store.queue.spec
 
 
@@ -58,9 +63,8 @@ class SqlLink(Link[R]):
         self.name = context.spec.subscription
         self._schedule = context.schedule
         self.aside = SetAside(context.store, context.schedule, self)
-        self._locked_head = (
-            LockedHead(context.spec, self) if context.spec.table.fifo or context.spec.table.ordered else None
-        )
+        table = context.spec.table
+        self._locked_head = LockedHead(context.spec, self) if table.fifo or table.ordered else None
         self._stopped = False
 
     @abstractmethod
@@ -91,11 +95,15 @@ class SqlLink(Link[R]):
     def _note_claim(
         self, request: ClaimRequest, result: ClaimResult, claimed: Collection[Received[R]], *, succeeded: bool = True
     ) -> list[Received[R]]:
-        """Learn from a claim. Returns those of its rows that must not be delivered."""
+        """Update the poll schedule, the skipped rows and the link's health after a claim.
+
+        Returns the claimed rows that must not be delivered, because their headers are unreadable.
+        """
         unreadable = [each for each in claimed if each.unreadable and isinstance(each.unreadable, UnreadableHeaders)]
         if unreadable:
             causes = {each.token.id: each.unreadable for each in unreadable if each.unreadable}
             result = result._replace(failed={**result.failed, **causes})
+
         finished = self.context.store.finished_rows
         if len(claimed) > len(unreadable):
             finished.claimed()
@@ -119,24 +127,31 @@ class SqlLink(Link[R]):
         connections = self.context.connections
         finished = self.context.store.finished_rows
         previous = set[Any]()
-        stalled_for = 0
+        checks_to_recover = 0
         slowdown = None
         try:
             while not connections.closing.is_set():
                 with trio.move_on_after(TIMING.stall_report) as interval:
                     await connections.closing.wait()
-                punctual = (
-                    0 <= trio.current_time() - interval.deadline < TIMING.late_timer
-                )  # or the event loop was blocked
-                if previous & (previous := self._running()) and punctual:
-                    stalled_for = 2  # checks, so that an operation that timed out and is repeated is no recovery
+
+                # A late timer means that the event loop was blocked, which is not the database's fault.
+                punctual = 0 <= trio.current_time() - interval.deadline < TIMING.late_timer
+                running = self._running()
+                stalled = not previous.isdisjoint(running)
+                previous = running
+                if stalled and punctual:
+                    checks_to_recover = _CHECKS_TO_RECOVER
                     self.degraded(_WAITING, f"table {spec.table.name!r} {_STALLED}")
-                elif stalled_for and not (stalled_for := stalled_for - 1):
-                    self.degraded(_WAITING, None)
+                elif checks_to_recover:
+                    checks_to_recover -= 1
+                    if not checks_to_recover:
+                        self.degraded(_WAITING, None)
+
                 if finished.slowdown != slowdown:
-                    self.degraded(_REMOVING, slowdown := finished.slowdown)
+                    slowdown = finished.slowdown
+                    self.degraded(_REMOVING, slowdown)
         finally:
-            if stalled_for and not (connections.closing.is_set() or self._running()):
+            if checks_to_recover and not (connections.closing.is_set() or self._running()):
                 self.degraded(_WAITING, None)
         why = connections.failure or ConnectionBroken(f"{connections.dialect.name} was closed")
         raise ConnectionBroken(f"{spec.subscription!r}: {why}") from why.__cause__

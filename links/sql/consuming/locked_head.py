@@ -19,16 +19,23 @@ from links.sql.schemas.prepared import PreparedQueue
 
 
 async def find_missed_head(session: Session, queue: PreparedQueue[Any], request: ClaimRequest) -> Sequence[Any] | None:
-    """Return `ClaimResult.missed_head` for a claim that has found nothing. Cancellation: nothing is written."""
+    """After an empty claim, return the FIFO group's first row if it is ready, and so perhaps locked.
+
+    The result is for `ClaimResult.missed_head`. Cancellation: nothing is written.
+    """
     if queue.table.fifo and queue.statements.claim_lock and not request.held:
         parameters = {"group": queue.group, "limit": 1, "skip": request.excluded()}
         with contextlib.suppress(StatementFailed):  # the next claim reports it
-            return next(iter((await session.execute(queue.statements.ready_head, parameters)).rows), None)
+            result = await session.execute(queue.statements.ready_head, parameters)
+            return next(iter(result.rows), None)
     return None
 
 
 class LockedHead:
-    """Reports a head that claims keep missing. One miss proves nothing: the row may have arrived after the claim."""
+    """Reports the link as degraded while claims keep missing the first row of a FIFO group or a key.
+
+    One miss proves nothing: the row may have arrived after the claim.
+    """
 
     def __init__(self, spec: QueueSpec, link: Link[Any]) -> None:
         self._spec = spec
@@ -40,7 +47,7 @@ class LockedHead:
         self._waiting = f"FIFO group {spec.group!r} waits" if spec.table.fifo else "the later rows of its key wait"
 
     def update(self, result: ClaimResult) -> None:
-        """Note the result of a claim."""
+        """Note which first row a claim has missed, if any, and begin or end the report that it is locked."""
         now = trio.current_time()
         head = result.missed_head
         if not (result.rows or result.complete) and now < self._last_missed + TIMING.stall_report:

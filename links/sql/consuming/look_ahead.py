@@ -25,7 +25,12 @@ from links.sql.model.timing import TIMING, jitter, pace
 from links.sql.schemas.prepared import PreparedQueue
 
 _HEAD_START: Final = 0.002
-"""How long a query lets the handlers of the latest claim go first, and how far it looks back before that claim."""
+"""The seconds for which a query for due times lets the handlers of the latest claim go first.
+
+The query also looks back by so much before that claim.
+"""
+_ROUTINE_SPREAD: Final = 0.5
+"""The fraction by which the time between a queue's routine queries for due times varies at random."""
 
 
 class Upcoming(Operation):
@@ -46,7 +51,7 @@ class Upcoming(Operation):
         self.waits: dict[Any, float] = {}
         """By stored due time, the seconds from the end of the query until then."""
         self.read_at = -math.inf
-        """That end, by `time.monotonic`."""
+        """When the query ended, by `time.monotonic`. Minus infinity until it has succeeded."""
 
     def resume(self) -> bool:
         return True
@@ -57,7 +62,8 @@ class Upcoming(Operation):
     async def run_merged(self, session: Session, operations: Sequence[Upcoming]) -> Merged:
         with contextlib.suppress(StatementFailed, LinkError):  # the next claim reports it
             if self._peek and (await session.execute(self.queue.statements.peek, self._parameters())).rows:
-                self.waits, self.read_at = {None: 0.0}, time.monotonic()
+                self.waits = {None: 0.0}
+                self.read_at = time.monotonic()
                 return Merged(operations)
             await self._read(session, operations)
         one_may_be_locked = self.read_at == -math.inf and len({each.queue.table.name for each in operations}) > 1
@@ -66,7 +72,8 @@ class Upcoming(Operation):
     def _parameters(self) -> dict[str, Any]:
         column = self.queue.statements.retry_after
         age = time.monotonic() - self._since + _HEAD_START
-        return {"group": self.queue.group, "limit": 1, "skip": [], "since": column and column.time.offset(-age)}
+        since = column.time.offset(-age) if column else None
+        return {"group": self.queue.group, "limit": 1, "skip": [], "since": since}
 
     def _queries(self, index: int) -> list[Query]:
         if (column := self.queue.statements.retry_after) is None:
@@ -89,7 +96,7 @@ class Upcoming(Operation):
 
 
 class Upkeep(Operation):
-    """Make the checks that will soon be due, while the link waits. Otherwise they would delay its next row."""
+    """Check a queue's schema and unvacuumed rows while its link waits, so that its next claim need not do so."""
 
     reads_only = True
 
@@ -110,7 +117,7 @@ class Upkeep(Operation):
 
 
 class LookAhead:
-    """Decides when to run `Upcoming` and `Upkeep` for one link.
+    """Decides when one link queries its next due times (`Upcoming`) and checks its table (`Upkeep`).
 
     That is soon after each poll that had a reason, but after routine polls only twice a second for all queues together.
 
@@ -133,17 +140,28 @@ class LookAhead:
         self._queues = queues
         self._found = found
         self._expected: dict[Any, float] = {}
-        """For the due times of the latest query, when the link polls."""
+        """By each stored due time that the latest query found, when the link polls for it, on trio's clock."""
         self._polled_at = time.monotonic()
-        self._outdated = self._woken = self._changed = self._started = self._closed = False
-        self._not_before = self._next_routine = -math.inf
+        self._outdated = False
+        """Whether the table may have due times that the latest query has not seen."""
+        self._woken = False
+        """Whether a poll since the latest query had a reason other than its interval."""
+        self._changed = False
+        """Whether the database was written to since the latest poll or query."""
+        self._started = False
+        """Whether a query for due times is scheduled or running."""
+        self._closed = False
+        self._not_before = -math.inf
+        """The earliest `time.monotonic` for the next query for due times."""
+        self._next_routine = -math.inf
+        """The `time.monotonic` from which even a routine poll is followed by a query for due times."""
 
     def polling(self, *, woken: bool, relaxed: bool) -> None:
         """Note that a poll starts now.
 
         Args:
             woken: Whether the poll has a reason other than its interval.
-            relaxed: Whether the broker listens for so many queues that it polls less often. The turn of each queue
+            relaxed: Whether the broker listens for so many queues that it polls less often. Each queue's query
                 would then come too seldom to find many rows before the polls do, so only notifications count.
         """
         self._polled_at = time.monotonic()
@@ -163,10 +181,11 @@ class LookAhead:
         self._changed = True
 
     def consider(self) -> None:
-        """Start a query if there is a reason. Call this while the link is waiting."""
+        """Schedule a query for due times if those known may be out of date. Call this while the link is waiting."""
         if (self._outdated or self._changed) and not self._started:
             self._started = True
-            delay = max(self._not_before - time.monotonic(), 0.0 if self._changed else _HEAD_START)
+            head_start = 0.0 if self._changed else _HEAD_START
+            delay = max(self._not_before - time.monotonic(), head_start)
             self._executor.call_later(delay, self._submit)
 
     def close(self) -> None:
@@ -196,16 +215,17 @@ class LookAhead:
         took = 0.0 if submission.started_at is None else clock - submission.started_at
         self._started = False
         self._not_before = now + pace(took, TIMING.look_ahead, TIMING.longest_look_ahead)
-        self._next_routine = now + jitter(TIMING.routine_look_ahead * self._queues(), 0.5)
+        self._next_routine = now + jitter(TIMING.routine_look_ahead * self._queues(), _ROUTINE_SPREAD)
+
+        read_at_on_clock = clock - (now - upcoming.read_at)
         known = {due: when for due, when in self._expected.items() if when > clock and due in upcoming.waits}
-        new = {due: clock - (now - upcoming.read_at) + wait for due, wait in upcoming.waits.items() if due not in known}
+        new = {due: read_at_on_clock + wait for due, wait in upcoming.waits.items() if due not in known}
         self._expected = known | new
-        tend = expects_rows or self._store.finished_rows.suspected
-        if tend and upcoming.read_at > -math.inf and not self._store.queue.catalog.cheap_fingerprint:
-            self._executor.submit(
-                Submission(
-                    Upkeep(self._store, expects_rows=expects_rows),
-                    Lane(submission.lane.table, merge_keys=(Upkeep,), sharing_key=object(), may_only_read=True),
-                )
-            )
+
+        needs_upkeep = expects_rows or self._store.finished_rows.suspected
+        succeeded = upcoming.read_at > -math.inf
+        if needs_upkeep and succeeded and not self._store.queue.catalog.cheap_fingerprint:
+            upkeep = Upkeep(self._store, expects_rows=expects_rows)
+            lane = Lane(submission.lane.table, merge_keys=(Upkeep,), sharing_key=object(), may_only_read=True)
+            self._executor.submit(Submission(upkeep, lane))
         self._found([*new.values()])

@@ -40,6 +40,11 @@ from settlement.sql import (
 
 InPlace: TypeAlias = MarkDead | MoveToGroup
 _TRIES: Final = 6
+"""The most attempts to dead-letter the same rows in one call, for example with a reloaded schema or fewer headers."""
+_UUID_LENGTH: Final = 36
+"""The number of characters in a UUID with hyphens."""
+_SHORTEST_RANDOM_ID: Final = 8
+"""The fewest hexadecimal digits in a random id that replaces a dead letter's text id."""
 _NUMBER: Final = re.compile(r"\s*[-+]?(\d+\.?\d*|\.\d+)(e[-+]?\d+)?\s*", re.ASCII | re.IGNORECASE)
 _PLAIN_INTEGER: Final = re.compile(r"0|-?[1-9]\d{0,17}", re.ASCII)
 
@@ -88,7 +93,7 @@ class _Row(NamedTuple):
 
 
 class DeadLettering:
-    """Applies actions that have the same `move_key`, to rows that a lock strategy holds.
+    """Dead-letters rows that a lock strategy holds, in one transaction. Their actions have the same `move_key`.
 
     `setup` limits the waits for locks. It runs once the rows are locked, before anything touches the dead-letter table.
     """
@@ -100,12 +105,15 @@ class DeadLettering:
         self._setup = setup
         first: MoveToTable | RecordFailure = next(iter(actions.values()))
         self._move = first.move if isinstance(first, RecordFailure) else first
-        self._writes_record, self._writes_id = isinstance(first, RecordFailure), True
-        """Which headers to add. If a row is refused, it is tried again with fewer."""
+        self._writes_record = isinstance(first, RecordFailure)
+        """Whether to add the failure record to the headers. A row that is refused is tried again without it."""
+        self._writes_id = True
+        """Whether to keep a replaced id in a header. A row that is still refused is tried again without that too."""
         self._removes_cause = self._writes_record
         """Whether to remove the cause of the last retry, which the failure record supersedes."""
         self._warnings: list[str] = []
         self._renumbered = False
+        """Whether the latest attempt has given a row a new id."""
 
     def _lock(self) -> Sequence[Query]:
         """Return the statements that lock the rows, if reading them must not wait for a lock."""
@@ -135,6 +143,7 @@ class DeadLettering:
                 await session.pipeline(*session.usual_lock_waits)  # noqa: ASYNC102 -- only a blocking session has any
 
     async def _run(self, session: Session) -> Sequence[Token]:
+        """Attempt the dead-lettering, and repeat it after each failure that a changed attempt may avoid."""
         nested = session.in_transaction
         without_record = None
         done: Sequence[Token] = ()
@@ -146,6 +155,7 @@ class DeadLettering:
                 if tries == _TRIES or Failure.TX_ABORTED in error.failure or nested != session.in_transaction:
                     raise
                 failure = error
+
             if Failure.SCHEMA_CHANGED in failure.failure:
                 await self._queue.reload(session)
             elif len(self._actions) > 1 or not failure.failure & (Failure.BAD_ROW | Failure.DENIED):
@@ -161,6 +171,7 @@ class DeadLettering:
                 self._writes_id = False
             else:
                 raise failure
+
         if without_record is not None and done:
             self._warnings.append(self._no_record(done[0].id, without_record))
         for line in self._warnings:
@@ -175,17 +186,20 @@ class DeadLettering:
         dead = await self._destination(session, move.table) if isinstance(move, MoveToTable) else None
         self._warnings = []
         self._renumbered = False
+
         lock = self._lock()
         ids = {"ids": [token.id for token in self._actions]}
         read = statements.read_for_move + ("" if lock else statements.schema.for_update), ids
         renumbers = dead is not None and statements.renumbers(dead) and queue.reads_dead_letters
         look_up = [(statements.ids_in(dead), ids)] if dead and renumbers else []
         async with session.atomic_after(*lock, read, *self._setup, *look_up) as results:
-            stored, taken = results[len(lock)], results[-1].rows if look_up else ()
+            stored = results[len(lock)]
+            taken = results[-1].rows if look_up else ()
             found = {row_id: (headers, bool(has_key)) for row_id, headers, has_key in stored.rows}
             rows = [_Row(token, *found[token.id]) for token in self._held(results[: len(lock)], found)]
             if not rows:
                 return ()
+
             new_ids = await self._new_ids(session, dead, rows, taken) if dead else {}
             moved = [self._prepare(statements, dead, row, new_ids.get(row.token.id)) for row in rows]
             tokens = [row.token for row in rows]
@@ -253,6 +267,7 @@ class DeadLettering:
         except (ValueError, RecursionError) as error:
             if self._writes_record:
                 self._warnings.append(self._no_record(row_id, error))
+
         if dead is None or new_id is None:
             return MovedRow(row_id, None, headers)
         keeps_old_id = headers is not None and ID_HEADER in added
@@ -297,6 +312,7 @@ class DeadLettering:
         results, fingerprint, keys = await queue.catalog.write_and_inspect(
             session, [*prepare, *copy, *delete], schema, queue.tables, snapshot=snapshot
         )
+
         if fingerprint != expected:  # a column may have been left behind
             raise StatementFailed(
                 f"table {schema.name!r} or {dead.name!r} was altered during the move, so the dead letter stays in the "
@@ -307,6 +323,7 @@ class DeadLettering:
             raise StatementFailed(refusal)
         if restricting:
             raise StatementFailed(blocked_move(restricting))
+
         _check_headers(results[: len(prepare)])
         copied = sum(result.rowcount for result in results[len(prepare) :][: len(copy)])
         if copied == len(rows) and (not delete or results[-1].rowcount == len(rows)):
@@ -323,16 +340,20 @@ class DeadLettering:
 
 def _check_headers(results: Sequence[Result]) -> None:
     """Check what `Statements.set_headers` has read back. A cast or a lax SQL mode can truncate without an error."""
+    if not results:
+        return
     try:
-        for (written,) in results[-1].rows if results else ():
+        for (written,) in results[-1].rows:
             load_headers(written)
     except ValueError as error:
         raise StatementFailed(f"the headers were truncated: {error}") from None
 
 
 def _random_like(old: Any) -> Any:
-    """Return a random id that fits where this one does."""
+    """Return a random id of about the same length as `old`, so that it fits the same column."""
     if isinstance(old, bytes):
         return secrets.token_bytes(len(old))
     text = str(old)
-    return str(uuid.uuid4()) if len(text) >= len(str(uuid.UUID(int=0))) else uuid.uuid4().hex[: max(len(text), 8)]
+    if len(text) >= _UUID_LENGTH:
+        return str(uuid.uuid4())
+    return uuid.uuid4().hex[: max(len(text), _SHORTEST_RANDOM_ID)]

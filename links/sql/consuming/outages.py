@@ -17,21 +17,22 @@ from settlement.policy import Ending
 from settlement.sql import Facts, SettlementAction, postpone
 
 FORGIVEN: Final = 2
-"""How many connections one attempt of a message may lose."""
+"""How many connections one attempt of a message may lose before a loss counts as the message's failure."""
 PAUSE: Final = 1.0
 """The seconds before a message that has met an outage is delivered again."""
 _REMEMBERED: Final = 10_000
+"""The most rows of a queue whose lost connections are counted."""
 _MEMORY: Final = 3600.0
-"""The seconds after which a loss may be forgotten to make room."""
+"""The seconds after which a row's lost connections may be forgotten, to make room for another row's."""
 
 
 def wait_until(now: float, deadline: float) -> float:
-    """Return how long to wait for the database, so that a handler keeps half of the time before its `deadline`."""
+    """Return until when to wait for the database, so that a handler keeps half of the time before its `deadline`."""
     return now + (deadline - now) / 2
 
 
 def held_for_a_pause() -> Plan[SettlementAction]:
-    """Plan the uncounted return of a row that cannot store a delay."""
+    """Plan to hold a row for `PAUSE` and then release it without using an attempt, instead of storing a delay."""
     release = postpone(0.0)
     return attrs.evolve(release, before=(Wait(PAUSE),), instead=release.verb)
 
@@ -42,7 +43,9 @@ def uncounted(outcome: Ending, facts: Facts, *, fifo: bool) -> Plan[SettlementAc
         return None
     if not facts.has_retry_after or (fifo and isinstance(outcome, Retry)):  # the row must keep its place
         return held_for_a_pause()
-    return postpone((outcome.delay or PAUSE) if isinstance(outcome, RetryAfter) else PAUSE)
+    if isinstance(outcome, RetryAfter):
+        return postpone(outcome.delay or PAUSE)
+    return postpone(PAUSE)
 
 
 class Losses:
@@ -50,10 +53,13 @@ class Losses:
 
     def __init__(self) -> None:
         self._losses: dict[Hashable, tuple[int, float]] = {}
-        """The count and the time of the latest, oldest first."""
+        """By row, how many connections it has lost and when it lost the latest. The oldest entry is first."""
 
     def forgive(self, row: Hashable, now: float) -> bool:
-        """Note a lost connection, and return whether it is free. It never is if it cannot be remembered."""
+        """Count a row's lost connection, and return whether it costs no attempt.
+
+        A loss that cannot be remembered, because too many rows have had one, always costs an attempt.
+        """
         count, _ = self._losses.pop(row, (0, now))
         if len(self._losses) >= _REMEMBERED:
             oldest, (_, when) = next(iter(self._losses.items()))

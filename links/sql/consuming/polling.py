@@ -23,19 +23,24 @@ from settlement.sql import Custom, Delay, MoveToGroup, MoveToTable, PutBack, Rec
 _MAX_TRACKED: Final = 10_000
 """How many due times are remembered. `LookAhead` and regular polls find the rest."""
 _ROUNDING: Final = 1.0
-"""How much later than requested a row may be due, because a column of whole seconds rounds up."""
+"""How many seconds later than requested a row may be due, because a column of whole seconds rounds up."""
 _HANDOVER_POLLS = 2.5
+"""For how many poll intervals a process leaves a row that it has delayed to other processes, once the row is due."""
 _MAX_HANDOVER = 5.0
-"""A handover lasts this many poll intervals, and at most this many seconds."""
+"""The most seconds for which a process leaves a row that it has delayed to other processes, once the row is due."""
 _IDLE_POLLS: Final = 32
-"""An eager queue's interval is the time since its latest row, divided by this."""
+"""A queue that polls faster after recent rows divides the time since its latest row by this, to get its interval."""
 _SHORTEST_INTERVAL: Final = 1 / 32
+"""The shortest poll interval, in seconds, of a queue that polls faster after recent rows."""
 _POLLS_PER_SECOND: Final = 256
-"""The most that a broker's eager queues make together."""
+"""The most polls per second of all of a broker's queues together, while they poll faster after recent rows."""
 _MANY_QUEUES: Final = 50
+"""A broker that receives notifications for more than this many queues polls them less often."""
 _RELAXED_INTERVAL: Final = 2.0
-"""The default interval while a broker listens for more queues than that. Every poll costs the server some time for each
-table. With its jitter, it must be shorter than a handover."""
+"""The default poll interval, in seconds, while a broker receives notifications for more than `_MANY_QUEUES`.
+
+Every poll costs the server some time for each table. With its jitter, the interval must be shorter than a handover.
+"""
 _LATE_COMMITS: Final = 60.0
 """For how many seconds after `look_again` transactions that have skipped their notifications may still commit."""
 
@@ -58,7 +63,10 @@ def eager_interval(idle: float, queues: int, usual: float) -> float:
     It doubles in steps, so that queues still poll together.
     """
     wanted = max(idle / _IDLE_POLLS, _SHORTEST_INTERVAL, queues / _POLLS_PER_SECOND)
-    return usual if wanted >= usual else usual / 2.0 ** math.floor(math.log2(usual / wanted))
+    if wanted >= usual:
+        return usual
+    halvings = math.floor(math.log2(usual / wanted))
+    return usual / 2.0**halvings
 
 
 class PollSchedule:
@@ -76,9 +84,13 @@ class PollSchedule:
         self.automatic = interval is AUTOMATIC
         self._handover = min(_HANDOVER_POLLS * interval, _MAX_HANDOVER) if handover else 0.0
         self._handovers: dict[Hashable, float] = {}
+        """By id, the due times of the rows that this process has delayed and leaves to others at first."""
         self._due = True
+        """Whether the next poll starts without waiting."""
         self._urgent = False
+        """Whether `wake` has been called since the latest poll, so that the next one probably finds rows."""
         self._times: list[float] = [] if previous is None else previous._times  # noqa: SLF001 -- the same class
+        """A heap of the times at which to poll, on trio's clock."""
         self._found_at: float = -math.inf if previous is None else previous._found_at  # noqa: SLF001 -- the same class
         """When a claim last found a row, by `time.monotonic`."""
         self._last_further_look = -math.inf
@@ -86,7 +98,7 @@ class PollSchedule:
         self.shared: dict[float, float] | None = None
         """By interval, the next poll of the broker's leased queues. Polls that coincide share a round trip."""
         self.merged_poll = MergedPoll()
-        """The query of those polls. A broker replaces it with the one that its queues share."""
+        """The query that polls several idle queues at once. A broker replaces it with the one its queues share."""
         self.eager: Callable[[], int] | None = None
         """If set, a queue that has had rows recently is polled more often. Returns the number of queues."""
         self.notified_queues: Callable[[], int] = lambda: 0
@@ -183,7 +195,7 @@ class PollSchedule:
                 pass
 
     def left_to_others(self) -> list[Hashable]:
-        """Return the ids of the rows that a claim must skip now because of `handover`."""
+        """Return the ids of the rows that this process has delayed and now skips, so that others can claim first."""
         if not self._handovers:
             return []
         now = trio.current_time()
@@ -219,7 +231,8 @@ class PollSchedule:
         now = trio.current_time()
         polls = {} if self.shared is None else self.shared
         interval = self._current_interval(now)
-        if not now < polls.get(interval, now) < now + 2 * interval:  # each trio.run has its own clock
+        # A time far ahead is replaced too. It comes from an earlier `trio.run`, each of which has its own clock.
+        if not now < polls.get(interval, now) < now + 2 * interval:
             polls[interval] = now + jitter(interval)
         try:
             with trio.move_on_at(min(polls[interval], self._next_time)) as self._waiting:

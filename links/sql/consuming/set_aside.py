@@ -18,22 +18,29 @@ from links.sql.model.session import is_lock_wait
 from links.sql.model.timing import TIMING, backoff
 
 _MAX_TRACKED: Final = 10_000
-"""How many rows that cannot be claimed are remembered. The others are limited by the link's deliveries."""
+"""The most unclaimable rows that are remembered. Rows that fail in other steps are limited by the deliveries."""
 _MAX_LOGGED: Final = 20
+"""How many unclaimable rows a link logs individually."""
 _REREADS_PER_SECOND: Final = 10
-"""Rows with unreadable headers wait longer when there are many, so that rereading them does not starve the queue."""
+"""About how many rows with unreadable headers are read again per second, at most.
+
+Such rows wait longer when there are many, so that rereading them does not starve the queue.
+"""
 _FIRST_ROW: Final = "row {row}: {cause}{in_parentheses}"
 _ROW_COUNT: Final = "failed for {{count}} row(s), which {}; first was row {{row}}: {{cause}}"
 
 
 class Step(enum.Enum):
-    """What has failed: the name in the link's health, the text there, and whether claims skip the row until it is due.
+    """The step that has failed for a row.
+
+    Each value has the step's name in the link's health, the text there, and whether claims skip the row for a while.
 
     Attributes:
         CLAIM: A constraint, a trigger or unreadable headers keep the row from being delivered.
         ACK: Its ack could not commit with its handler's writes.
         DEAD_LETTER: Under locks, it could not be dead-lettered, and has been unlocked.
-        SETTLE: The same for another settlement. A leased row stays held instead, and the runtime repeats the call.
+        SETTLE: Under locks, another settlement has failed, and the row has been unlocked. A leased row stays held
+            instead, and the runtime repeats the call.
         RENEW: Its lease could not be renewed.
         RELEASE: Its release has met a lock.
     """
@@ -52,7 +59,15 @@ class Step(enum.Enum):
 
 
 class Aside(NamedTuple):
-    """A row's latest failure in one step. After a lock wait, `lost` is `LockWaits.seconds_lost` at the time."""
+    """A row's latest failure in one step.
+
+    Attributes:
+        cause: The error.
+        pause: The seconds before the row is tried again.
+        until: When that pause ends, on trio's clock.
+        lost: If the step has waited for a lock, the table's `LockWaits.seconds_lost` at the time.
+        reported: Whether the row appears in the link's health.
+    """
 
     cause: BaseException
     pause: float
@@ -62,7 +77,7 @@ class Aside(NamedTuple):
 
 
 class SetAside:
-    """The rows of one link, by step and id. A row's pause doubles with each failure, and the link is degraded.
+    """One link's failing rows, by step and id. A row's pause doubles with each failure, and the link is degraded.
 
     A row is forgotten when its step succeeds, or when claims have not met it for a while after its pause.
     """
@@ -80,7 +95,7 @@ class SetAside:
         return bool(self._steps)
 
     def rows(self, step: Step) -> Mapping[Any, Aside]:
-        """Return the rows of one step."""
+        """Return, by id, the rows for which a step has failed."""
         return self._steps.get(step, {}) if self._steps else {}
 
     def add(
@@ -92,7 +107,11 @@ class SetAside:
         longest: float | None = None,
         quiet: float = 0.0,
     ) -> None:
-        """Note failures, with their `first` pause. A row is reported once it fails after a pause of `quiet`."""
+        """Set aside the rows for which a step has failed, given their errors by id.
+
+        A row's pause doubles from `first` to `longest` seconds. The row is reported once it fails after a pause of at
+        least `quiet` seconds.
+        """
         if not causes:
             return
         rows = self._steps.setdefault(step, {})
@@ -107,7 +126,8 @@ class SetAside:
             if isinstance(cause, UnreadableHeaders):
                 pause = max(pause, len(rows) / _REREADS_PER_SECOND)
             lost = self._store.waits.seconds_lost if is_lock_wait(cause) else None
-            rows[row_id] = Aside(cause, pause, now + pause, lost, previous >= quiet)
+            rows[row_id] = Aside(cause, pause, now + pause, lost, reported=previous >= quiet)
+
         self._report(step)
         self._wake_for(causes)
         if step is Step.ACK:  # if another process finishes the row, only a claim ends the report
@@ -115,17 +135,33 @@ class SetAside:
 
     def discard(self, step: Step, ids: Iterable[Any]) -> None:
         """Note that a step has succeeded for some rows, or is no longer needed."""
-        if self._steps and (rows := self._steps.get(step)) and [rows.pop(each) for each in ids if each in rows]:
+        if not self._steps:
+            return
+        rows = self._steps.get(step)
+        if not rows:
+            return
+        before = len(rows)
+        for row_id in ids:
+            rows.pop(row_id, None)
+        if len(rows) < before:
             self._report(step)
 
     def _due(self, row: Aside) -> float:
-        """Pauses do not run while statements wait for locks, or the first of many rows would be due again too soon."""
+        """Return when a row that is set aside may be tried again.
+
+        After a lock wait, its pause does not run while statements wait for locks, or the first of many rows would be
+        due again too soon.
+        """
         return row.until if row.lost is None else row.until + (self._store.waits.seconds_lost - row.lost)
 
     def _forgotten_at(self, step: Step, row: Aside) -> float:
-        """An unlocked row may have to wait for the slow handlers of other such rows, and must keep its pause."""
-        unlocked = step is Step.DEAD_LETTER or step is Step.SETTLE
-        return self._due(row) + (TIMING.skip_longest if unlocked else row.pause + TIMING.skip_overdue)
+        """Return when a row that is set aside is forgotten, if no claim has met it by then."""
+        if step is Step.DEAD_LETTER or step is Step.SETTLE:
+            # An unlocked row may have to wait for the slow handlers of other such rows, and must keep its pause.
+            kept_for = TIMING.skip_longest
+        else:
+            kept_for = row.pause + TIMING.skip_overdue
+        return self._due(row) + kept_for
 
     def _skippable(self) -> Iterable[tuple[Any, Aside]]:
         return (each for step, rows in self._steps.items() if step.skips for each in rows.items())
@@ -138,12 +174,9 @@ class SetAside:
         return {row_id for row_id, row in self._skippable() if now < self._due(row)}
 
     def after_claim(self, request: ClaimRequest, result: ClaimResult, *, succeeded: bool) -> None:
-        """Learn from a claim, and schedule the polls for the rows that it has left out."""
-        self.add(
-            Step.CLAIM,
-            result.failed,
-            TIMING.skip_blocked if result.waited > TIMING.blocked_claim else TIMING.skip_first,
-        )
+        """Set aside the rows that a claim failed on, forget those it got, and schedule a poll for those it skipped."""
+        first_pause = TIMING.skip_blocked if result.waited > TIMING.blocked_claim else TIMING.skip_first
+        self.add(Step.CLAIM, result.failed, first_pause)
         if not self._steps:
             return
         if succeeded:
@@ -155,10 +188,14 @@ class SetAside:
             self._schedule.wake_at(trio.current_time())  # the next claim gets past these rows
 
     def _forget_missing(self, met: Collection[Any], *, complete: bool) -> None:
-        """A row that a `complete` claim has not met is gone or due later. Under a backlog, only time tells that."""
+        """Stop reporting, and in the end forget, the rows whose pause is over but which a claim has not `met`.
+
+        A row that a `complete` claim has not met is gone or due later. Under a backlog, only time tells that.
+        """
         now = trio.current_time()
         for step, rows in [*self._steps.items()]:
-            for row_id, row in [each for each in rows.items() if each[0] not in met and now >= self._due(each[1])]:
+            missing = {row_id: row for row_id, row in rows.items() if row_id not in met and now >= self._due(row)}
+            for row_id, row in missing.items():
                 if now >= self._forgotten_at(step, row):
                     del rows[row_id]
                 elif complete and step.skips:
@@ -166,6 +203,7 @@ class SetAside:
             self._report(step)
 
     def _wake_for(self, ids: Collection[Any]) -> None:
+        """Schedule a poll for the time at which the first of these skipped rows may be claimed again."""
         due = min((self._due(row) for row_id, row in self._skippable() if row_id in ids), default=self._next_due)
         if due != self._next_due:
             self._next_due = due
@@ -196,7 +234,7 @@ class SetAside:
                 cause=rows[reported[0]].cause,
                 count=len(reported),
                 others=others,
-                in_parentheses=others and f" ({others.strip()})",
+                in_parentheses=f" ({others.strip()})" if others else "",
             )
         if problem != self._reports.get(step):
             self._reports[step] = problem

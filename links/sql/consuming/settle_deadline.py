@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
+from typing import Final
 
 import trio
 
@@ -11,29 +12,36 @@ from links.errors import SettlementUnknown
 from links.sql.consuming.verdicts import RESULT_UNKNOWN
 from links.sql.model.timing import TIMING
 
+_LONGEST_GRACE: Final = 0.5
+"""The most seconds that are reserved at the end of a settlement's wait for a running attempt to report its result."""
+_LEASE_MARGIN: Final = 0.5
+"""How many seconds before its first lease expires a settlement that has not begun stops waiting."""
+
 
 class SettleDeadline:
     """Bounds the waits of one settlement, which are shielded in rounds of one close timeout.
 
-    A wait for work that has begun is `has_begun`: it outlasts the limits that a watched connection has of its own.
-    The others end after a total of at least one round: shortly before `lease_end`, or at `TIMING.locked_database`.
+    A cancellation takes effect at the end of a round. Without one, a wait for work that `has_begun` outlasts the
+    connection's own timeouts. Other waits end shortly before `lease_end`, or after `TIMING.locked_database` if that
+    comes first, but they get at least one round in total.
     """
 
     def __init__(self, close_timeout: float, lease_end: float = math.inf) -> None:
         self._close_timeout = close_timeout
         self.restart(lease_end)
-        self.grace = min(0.5, close_timeout / 4)
+        self.grace = min(_LONGEST_GRACE, close_timeout / 4)
         """The time reserved at the end for a running attempt to report its result."""
         self._round_end = self._started + close_timeout
 
     def restart(self, lease_end: float = math.inf) -> None:
-        """Count the total from now, because the settlement has made progress. The current round is not extended."""
+        """Start the time limit anew, because the settlement has made progress. The shielded round is not extended."""
         self._started = trio.current_time()
-        self.duration = max(self._close_timeout, min(TIMING.locked_database, lease_end - self._started - 0.5))
+        lease_left = lease_end - self._started - _LEASE_MARGIN
+        self.duration = max(self._close_timeout, min(TIMING.locked_database, lease_left))
 
     @property
     def waited(self) -> float:
-        """The seconds that have passed."""
+        """The seconds since the settlement began, or since the latest `restart`."""
         return trio.current_time() - self._started
 
     async def wait(
@@ -49,7 +57,8 @@ class SettleDeadline:
         """
         interval, callback = every
         call_at = trio.current_time() + interval
-        end = self._started + (TIMING.longest_statement + TIMING.statement if has_begun else self.duration)
+        allowed = TIMING.longest_statement + TIMING.statement if has_begun else self.duration
+        end = self._started + allowed
         while not event.is_set():
             until = min(self._round_end, end) - self.grace
             with trio.move_on_at(min(until, call_at), shield=True):
@@ -60,7 +69,8 @@ class SettleDeadline:
                 call_at = now + interval
                 callback()
                 continue
-            if trio.current_effective_deadline() == -math.inf or now >= end - self.grace:
+            cancelled = trio.current_effective_deadline() == -math.inf
+            if cancelled or now >= end - self.grace:
                 break
             self._round_end = now + self._close_timeout
         return event.is_set()
@@ -82,7 +92,8 @@ class SettleDeadline:
 
         async with trio.open_nursery() as nursery:
             for work in works:
-                running.add(scope := trio.CancelScope(shield=True))
+                scope = trio.CancelScope(shield=True)
+                running.add(scope)
                 nursery.start_soon(run, work, scope)
             try:
                 await self.wait(done, has_begun=has_begun)

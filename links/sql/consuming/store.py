@@ -16,17 +16,17 @@ class FinishedRows:
     """Finished rows that the server cannot remove yet, and that slow down claims. This base class knows of none."""
 
     suspected = False
-    """Whether `watch` must run even if the queue is idle."""
+    """Whether unremoved finished rows may have piled up, so that `watch` must run even if the queue is idle."""
     slowdown: str | None = None
-    """What keeps the server from removing them, if that is worth a report."""
+    """What keeps the server from removing finished rows, if that is worth a report."""
     overlooked_until: float | None = None
-    """If the latest claim has started behind them, the `time.monotonic` at which one will start at the head again."""
+    """If the latest claim started behind the finished rows, the `time.monotonic` when one starts at the head again."""
 
     def claimed(self) -> None:
         """Note that a claim has found rows."""
 
     async def watch(self, session: Any) -> None:
-        """Look for them, unless that was done recently. Raises only `Disconnected`."""
+        """Look for finished rows that slow down claims, unless that was done recently. Raises only `Disconnected`."""
 
 
 class QueueStore(Generic[Q]):
@@ -34,8 +34,10 @@ class QueueStore(Generic[Q]):
 
     def __init__(self, queue: PreparedQueue[Q]) -> None:
         self.queue = queue
-        self.waits, self.dead_waits = LockWaits(), LockWaits()
-        """Those of the table and of its dead-letter table. A broker replaces them with the ones that it shares."""
+        self.waits = LockWaits()
+        """The recent lock timeouts on the queue's table. A broker replaces this with a record that its links share."""
+        self.dead_waits = LockWaits()
+        """The recent lock timeouts on the dead-letter table. A broker replaces this with a record that links share."""
         self.finished_rows = FinishedRows()
         self.last_new_id: int | None = None
         """The latest number that replaced an id in the dead-letter table."""
