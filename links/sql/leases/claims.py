@@ -19,7 +19,7 @@ from links.sql.schemas.prepared import retrying
 
 
 def leased(found: Sequence[ClaimedRow], limit: int) -> ClaimResult:
-    """Interpret the result of `LeaseStore.claim` for so many rows."""
+    """Build the result of a claim for `limit` rows from those it found. A row that got no lease counts as failed."""
     failed: dict[Any, BaseException] = {}
     for row in found:
         if type(row.payload) is str:  # otherwise the whole claim would be in memory both as text and as bytes
@@ -39,11 +39,11 @@ class Claim(Operation):
         self._missed_head: Sequence[Any] | None = None
         self._again_in: float | None = None
         self.merged_poll: MergedPoll | None = None
-        """The broker's, if this claim may be merged with those of other tables."""
+        """The broker's query for polling several queues at once, if this claim may be merged with other tables'."""
 
     @property
     def result(self) -> ClaimResult:
-        """What has been found."""
+        """The rows that the claim has leased so far, and what else it has learned about the queue."""
         result = self.search.result
         if self._missed_head is None and self._again_in is None:
             return result
@@ -64,16 +64,18 @@ class Claim(Operation):
         queue = self.store.queue
         search = self.search
         await queue.refresh(session)
-        await retrying(
-            session, partial(self._custom if "claim" in queue.spec.custom else self._built_in, session), queue
-        )
+        claim = self._custom if "claim" in queue.spec.custom else self._built_in
+        await retrying(session, partial(claim, session), queue)
         if search.complete:
             await queue.check_data(session)
             if not search.rows:
                 self._missed_head = await find_missed_head(session, queue, search.rest)
 
     async def run_merged(self, session: Session, operations: Sequence[Claim]) -> Merged:
-        """Complete the claims of empty queues. One still runs, in turn, to notice an altered or read-only table."""
+        """Poll several queues with one query, and complete the claims of those that are empty.
+
+        The claim whose table was checked longest ago still runs, to notice an altered or read-only table.
+        """
         checks_table = min(operations, key=lambda claim: claim.store.queue.cache.checked_at)
         stores = [claim.store for claim in operations]
         tables = {claim.store.queue.table.name for claim in operations}
@@ -104,7 +106,8 @@ class Claim(Operation):
         store = self.store
         search.complete = False
         while search.has_room and not search.complete:
-            if (request := search.rest).limit > store.rows_per_statement:
+            request = search.rest
+            if request.limit > store.rows_per_statement:
                 request = request._replace(limit=store.rows_per_statement)
             if not await search.together(session, partial(self._lease, session, request)):
                 await search.singly(session, partial(self._candidates, session), partial(self._lease_one, session))
@@ -118,6 +121,7 @@ class Claim(Operation):
         return await self._lease(session, ClaimRequest(1, self.search.request.held), candidate.id)
 
     async def _lease(self, session: Session, request: ClaimRequest, only: Any = None) -> ClaimResult:
+        """Run the dialect's claim, and repeat it a few times while another consumer has locked the FIFO group."""
         for pause in (0.0, *TIMING.fifo_guard):
             if pause:
                 await session.sleep(pause)

@@ -39,9 +39,11 @@ from settlement.sql import Finish
 R = TypeVar("R")
 
 _MIN_CLOSE_TIMEOUT: Final = 0.01
-"""With less, a running settlement could never report its result."""
+"""The shortest close timeout, in seconds. With less, a running settlement could never report its result."""
 _OVERLAP_FROM: Final = 200
-"""With fewer rows in a settlement, a second connection gains little."""
+"""How many rows two settlements need each to run on two connections at once. With fewer, that gains little."""
+_SLOW_CLAIM_MARGIN: Final = 4
+"""A slow claim is reported for one lease duration, plus this many times as long as the claim took."""
 _CLAIMING: Final = "claiming in time"
 _ANY_TABLE: Final = (Claim, None)
 """The merge key of routine polls."""
@@ -79,9 +81,12 @@ class LeaseLink(SqlLink[R]):
         self._followed: set[Any] = set()
         """The ids of the rows being settled whose keys need no search, because their next rows have been claimed."""
         self._ahead: list[Received[R]] = []
-        self._backlog = self._read_only = False
+        """The rows that have been claimed, and that `receive` has not returned yet."""
+        self._backlog = False
+        """Whether the latest claim got all the rows that it wanted, so that more are probably ready."""
+        self._read_only = False
         self._slow_claims = 0
-        """How many are recent enough to be reported."""
+        """How many slow claims are recent enough to keep the link reported as degraded."""
 
     def _running(self) -> set[Any]:
         committing = (each for each in self._rows.with_transactions if row_of(each).state is State.SETTLING)
@@ -109,14 +114,20 @@ class LeaseLink(SqlLink[R]):
             if self._stopped:
                 await trio.sleep_forever()
             await self._schedule.until_due()
+
             # Also fill the slots that were freed during the wait. A second claim for them would split a backlog into
-            # two batches that take turns for as long as it lasts, at twice the round trips.
+            # two batches that alternate for as long as it lasts, at twice the round trips.
             freed = max(in_flight - len(self._rows.held), 0)
-            if self._ahead or self._stopped or not (claimed := await self._claim(limit + freed)):
+            if self._ahead or self._stopped:
                 continue
+            claimed = await self._claim(limit + freed)
+            if not claimed:
+                continue
+
             # A claim that has waited for a lock may have used up its lease. If the next is as slow, the lease is short.
             took = trio.current_time() + self._store.duration - lease_end(claimed[:1])
-            if (slow := took > self._store.duration / 2) and not was_slow:
+            slow = took > self._store.duration / 2
+            if slow and not was_slow:
                 was_slow = True
                 self._releases.release(claimed)
                 continue
@@ -126,7 +137,10 @@ class LeaseLink(SqlLink[R]):
             return claimed[:limit]
 
     def _report_slow_claim(self, rows: int, seconds: float) -> None:
-        """Be degraded until the next such claim would have ended. A quick one proves nothing: it may find few rows."""
+        """Report the link as degraded because a claim has used up much of its lease.
+
+        The report lasts until the next such claim would have ended. A quick claim proves nothing: it may find few rows.
+        """
 
         def withdraw() -> None:
             self._slow_claims -= 1
@@ -134,7 +148,7 @@ class LeaseLink(SqlLink[R]):
                 self.degraded(_CLAIMING, None)
 
         self._slow_claims += 1
-        self._submissions.executor.call_later(self._store.duration + 4 * seconds, withdraw)
+        self._submissions.executor.call_later(self._store.duration + _SLOW_CLAIM_MARGIN * seconds, withdraw)
         self.degraded(
             _CLAIMING,
             f"claiming {rows} row(s) took {seconds:.1f} s of a lease of {self._store.duration:g} s, so leases may "
@@ -142,7 +156,10 @@ class LeaseLink(SqlLink[R]):
         )
 
     def _take_ahead(self, limit: int) -> list[Received[R]]:
-        """Release rows with less than three quarters of their lease, which the keeper might not renew in time."""
+        """Return up to `limit` of the rows that were claimed ahead.
+
+        Rows with less than three quarters of their lease are released, because the keeper might not renew them in time.
+        """
         ahead = self._ahead
         threshold = trio.current_time() + self._store.duration * 3 / 4
         if lease_end(ahead) <= threshold:
@@ -175,7 +192,10 @@ class LeaseLink(SqlLink[R]):
 
         def on_done(submission: Submission[Claim]) -> None:
             found = self._on_claimed(submission, submission.operation, limit, succeeded=submission.error is None)
-            (self._releases.release if submission.withdrawn else claimed.extend)(found)
+            if submission.withdrawn:
+                self._releases.release(found)
+            else:
+                claimed.extend(found)
 
         merge_keys = self._merge_keys()  # before the new claim clears the reasons to poll
         claim = self._new_claim(limit)
@@ -186,6 +206,7 @@ class LeaseLink(SqlLink[R]):
         if merge_keys:
             lane = lane._replace(merge_keys=merge_keys)
         submission = self._submissions.new(claim, lane, on_done)
+
         try:
             await self._submissions.executor.execute(submission)
         except trio.Cancelled:
@@ -195,6 +216,7 @@ class LeaseLink(SqlLink[R]):
                 for release in self._submissions.of(Release):
                     await release.done.wait()
             raise
+
         if self._stopped:
             self._releases.release(claimed)
             return []
@@ -219,10 +241,13 @@ class LeaseLink(SqlLink[R]):
         rows = () if isinstance(submission.error, ConnectionBroken) else result.rows
         found = {row.id: read(row, expires, LeasedRow(owner, row.id)) for row in rows}
         self._rows.claimed(found)
-        successors = claim.search.request.successors  # they show nothing about other keys
-        self._backlog = self._backlog if successors else succeeded and len(rows) >= room
+
+        successors = claim.search.request.successors
+        if not successors:  # The next rows of a few keys show nothing about the other keys.
+            self._backlog = succeeded and len(rows) >= room
         roomy = self.context.connections.notifier.server_has_room
         self.overlap_from = _OVERLAP_FROM if self._backlog and roomy and not self._turns else None
+
         unreadable = self._note_claim(claim.search.request, result, found.values(), succeeded=succeeded)
         for received in unreadable:
             del found[received.token.id]
@@ -263,7 +288,8 @@ class LeaseLink(SqlLink[R]):
             self._ahead.extend(claimed)
             if self._turns and isinstance(settle.claim, OrderedClaim) and not settle.claim.searched:
                 self._turns.served({row.id: row.key for row in settle.claim.result.rows})
-                self._followed.update(each.token.id for each in settle.actions if len(claimed) == len(settle.actions))
+                if len(claimed) == len(settle.actions):
+                    self._followed.update(each.token.id for each in settle.actions)
             if self._stopped:
                 self.stop()
             elif self._ahead:
@@ -283,7 +309,8 @@ class LeaseLink(SqlLink[R]):
         """Apply settlements. Cancellation: as for `LeaseSettler.settle`."""
         verdicts = await self._settler.settle(settlements, self._close_timeout)
         if self._turns:
-            if not self._followed >= (ids := {each.received.token.id for each in settlements}):
+            ids = {each.received.token.id for each in settlements}
+            if not self._followed >= ids:
                 self._schedule.wake()  # the next row of a key can start
             self._followed -= ids
         return verdicts
@@ -296,7 +323,10 @@ class LeaseLink(SqlLink[R]):
         return await self._renewals.extend(held)
 
     def _undo(self, received: Received[R], *, at_once: bool) -> None:
-        (self._transactions.discard if at_once else self._transactions.undo)(received)
+        if at_once:
+            self._transactions.discard(received)
+        else:
+            self._transactions.undo(received)
 
     def forget(self, received: Received[R]) -> None:
         """Release a row that will not be settled.

@@ -24,11 +24,16 @@ from links.sql.model.session import StatementFailed
 from links.sql.model.timing import TIMING
 
 _FIRST_PAUSE: Final = 0.05
+"""The seconds before a release that has met a lock is first repeated. The pause then doubles."""
 _LONGEST_PAUSE: Final = 1.0
+"""The most seconds between two attempts to release a locked row."""
 
 
 class LeaseReleases:
-    """Its timers outlive the link, which a pause closes."""
+    """Ends the leases of the rows that a link will not settle, and repeats the releases that meet a lock.
+
+    Its timers outlive the link, which is closed when its subscription pauses.
+    """
 
     def __init__(
         self,
@@ -46,18 +51,22 @@ class LeaseReleases:
         self._row_waited = store.queue.row_may_have_waited
         self._latest: Submission[Release] | None = None
         self.announces = False
-        """Whether the link has stopped, so that only other processes can take the rows."""
+        """Whether to notify other processes of released rows, because this link has stopped and will not take them."""
 
     def release(self, deliveries: Sequence[Received[Any]]) -> Submission[Release] | None:
-        """Release rows, except that a renewal passes its own again when it has their new tokens.
+        """Start releasing rows, and return the submission that does so, or None if there is nothing to write yet.
 
-        They join a submission that is waiting, since a drain returns them one by one.
+        A row that is being renewed is left out; the renewal passes it here again once it has the new token. Rows join a
+        submission that is still waiting, since a drain returns them one by one.
         """
         self._rows.move(deliveries, State.RELEASING)
         ready = [each for each in deliveries if each in self._rows.releasing and not row_of(each).renewing]
-        if not (counted := {each: each.counts and not row_of(each).refused for each in ready}):
+        counted = {each: each.counts and not row_of(each).refused for each in ready}
+        if not counted:
             return None
-        if (submission := self._latest) is not None and submission.started_at is None:
+
+        submission = self._latest
+        if submission is not None and submission.started_at is None:
             submission.operation.add(counted)
             submission.deadline = trio.current_time() + TIMING.locked_database
         else:
@@ -81,7 +90,12 @@ class LeaseReleases:
             context.schedule.wake()
             if self.announces:
                 context.connections.announce(context.spec.table.name, context.spec.group)
-        blocked = {each: x for each, x in results.items() if x and (isinstance(x, RowLocked) or self._row_waited(x))}
+
+        blocked = {
+            received: error
+            for received, error in results.items()
+            if error and (isinstance(error, RowLocked) or self._row_waited(error))
+        }
         aside.discard(Step.RELEASE, (each.token.id for each in results if each not in blocked))
         if blocked:
             causes = {each.token.id: cause for each, cause in blocked.items()}
@@ -94,20 +108,24 @@ class LeaseReleases:
     def _repeat(self, deliveries: Deliveries) -> None:
         now = trio.current_time()
         self._rows.move([each for each in deliveries if (each.expires or 0.0) <= now], State.ENDED)
-        running = [
-            submission.operation.tokens for submission in self._submissions.of(Release)
-        ]  # a second write could end another lease
+        # Rows that are being released already are left out, because a second write could end another lease.
+        running = [submission.operation.tokens for submission in self._submissions.of(Release)]
         self.release([each for each in deliveries if not any(each in tokens for tokens in running)])
 
     async def give_back(self, unsettled: Sequence[Received[Any]]) -> None:
-        """Implement `Link.give_back`. Rows that wait for a lock follow later. Cancellation: so do the others."""
+        """Release unsettled rows and wait for that, except for locked rows, which are released in the background.
+
+        Cancellation: all rows are released in the background.
+        """
         try:
             await self._rows.until_renewed(unsettled)
         finally:  # even if cancelled, or this link would never claim them again
-            submission = self.release(ours := [each for each in unsettled if row_of(each).state is State.HELD])
+            ours = [each for each in unsettled if row_of(each).state is State.HELD]
+            submission = self.release(ours)
         if submission:
             await submission.done.wait()
-            submission.check(doing := f"releasing rows for {self._context.spec.subscription!r}")
+            doing = f"releasing rows for {self._context.spec.subscription!r}"
+            submission.check(doing)
             for received in ours:
                 result = submission.operation.results.get(received)
                 if isinstance(result, StatementFailed) and not self._row_waited(result):
@@ -125,6 +143,7 @@ class LeaseReleases:
                 self._row_waited(row.cause) for row in self._aside.rows(Step.RELEASE).values()
             ):
                 await trio.sleep(_FIRST_PAUSE)
+
         remaining = {*rows.held.values(), *rows.releasing}
         if not self._context.connections.dialect.single_writer:  # there, a running submission commits only at its end
             for submission in submissions.of(Release):

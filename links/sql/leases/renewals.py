@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 import trio
 
@@ -20,6 +20,9 @@ from links.sql.leases.transactions import LeaseTransactions
 from links.sql.leases.writes import GONE, Deliveries, Extend, RowLocked
 from links.sql.model.session import caused_by
 from links.sql.model.timing import TIMING
+
+_TRIES_PER_LEASE: Final = 12
+"""The pause before a locked row's renewal is tried again is at most the lease duration divided by this."""
 
 
 class LeaseRenewals:
@@ -42,7 +45,7 @@ class LeaseRenewals:
         self._transactions = transactions
         self._releases = releases
         self._row_waited = store.queue.row_may_have_waited
-        self._pause = min(TIMING.settlement_slice, store.duration / 12)
+        self._pause = min(TIMING.settlement_slice, store.duration / _TRIES_PER_LEASE)
         self._repeating = self._closed = False
 
     def close(self) -> None:
@@ -50,7 +53,10 @@ class LeaseRenewals:
         self._closed = True
 
     async def extend(self, held: Sequence[Received[Any]]) -> Deliveries:
-        """Implement `Link.extend`. Cancellation: an extension that has started still updates the tokens."""
+        """Renew leases for the lease keeper, and return the deliveries whose leases are lost.
+
+        Cancellation: an extension that has started still updates the tokens.
+        """
         waiting = {row_id for row_id, row in self._aside.rows(Step.RENEW).items() if self._row_waited(row.cause)}
         return await self._extend([each for each in held if each.token.id not in waiting])
 
@@ -60,7 +66,7 @@ class LeaseRenewals:
         return [self._rows.held[row_id] for row_id in ids]
 
     async def _repeat(self) -> None:
-        """Try the blocked rows until none is left. `extend` reports those that are lost."""
+        """Keep renewing the rows whose renewal has met a lock, until none is left. `extend` reports lost leases."""
         while self._blocked() and not self._closed:
             await trio.sleep(self._pause)
             with suppress(LinkError):  # the rows remain reported as not renewed
@@ -68,20 +74,27 @@ class LeaseRenewals:
         self._repeating = False
 
     async def _extend(self, held: Deliveries) -> Deliveries:
-        """Return the deliveries whose leases are lost."""
+        """Renew the leases that are not being settled or renewed, and return the deliveries whose leases are lost."""
         executor = self._submissions.executor
         doing = f"lease extension for {self._store.queue.spec.subscription!r}"
-        free = (each for each in held if (row := row_of(each)).state is not State.SETTLING and not row.renewing)
-        if not (deliveries := [*filter(self._transactions.needs_extension, free)]) or self._closed:
+        deliveries: Deliveries = []
+        for received in held:
+            row = row_of(received)
+            busy = row.state is State.SETTLING or row.renewing
+            if not busy and self._transactions.needs_extension(received):
+                deliveries.append(received)
+        if not deliveries or self._closed:
             await trio.lowlevel.checkpoint()
             if executor.error is not None:
                 raise ConnectionBroken(f"{doing} failed: {executor.error}")
             return []
+
         submission = self._new_submission(deliveries, [*filter(self._transactions.is_open, deliveries)])
         await executor.execute(submission)
         if isinstance(submission.error, LinkRefused):  # an unsuitable table ends the link at its next claim, not here
             raise OperationFailed(f"{doing}: {submission.error}") from submission.error.__cause__
         submission.check(doing)
+
         failures = {each: error for each, error in submission.operation.results.items() if error is not None}
         lost = [each for each, error in failures.items() if isinstance(error, GONE)]
         if len(failures) == len(deliveries) and not (lost or any(map(self._row_waited, failures.values()))):
@@ -89,13 +102,13 @@ class LeaseRenewals:
         return lost
 
     def due(self, deliveries: Iterable[Received[Any]]) -> Deliveries:
-        """Return those that the keeper would renew now."""
+        """Return the held deliveries that have used a third of their lease, and are not being renewed."""
         threshold = trio.current_time() + self._store.duration * 2 / 3
         old = (each for each in deliveries if (each.expires or 0.0) < threshold)
         return [each for each in old if each in self._rows and not row_of(each).renewing]
 
     def renew_due(self, deliveries: Iterable[Received[Any]]) -> None:
-        """Renew those in the background. They must not be in a submission that settles them."""
+        """Renew in the background the leases that are due for it. No submission may be settling these rows."""
         if due := self.due(deliveries):
             self._submissions.executor.submit(self._new_submission(due, []))
 
@@ -115,6 +128,7 @@ class LeaseRenewals:
         rows.move([each for each, failure in results.items() if isinstance(failure, GONE)], State.ENDED)
         for received in extended:
             self._transactions.extended(received, self_locked=received in extend.self_locked)
+
         self._aside.discard(Step.RENEW, (each.token.id for each in extended))
         failed = {each.token.id: error for each, error in results.items() if error and each in rows}
         self._aside.add(Step.RENEW, failed, self._pause, longest=self._pause)

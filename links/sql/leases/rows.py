@@ -45,14 +45,16 @@ class LeasedRow(ClaimHandle):
 
     state = State.HELD
     renewing = False
-    """Whether its token is about to change, so that it can be neither settled nor released yet."""
+    """Whether a renewal is about to change the row's token, so that it can be neither settled nor released yet."""
     maybe_ended = False
     """Whether a connection was lost while it settled or released the row."""
     maybe_renewed = False
-    """The same for a renewal, so that the stored token may be another."""
+    """Whether a connection was lost while it renewed the row's lease, so that the stored token may differ from ours."""
     refused = False
-    """Whether it is a dead letter that could not be moved. It has given up its slot, and its release is uncounted, or
-    restarts would make it look like a message that crashes."""
+    """Whether the row is a dead letter that could not be moved.
+
+    It has given up its slot. Its release uses no attempt, or restarts would make it look like a message that crashes.
+    """
 
 
 def row_of(received: Received[Any]) -> LeasedRow:
@@ -68,10 +70,10 @@ class LeasedRows:
         self._duration = duration
         self._aside = aside
         self.held: dict[Any, Received[Any]] = {}
-        """By id, those that are held or settling. This link never claims them again, by any clock."""
+        """By id, the deliveries that are held or settling. This link does not claim them, even if they look expired."""
         self.releasing: set[Received[Any]] = set()
         self.with_transactions: set[Received[Any]] = set()
-        """Those of `held` whose handlers have had a transaction."""
+        """The held deliveries whose handlers have had a transaction."""
         self.any_refused = False
         self._pruned_at = -math.inf
         self._renewals = 0
@@ -109,8 +111,10 @@ class LeasedRows:
         if not moved:
             return
         self.with_transactions.difference_update(moved)
-        for step in (Step.RENEW, Step.RELEASE) if self._aside else ():
-            self._aside.discard(step, [each.token.id for each in moved])
+
+        if self._aside:
+            for step in (Step.RENEW, Step.RELEASE):
+                self._aside.discard(step, [each.token.id for each in moved])
         if to is State.RELEASING:
             self._prune()
             self.releasing.update(moved)
@@ -118,8 +122,12 @@ class LeasedRows:
             self.releasing.difference_update(moved)
 
     def _prune(self) -> None:
-        """Give up on leases that have long expired. Not in every call, since a batch may be lost one row at a time."""
-        if (long_ago := trio.current_time() - self._duration) >= self._pruned_at:
+        """Stop trying to release the rows whose leases have long expired.
+
+        They are looked for only once per lease duration, since a batch may be lost one row at a time.
+        """
+        long_ago = trio.current_time() - self._duration
+        if long_ago >= self._pruned_at:
             self._pruned_at = long_ago + self._duration
             self.move([each for each in self.releasing if (each.expires or math.inf) < long_ago], State.ENDED)
 
@@ -142,7 +150,7 @@ class LeasedRows:
             row_of(received).renewing = True
 
     def renewed(self, tokens: Mapping[Received[Any], Token], extended: Iterable[Received[Any]], since: float) -> None:
-        """Note that it has ended, with the tokens of all its rows, and those that have a full lease `since` then."""
+        """Note that a renewal has ended, and store its rows' tokens. The `extended` leases now count from `since`."""
         for received, token in tokens.items():
             received.token = token
             row_of(received).renewing = False
@@ -155,7 +163,9 @@ class LeasedRows:
 
     def renewal_of(self, deliveries: Iterable[Received[Any]]) -> trio.Event | None:
         """If one of these rows is being renewed, return an event after which to ask again."""
-        return self._renewal_ended if self._renewals and any(row_of(each).renewing for each in deliveries) else None
+        if self._renewals and any(row_of(each).renewing for each in deliveries):
+            return self._renewal_ended
+        return None
 
     async def until_renewed(self, deliveries: Collection[Received[Any]]) -> None:
         """Wait until none of these rows is being renewed. Cancellation: no effect."""

@@ -1,4 +1,4 @@
-"""Settle the rows of a lease link, in turns that leave time for renewals and for other queues."""
+"""Settle the rows of a lease link, one *slice* of them at a time, to leave time for renewals and for other queues."""
 
 from __future__ import annotations
 
@@ -35,6 +35,8 @@ _RECEIVED = attrgetter("received")
 _EXPIRES = attrgetter("expires")
 _LONG_SETTLEMENT: Final = "settling a large batch"
 _POSTPONED: Final = NotApplied("the settlement was interrupted before it reached this row")
+_RENEWAL_CHECKS: Final = 6
+"""How often per lease duration a waiting settlement checks whether its rows need a renewal."""
 
 
 def lease_end(deliveries: Iterable[Received[Any]]) -> float:
@@ -42,11 +44,11 @@ def lease_end(deliveries: Iterable[Received[Any]]) -> float:
     return min(map(_EXPIRES, deliveries), default=math.inf)
 
 
-def _freeing(actions: Actions, last_turn: Actions) -> Actions:
-    """Leave out the rows that an earlier turn has failed to settle. They keep their slots."""
-    if len(last_turn) == len(actions):
+def _freeing(actions: Actions, last_slice: Actions) -> Actions:
+    """Return the actions that will free their rows' slots: all but those that an earlier slice has failed to apply."""
+    if len(last_slice) == len(actions):
         return actions
-    return {each: actions[each] for each in actions if each in last_turn or row_of(each).state is State.ENDED}
+    return {each: actions[each] for each in actions if each in last_slice or row_of(each).state is State.ENDED}
 
 
 class LeaseSettler:
@@ -82,7 +84,10 @@ class LeaseSettler:
         """The first failure of each settlement that is still running."""
 
     async def settle(self, settlements: Sequence[Settlement], close_timeout: float) -> Sequence[Verdict]:
-        """Implement `Link.settle`. Cancellation: shielded within a `SettleDeadline`, so that the verdicts are true."""
+        """Apply settlements, each in its handler's transaction if that commits, and return their verdicts.
+
+        Cancellation: shielded within a `SettleDeadline`, so that the verdicts are true.
+        """
         actions: dict[Received[Any], Any] = {each.received: each.plan.verb for each in settlements}
         deadline = SettleDeadline(close_timeout, lease_end(actions))
         self._rows.move(actions, State.SETTLING)
@@ -94,7 +99,10 @@ class LeaseSettler:
             if groups := by_transaction(settlements):
                 ended = await self._transactions.end(groups, deadline)
                 deadline.restart(lease_end(actions))
-            if remaining := {each: actions[each] for each in actions if each not in ended} if ended else actions:
+            remaining = actions
+            if ended:
+                remaining = {each: actions[each] for each in actions if each not in ended}
+            if remaining:
                 ended |= await self._apply(remaining, deadline)
             verdicts = [*map(ended.__getitem__, map(_RECEIVED, settlements))]
             if groups or had_transactions:
@@ -111,21 +119,26 @@ class LeaseSettler:
         return True
 
     async def _apply(self, actions: Actions, deadline: SettleDeadline) -> Verdicts:
-        """Take as many turns as are needed, and meanwhile renew the rows that wait or have failed."""
+        """Apply actions in as many slices as are needed, and meanwhile renew the rows that wait or have failed."""
         verdicts: Verdicts = {}
         remaining = actions
         problem = None
         overdue = False
         try:
-            while True:  # each turn reaches a row, or else the next one does
-                in_time, results = await self._take_turn(remaining, actions, deadline, overdue=overdue)
+            while True:  # If a slice gives way without reaching a row, the next is overdue and does not give way.
+                in_time, results = await self._apply_slice(remaining, actions, deadline, overdue=overdue)
                 verdicts |= results
                 if len(results) == len(remaining):
                     return verdicts
-                remaining, overdue = {each: actions[each] for each in remaining if each not in results}, not results
-                if problem is None and (problem := next((x for x in results.values() if type(x) is NotApplied), None)):
-                    self._failing.append(problem)  # the runtime learns of it only after the last turn
-                    self._link.degraded(_LONG_SETTLEMENT, str(problem))
+                remaining = {each: actions[each] for each in remaining if each not in results}
+                overdue = not results
+
+                if problem is None:
+                    problem = next((each for each in results.values() if type(each) is NotApplied), None)
+                    if problem is not None:
+                        self._failing.append(problem)  # The runtime learns of it only after the last slice.
+                        self._link.degraded(_LONG_SETTLEMENT, str(problem))
+
                 if in_time:
                     self._renewals.renew_due(actions)
                     deadline.restart(lease_end(remaining))
@@ -137,52 +150,58 @@ class LeaseSettler:
                 self._failing.remove(problem)
                 self._link.degraded(_LONG_SETTLEMENT, next(map(str, self._failing), None))
 
-    async def _take_turn(
+    async def _apply_slice(
         self, remaining: Actions, actions: Actions, deadline: SettleDeadline, *, overdue: bool
     ) -> tuple[bool, Verdicts]:
-        """Run one `Settle`. Returns whether it met the deadline, and the verdicts of the rows that it has reached.
+        """Settle the next slice of rows. Returns whether it met the deadline, and the verdicts of the rows it reached.
 
-        A turn that is still queued when its rows need a renewal gives way to that, unless it is `overdue`.
+        A slice that is still queued when its rows need a renewal gives way to that, unless it is `overdue`.
         """
-        turn = self._store.settlements.turn(remaining)
+        part = self._store.settlements.next_slice(remaining)
         executor = self._submissions.executor
         gave_way = False
-        claim = self._claim_ahead(_freeing(actions, turn)) if len(turn) == len(remaining) else None
+        claim = self._claim_ahead(_freeing(actions, part)) if len(part) == len(remaining) else None
         large = self._link.overlap_from is not None and len(actions) >= self._link.overlap_from
         lane = self._submissions.settling(large=large)
-        submission = self._submissions.new(Settle(self._store, turn, claim), lane, self._on_settled, deadline.duration)
+        submission = self._submissions.new(Settle(self._store, part, claim), lane, self._on_settled, deadline.duration)
 
         def renew() -> None:
             nonlocal gave_way
             # A renewal would only have to wait for the same lock.
             queued = submission.started_at is None and submission.blocked_at is None and not submission.done.is_set()
-            if queued and not (overdue or self._transactions.dialect.single_writer) and self._renewals.due(turn):
+            may_give_way = queued and not (overdue or self._transactions.dialect.single_writer)
+            if may_give_way and self._renewals.due(part):
                 gave_way = True
                 executor.withdraw(submission)
-            self._renewals.renew_due(each for each in actions if each not in turn)
+            self._renewals.renew_due(each for each in actions if each not in part)
 
         executor.submit(submission)
-        wait = partial(deadline.wait, submission.done, every=(self._store.duration / 6, renew))
+        wait = partial(deadline.wait, submission.done, every=(self._store.duration / _RENEWAL_CHECKS, renew))
         in_time = await wait()
         if not in_time and submission.blocked_at is not None:  # the executor limits the wait for a lock
             in_time = await wait(has_begun=True)
         if not in_time:
             submission.deadline = trio.current_time()  # the running attempt is the last
             executor.withdraw(submission)
-            in_time = submission.started_at is not None and await wait(has_begun=True)
+            if submission.started_at is not None:
+                in_time = await wait(has_begun=True)
             with trio.move_on_after(deadline.grace, shield=True):
                 await submission.done.wait()
+
         if not submission.done.is_set():
-            self._rows.move(turn, State.RELEASING)  # nobody tries again, so `_on_settled` releases what is left
-            return False, {each: deadline.expired(self._doing) for each in turn}
+            self._rows.move(part, State.RELEASING)  # nobody tries again, so `_on_settled` releases what is left
+            return False, {each: deadline.expired(self._doing) for each in part}
         if isinstance(submission.error, ConnectionBroken):
             submission.check(self._doing)
         results = submission.operation.results
         if submission.error is not None and not gave_way:
-            results = {each: results.get(each, submission.error) for each in turn}
+            results = {each: results.get(each, submission.error) for each in part}
         if not any(results.values()):
             return in_time, dict.fromkeys(results)
-        return in_time, {each: None if x is None else self._verdict(each, turn[each], x) for each, x in results.items()}
+        verdicts: Verdicts = {}
+        for received, failure in results.items():
+            verdicts[received] = None if failure is None else self._verdict(received, part[received], failure)
+        return in_time, verdicts
 
     def _verdict(self, received: Received[Any], action: SettlementAction, failure: Exception) -> Verdict:
         delivery = received.delivery
@@ -214,11 +233,13 @@ class LeaseSettler:
         if any(results.values()):
             ended = [each for each, result in results.items() if result is None or isinstance(result, GONE)]
         rows.move(ended, State.ENDED)
-        for received in ended if settle.kinds != {Finish} else ():
-            if not isinstance(results[received], LeaseLost) or row_of(received).maybe_ended:
-                action = settle.actions[received]
-                table = context.spec.table.name
-                context.schedule.settled(action, received.token.id, table, context.wake)
+
+        if settle.kinds != {Finish}:  # A finished row calls for no poll.
+            for received in ended:
+                if not isinstance(results[received], LeaseLost) or row_of(received).maybe_ended:
+                    action = settle.actions[received]
+                    table = context.spec.table.name
+                    context.schedule.settled(action, received.token.id, table, context.wake)
         self._settled(submission)
         if len(ended) < len(settle.actions):
             if isinstance(submission.error, Disconnected):  # reported as unknown, so nobody tries again

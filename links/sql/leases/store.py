@@ -10,7 +10,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 from links.sql.consuming.claims import ClaimRequest
 from links.sql.consuming.moves import move_key
 from links.sql.consuming.store import QueueStore
-from links.sql.leases.settlement_sizes import SettlementSizes
+from links.sql.leases.settlement_sizes import SLICES_PER_LEASE, SettlementSizes
 from links.sql.model.codec import ClaimedRow, Token
 from links.sql.model.session import Query, Result, Session
 from links.sql.model.statements import Statements
@@ -34,12 +34,13 @@ def batch_key(action: SettlementAction) -> Hashable:
 
 
 class HeadsClaimed(NamedTuple):
-    """The result of `LeaseStore.claim_heads`.
+    """The result of leasing the first rows of some keys, with `LeaseStore.claim_heads`.
 
     Attributes:
-        rows: As for `claim`.
+        rows: The rows that were leased. One whose lease a trigger prevented has `until=None`.
         tried: The ids that need not be offered again. There is at least one.
-        guarded: Those whose keys it has locked. One that is not among the rows may be locked by another transaction.
+        guarded: The ids whose keys the claim has locked. If such a row was not leased, another transaction may have
+            locked it.
     """
 
     rows: list[ClaimedRow]
@@ -54,9 +55,9 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
     """
 
     rows_per_statement = sys.maxsize
-    """A driver that buffers whole results lowers this while payloads are large."""
+    """The most rows that one statement claims. A driver that buffers results lowers this while payloads are large."""
     claims_successors = False
-    """Whether `settle_and_claim` supports `ClaimRequest.successors`."""
+    """Whether `settle_and_claim` can claim just the next rows of the keys that it frees (`ClaimRequest.successors`)."""
 
     def __init__(self, queue: PreparedQueue[Q]) -> None:
         super().__init__(queue)
@@ -66,7 +67,7 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
     @property
     def wait_limit(self) -> float:
         """The seconds for which a statement may wait for a lock, while all other work of the queue waits for it."""
-        return self.waits.limit(min(TIMING.settlement_slice, self.duration / 6))
+        return self.waits.limit(min(TIMING.settlement_slice, self.duration / SLICES_PER_LEASE))
 
     @property
     def has_side_effects(self) -> bool:
@@ -75,7 +76,7 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
 
     @property
     def sharing_key(self) -> Hashable:
-        """The `Lane.sharing_key` of the queue's operations."""
+        """The `Lane.sharing_key` of the queue's operations, or None if they must not share a transaction."""
         queue = self.queue
         if self.has_side_effects or (queue.dead is not None and queue.dead.triggers):
             return None
@@ -91,7 +92,7 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
 
     @abstractmethod
     async def claim_heads(self, session: N, heads: Mapping[Any, Any], request: ClaimRequest) -> HeadsClaimed:
-        """Like `claim`, for the heads of some keys, given by the ids that `KeyStatements` has found for them.
+        """Lease the first rows of some keys. `heads` maps the ids that `KeyStatements` has found to their keys.
 
         There may be more than the request's limit. Other consumers have read the same heads, so many may be gone.
         """
@@ -101,7 +102,7 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
         return [row_id for (row_id,) in (await session.execute(*self.probe(request))).rows]
 
     def probe(self, request: ClaimRequest) -> tuple[str, dict[str, Any]]:
-        """Return the query for `candidates`."""
+        """Return the query for the ids of the rows that a claim would lease."""
         parameters = {"group": self.queue.group, "limit": request.limit, "skip": request.excluded()}
         return self.queue.statements.candidates, parameters
 
@@ -136,11 +137,11 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
         """Renew leases, and return the new tokens. Skip expired FIFO leases, whose group may have moved on."""
 
     def lock_statement(self, tokens: Sequence[Token]) -> Query:
-        """Return the statement for `lock`."""
+        """Return the statement that locks these leased rows, except those that another transaction has locked."""
         return self.queue.statements.lock, {"ids": [token.id for token in tokens]}
 
     def locked(self, result: Result, tokens: Sequence[Token]) -> Collection[int]:
-        """Interpret the result of `lock_statement`, whose rows begin with their tokens."""
+        """Return the indexes of the tokens that `lock_statement` has locked. Each result row begins with a token."""
         found = {row[: len(Token._fields)] for row in result.rows}
         return [index for index, token in enumerate(tokens) if token in found]
 
@@ -150,7 +151,7 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
 
     @abstractmethod
     async def expiry(self, session: N) -> Any:
-        """Return the `:until` for a custom statement in the open transaction."""
+        """Return the expiry of a new lease, as the `:until` of a custom statement in the open transaction."""
 
     async def stored(self, session: N, ids: Sequence[Any]) -> dict[Token, bool]:
         """Read the current tokens of these rows without locking, each with whether its lease is unexpired."""

@@ -14,7 +14,7 @@ P = TypeVar("P", bound=Operation)
 
 
 class LeaseSubmissions:
-    """Creates submissions, and knows those that have not ended."""
+    """Creates a lease link's submissions for the executor, and tracks those that have not ended."""
 
     def __init__(self, executor: Executor, store: LeaseStore[Any, Any]) -> None:
         self.executor = executor
@@ -24,7 +24,7 @@ class LeaseSubmissions:
         self._lanes_for: object = None
         self.running: set[Submission[Any]] = set()
         self.gave_up_on_lock = False
-        """Whether that is how the latest one has ended, so that the lock is probably still there."""
+        """Whether the latest submission to end gave up waiting for a lock, so that the lock is probably still there."""
 
     def _update_lanes(self) -> None:
         queue = self._store.queue
@@ -35,7 +35,7 @@ class LeaseSubmissions:
 
     @property
     def lane(self) -> Lane:
-        """The lane of claims."""
+        """The `Lane` that tells the executor how to schedule this queue's claims."""
         self._update_lanes()
         return self._claiming
 
@@ -54,14 +54,15 @@ class LeaseSubmissions:
     def new(
         self, operation: P, lane: Lane, on_done: Callable[[Submission[P]], None], timeout: float | None = None
     ) -> Submission[P]:
-        """Return a submission, which the caller must submit."""
+        """Create and track the submission of an operation. The caller must pass it to the executor."""
 
         def done(submission: Submission[P]) -> None:
             self.running.discard(submission)
             self.gave_up_on_lock = submission.gave_up_on_lock and not submission.withdrawn
             on_done(submission)
 
-        self.running.add(submission := Submission(operation, lane, done, timeout))
+        submission = Submission(operation, lane, done, timeout)
+        self.running.add(submission)
         return submission
 
     def of(self, kind: type[P]) -> list[Submission[P]]:
@@ -69,6 +70,6 @@ class LeaseSubmissions:
         return [submission for submission in self.running if isinstance(submission.operation, kind)]
 
     async def until_idle(self) -> None:
-        """Wait until all have ended. Cancellation: no effect."""
+        """Wait until all of the link's submissions have ended. Cancellation: no effect."""
         while self.running:
             await next(iter(self.running)).done.wait()

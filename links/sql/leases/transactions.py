@@ -48,13 +48,13 @@ class _Members:
     def __init__(self, deliveries: Sequence[Received[Any]]) -> None:
         self.deliveries = deliveries
         self.locked: set[Received[Any]] = set()
-        """Those whose rows the latest renewal found locked, so that it left their stored leases as they were."""
+        """The deliveries whose rows the latest renewal found locked, so that it left their stored leases unchanged."""
         self.forgiven: bool | None = None
         """If the transaction was interrupted, whether that costs no attempt."""
 
 
 class LeaseTransactions:
-    """The `TransactionOwner` of a lease link."""
+    """Begins and ends the transactions of a lease link's handlers, as their `TransactionOwner`."""
 
     isolation = None
 
@@ -71,7 +71,7 @@ class LeaseTransactions:
         self._pool = TransactionPool(self.dialect)
         self._active: dict[Transaction, _Members] = {}
         self._discarded: set[Transaction] = set()
-        """Those that are aborted as soon as their handlers have left the block."""
+        """The transactions to abort as soon as their handlers have left the open block."""
 
     async def enter_block(self, delivery: Delivery[Any], batch: Sequence[ClaimHandle] | None) -> Transaction:
         handle: ClaimHandle = handle_of(delivery)
@@ -88,15 +88,17 @@ class LeaseTransactions:
                 raise not_in_flight(delivery)
         except BaseException:
             self.exit_block(current)
-            if not current.is_open and (members := self._active.pop(current, None)):
-                attach(members.deliveries, None)
+            if not current.is_open:
+                members = self._active.pop(current, None)
+                if members is not None:
+                    attach(members.deliveries, None)
             raise
         return current
 
     def _held(self, delivery: Delivery[Any], handle: ClaimHandle) -> Received[Any]:
-        if (received := self._rows.held.get(handle.row_id)) is None or cast(
-            "LeasedRow", handle
-        ).state is not State.HELD:
+        """Return the link's record of a delivery. Raises `TransactionUsageError` unless its row is `State.HELD`."""
+        received = self._rows.held.get(handle.row_id)
+        if received is None or cast("LeasedRow", handle).state is not State.HELD:
             raise not_in_flight(delivery)
         return received
 
@@ -126,7 +128,7 @@ class LeaseTransactions:
             self._forgive(members)
 
     def _forgive(self, members: _Members) -> bool:
-        """Count an interruption once, and return whether it is free."""
+        """Count a transaction's lost or read-only connection, only once, and return whether that costs no attempt."""
         if members.forgiven is None:
             handles: list[ClaimHandle] = [handle_of(each.delivery) for each in members.deliveries]
             for handle in handles:
@@ -150,13 +152,17 @@ class LeaseTransactions:
 
     def is_open(self, received: Received[Any]) -> bool:
         """Return whether a delivery's handler has begun a transaction that has not ended."""
-        return (current := self._transaction_of(received)) is not None and current.is_open
+        current = self._transaction_of(received)
+        return current is not None and current.is_open
 
     def extended(self, received: Received[Any], *, self_locked: bool) -> None:
-        """Note the result of `Extend` for a delivery."""
+        """Note whether a renewal has found a delivery's row locked, presumably by its own handler's transaction."""
         if current := self._transaction_of(received):
             locked = self._active[current].locked
-            (locked.add if self_locked else locked.discard)(received)
+            if self_locked:
+                locked.add(received)
+            else:
+                locked.discard(received)
             current.holds_row = bool(locked)
 
     # --- ending
@@ -175,12 +181,17 @@ class LeaseTransactions:
     async def _end(
         self, current: Transaction, settlements: Sequence[Settlement], verdicts: dict[Received[Any], Verdict]
     ) -> None:
-        """Add to `verdicts`, even if cancelled."""
+        """Commit or roll back a handler's transaction, and add what that decides to `verdicts`, even if cancelled."""
         members = self._active.get(current) or _Members(())
         acks = acks_with_writes(current, settlements)
         keep = bool(acks) and len(acks) == len(members.deliveries)
-        # After a rollback, another consumer could claim the row first, since its stored lease may have expired.
-        carried = acks if keep else settlements if current.holds_row and len(members.deliveries) == 1 else ()
+        carried: Sequence[Settlement] = ()
+        if keep:
+            carried = acks
+        elif current.holds_row and len(members.deliveries) == 1:
+            # After a rollback, another consumer could claim the row first, since its stored lease may have expired.
+            carried = settlements
+
         finished: Finished | None = None
         try:
             finished = await current.finish(keep=keep, settlement=self._settling(carried, keep=keep))
@@ -188,6 +199,7 @@ class LeaseTransactions:
             self._active.pop(current, None)
             lost = finished is not None and finished.end is End.LOST
             finished = finished or current.abandon(Disconnected(_CLOSED))
+
             decided = acks
             if finished.end in (End.COMMITTED, End.UNKNOWN, End.BY_HANDLER):
                 decided = [*settlements]
@@ -198,6 +210,7 @@ class LeaseTransactions:
             if rows:
                 verdict = verdict or verdict_for(finished, rows, self._aside)
                 verdicts.update(dict.fromkeys(rows, verdict))
+
             if members.forgiven is None:
                 for each in settlements:
                     self._losses.forget(each.received.token.id)
@@ -216,8 +229,8 @@ class LeaseTransactions:
         store = self._store
         tokens = [each.received.token for each in settlements]
         action = cast("Any", settlements[0].plan.verb)
-        patience = 0.0 if self.dialect.single_writer else TIMING.refused_ack
-        apply = partial(settle_in_transaction, store, tokens, action, patience)
+        retry_for = 0.0 if self.dialect.single_writer else TIMING.refused_ack
+        apply = partial(settle_in_transaction, store, tokens, action, retry_for)
         if not keep:
             schema = store.queue.statements.schema
             return Settling(apply, first=[(schema.exists(self.table.id) + schema.skip_locked, {"id": tokens[0].id})])
@@ -225,7 +238,10 @@ class LeaseTransactions:
         return Settling(apply, [quick] if quick else ())
 
     def _after_loss(self, members: _Members, error: Exception) -> RolledBack:
-        """The leases have outlived the connection, so the rows need not wait for them to expire."""
+        """Return the verdict for a transaction that has lost its connection before COMMIT.
+
+        The leases have outlived the connection, so the rows need not wait for them to expire.
+        """
         verdict = caused_by(RolledBack(f"the transaction lost its connection, so {ROLLED_BACK}: {error}"), error)
         if not self._forgive(members):
             problem = (

@@ -1,8 +1,23 @@
 """Settle, extend and release leased rows.
 
-Nothing waits for a row that another transaction has locked: the store reports it as unaffected, and the operation
-checks whether the lease is still held. Operations are given tokens and record results, and change no delivery, because
-they may run in a thread. They resume on a new connection, and note which rows the old one may have written.
+One statement writes many rows, on a connection that other queues need too. Any of those rows may have been claimed by
+another consumer, be locked, or make the statement fail. Each needs a true result of its own, and none may hold up the
+rest.
+
+A *token* is a row's id, lease expiry and attempt as this link last wrote them. A write changes only the rows that still
+have their tokens, and skips those that another transaction has locked. Then:
+
+* If a row was not changed, its token is read. If that is gone, the result is `LeaseLost`. Otherwise the write is
+  repeated after each pause in `TIMING.locked_row`, and in the end the result is `RowLocked`.
+* If the statement fails and a row may be the cause, ever smaller parts are tried, until only the bad rows fail.
+* If the connection is lost, the operation resumes on a new one, and notes which rows the old one may have written. A
+  *refund*, which is a write that restores a row's attempt, is not repeated if the table's timestamps are coarse.
+
+For example, rows 1, 2 and 3 are acknowledged together. Another consumer has claimed row 2, and an operator's
+transaction has locked row 3. The statement finishes only row 1, whose result is None. Row 2 has another token, so it
+gets `LeaseLost`. Row 3 is tried again after 1, 4 and 16 ms, and gets `RowLocked`; its lease is still ours.
+
+Operations are given tokens and record results, and change no delivery, because they may run in a thread.
 """
 
 from __future__ import annotations
@@ -21,7 +36,7 @@ from links.sql.consuming.custom import run_for_row, settle_custom
 from links.sql.consuming.moves import DeadLettering, InPlace, destination_of
 from links.sql.consuming.verdicts import RESULT_UNKNOWN, SUPPRESSED
 from links.sql.leases.claims import Claim, leased
-from links.sql.leases.settlement_sizes import IN_TRANSACTION
+from links.sql.leases.settlement_sizes import IN_TRANSACTION, SLICES_PER_LEASE
 from links.sql.leases.store import LeaseStore, batch_key
 from links.sql.model.bad_rows import isolate
 from links.sql.model.codec import Token
@@ -45,11 +60,11 @@ Deliveries: TypeAlias = list[Received[Any]]
 Batch: TypeAlias = Sequence[Received[Any]]
 
 GONE: Final = (LeaseLost, SettlementUnknown)
-"""The results of a write after which a token is of no more use."""
+"""The errors of a write to a leased row after which the link no longer treats the lease as its own."""
 LEASE_LOST: Final = "the lease was lost: the row was deleted, claimed or changed by another connection"
 _REFUND: Final = Delay(0, count=False, refund=True)
 _MAX_WRITTEN: Final = 10_000
-"""For some 30,000 ids, MariaDB gives up the index, and locks every row of the table."""
+"""The most rows that one statement writes. For some 30,000 ids, MariaDB gives up the index, and locks every row."""
 
 
 class RowLocked(NoRowsAffected):
@@ -74,7 +89,7 @@ class DestinationLocked(StatementFailed):
 
 
 class _LeasedDeadLettering(DeadLettering):
-    """Leaves out the rows whose lease is lost, or that another transaction has locked."""
+    """Dead-letters leased rows, except those whose lease is lost or that another transaction has locked."""
 
     def __init__(
         self, store: LeaseStore[Any, Any], actions: Mapping[Token, SettlementAction], setup: Sequence[Query] = ()
@@ -97,25 +112,29 @@ class _LeasedDeadLettering(DeadLettering):
 async def _apply(
     session: Session, store: LeaseStore[Any, Any], actions: Sequence[SettlementAction], tokens: Sequence[Token]
 ) -> Collection[int]:
-    """Apply actions that have the same `batch_key`, and return the rows that were changed."""
+    """Apply settlement actions that have the same `batch_key`, and return the indexes of the rows that were changed."""
     started = time.monotonic()
-    if not isinstance(action := actions[0], IN_TRANSACTION):
+    action = actions[0]
+    if not isinstance(action, IN_TRANSACTION):
         changed = await store.settle(session, actions, tokens)
         store.settlements.record([actions[index] for index in changed], time.monotonic() - started)
         return changed
+
     if isinstance(action, Custom):
         async with session.atomic_after(store.lock_statement(tokens), *store.lock_waits(session)) as results:
             if locked := store.locked(results[0], tokens):
                 await settle_custom(session, store.queue, tokens[0], action)
         return locked
+
     by_token = dict(zip(tokens, actions, strict=True))
     try:
-        if (table := destination_of(action)) is None or session.in_transaction:
+        table = destination_of(action)
+        if table is None or session.in_transaction:
             done = {*await _LeasedDeadLettering(store, by_token, store.lock_waits(session)).run(session)}
         else:
             done = {*await _move_unless_locked(session, store, by_token, table)}
     finally:
-        if store.dead_waits.limit():  # otherwise the time says nothing about the rows
+        if store.dead_waits.limit():  # After a lock timeout, the time says nothing about the rows.
             store.settlements.record_move(actions, time.monotonic() - started)
     return [index for index, token in enumerate(tokens) if token in done]
 
@@ -138,7 +157,8 @@ async def _move_unless_locked(
     session: Session, store: LeaseStore[Any, Any], actions: Mapping[Token, SettlementAction], table: str
 ) -> Sequence[Token]:
     """Move rows to a table, or raise `DestinationLocked`. All other work of the queue waits for this."""
-    if not (limit := store.dead_waits.limit()):
+    limit = store.dead_waits.limit()
+    if not limit:
         raise DestinationLocked(table)
     started = time.monotonic()
     try:
@@ -151,9 +171,9 @@ async def _move_unless_locked(
 
 
 async def settle_in_transaction(
-    store: LeaseStore[Any, Any], tokens: Sequence[Token], action: SettlementAction, patience: float, session: Session
+    store: LeaseStore[Any, Any], tokens: Sequence[Token], action: SettlementAction, retry_for: float, session: Session
 ) -> None:
-    """Apply an action in a handler's transaction, trying locked rows again for `patience` seconds.
+    """Apply an action in a handler's transaction, trying locked rows again for `retry_for` seconds.
 
     It does not wait on the server, which could end the other transaction as a deadlock. Raises `LeaseLost` if a token
     is gone.
@@ -165,16 +185,22 @@ async def settle_in_transaction(
     deadline = math.inf
     while True:
         missed: list[Token] = []
-        for part in (tokens[start : start + size] for start in range(0, len(tokens), size)):
+        for start in range(0, len(tokens), size):
+            part = tokens[start : start + size]
             changed = {*await _apply(session, store, [action] * len(part), part)}
             missed += [token for index, token in enumerate(part) if index not in changed]
-        if not (tokens := missed):
+        if not missed:
             return
         if len(await store.held(session, missed)) < len(missed):
             raise LeaseLost(LEASE_LOST)
-        if time.monotonic() >= (deadline := min(deadline, time.monotonic() + patience)):
+
+        missed_at = time.monotonic()
+        deadline = min(deadline, time.monotonic() + retry_for)  # The time counts from the first miss.
+        if missed_at >= deadline:
             raise RowLocked
-        await session.sleep(pause := backoff(pause, TIMING.locked_row[0], TIMING.recheck))
+        tokens = missed
+        pause = backoff(pause, TIMING.locked_row[0], TIMING.recheck)
+        await session.sleep(pause)
 
 
 class _RowOperation(Operation):
@@ -184,10 +210,11 @@ class _RowOperation(Operation):
         self._store = store
         self.tokens: dict[Received[Any], Token] = {each: each.token for each in deliveries}
         self.results: dict[Received[Any], Exception | None] = {}
-        """None for success, one of `GONE`, or else why the write failed."""
+        """By delivery, the result of its write: None for success, one of `GONE`, or else why the write failed."""
         self.interrupted: set[Received[Any]] = set()
-        """Those whose write may have been applied by a lost connection."""
+        """The deliveries whose write may have been applied by a lost connection."""
         self._writing: Batch = ()
+        """The deliveries of the latest write, until its result is recorded."""
 
     def reset(self) -> None:
         self.results = {}
@@ -216,9 +243,10 @@ class _RowOperation(Operation):
         await self._write_all(session, self.tokens)
 
     def _do_not_repeat(self, batch: Batch, error: BaseException) -> None:
-        """If a write has no known result, do not try its refunds again, unless their tokens cannot recur.
+        """After an unconfirmed write, mark its refunds of attempts as unknown, so that they are not repeated.
 
-        After a refund, the next claim can get the same coarse expiry and attempt. A repeat would end that lease.
+        That is only needed with coarse timestamps. After a refund, another consumer's claim can then get the same
+        expiry and attempt, and a repeat would end that lease.
         """
         if not isinstance(error, StatementFailed | Busy) and not self._store.queue.statements.lease.time.precise:
             self.results.update(dict.fromkeys(filter(self._refunds, batch), SettlementUnknown(RESULT_UNKNOWN)))
@@ -233,24 +261,31 @@ class _RowOperation(Operation):
         for batch in batches.values():
             for start in range(0, len(batch), _MAX_WRITTEN):
                 failures = await isolate(batch[start : start + _MAX_WRITTEN], partial(self._attempt, session))
-                self.results.update(each for each in failures.items() if each[0] not in self.results)
+                for received, failure in failures.items():
+                    self.results.setdefault(received, failure)
 
     async def _attempt(self, session: Session, batch: Batch) -> Exception | None:
-        """Give each delivery a result, or return an error that only some of them may have caused."""
+        """Write a batch and give each delivery a result, or return an error that only some of them may have caused."""
         started = time.monotonic()
         queue = self._store.queue
-        if self.results and not (batch := [received for received in batch if received not in self.results]):
-            return None
+        if self.results:
+            batch = [received for received in batch if received not in self.results]
+            if not batch:
+                return None
+
         try:
             for pause in (0.0, *TIMING.locked_row):
                 if pause:
                     await session.sleep(pause)
                 changed = await retrying(session, partial(self._write_once, session, batch), queue, divisible=True)
-                if not (batch := await self._record(session, batch, changed)):
+                batch = await self._record(session, batch, changed)
+                if not batch:
                     return None
             failure: StatementFailed = RowLocked()
         except StatementFailed as error:
-            self._store.waits.note(failure := error, started)
+            failure = error
+            self._store.waits.note(error, started)
+
         batch = [received for received in batch if received not in self.results]
         if len(batch) > 1 and not await self._concerns_all(session, failure):
             return failure
@@ -286,7 +321,8 @@ class _RowOperation(Operation):
             return []
         self.results.update(dict.fromkeys(batch[index] for index in changed))
         missed = [received for received in batch if received not in self.results]
-        held = [missed[index] for index in await self._store.held(session, [self.tokens[each] for each in missed])]
+        still_ours = await self._store.held(session, [self.tokens[each] for each in missed])
+        held = [missed[index] for index in still_ours]
         self.results.update(dict.fromkeys(set(missed).difference(held), LeaseLost(LEASE_LOST)))
         return held
 
@@ -295,7 +331,7 @@ class Settle(_RowOperation):
     """Apply settlement actions, then optionally claim rows, one fewer for each settlement that has failed.
 
     Actions that need a transaction come last, because they may be slow. After `TIMING.settlement_slice`, the deliveries
-    that have not been reached are left without a result, so that leases can be renewed and other work gets its turn.
+    that have not been reached are left without a result, so that leases can be renewed and other work can run.
     """
 
     def __init__(
@@ -307,8 +343,10 @@ class Settle(_RowOperation):
         self.kinds = {*map(type, actions.values())}
         self.claimed = False
         """Whether the claim has completed. It may have leased more rows than there is `room` for."""
-        self.room = self._slots = claim.search.request.limit if claim else 0
-        self._turn_end = math.inf
+        self._slots = claim.search.request.limit if claim else 0
+        self.room = self._slots
+        """How many newly claimed rows the link can take, given the slots that this settlement has freed."""
+        self._slice_end = math.inf
 
     @property
     def has_progress(self) -> bool:
@@ -324,14 +362,15 @@ class Settle(_RowOperation):
         return batch_key(self.actions[received])
 
     def _refunds(self, received: Received[Any]) -> bool:
-        return type(action := self.actions[received]) is Delay and action.refund
+        action = self.actions[received]
+        return type(action) is Delay and action.refund
 
     async def _write(self, session: Session, batch: Batch) -> Collection[int]:
         actions = [self.actions[each] for each in batch]
         return await _apply(session, self._store, actions, [self.tokens[each] for each in batch])
 
     async def _attempt(self, session: Session, batch: Batch) -> Exception | None:
-        late = self.results and time.monotonic() > self._turn_end and self.interrupted.isdisjoint(batch)
+        late = self.results and time.monotonic() > self._slice_end and self.interrupted.isdisjoint(batch)
         if late:
             return None
         error = await super()._attempt(session, batch)
@@ -340,7 +379,7 @@ class Settle(_RowOperation):
         return error
 
     async def _do_without_causes(self, session: Session, batch: Batch) -> None:
-        """Attempt failed retries again without their causes, if those may be what the table has refused."""
+        """Write failed retries again without the header that records their cause, if the table may have refused it."""
         refusals: dict[Received[Any], StatementFailed] = {}
         for received in batch:
             result = self.results.get(received)
@@ -356,22 +395,25 @@ class Settle(_RowOperation):
                 self._store.queue.cause_refused(received.delivery.id, refusal)
 
     def _may_concern_cause(self, error: StatementFailed) -> bool:
+        """Return whether a retry's write may have failed because of the header that records its cause."""
         if isinstance(error, RowLocked):
             return bool(self._store.queue.statements.schema.suppresses_writes)
         return bool(error.failure & (Failure.BAD_ROW | Failure.DENIED))
 
     async def run(self, session: Session) -> None:
-        self._turn_end = time.monotonic() + min(TIMING.settlement_slice, self._store.duration / 6)
+        self._slice_end = time.monotonic() + min(TIMING.settlement_slice, self._store.duration / SLICES_PER_LEASE)
         claim = self.claim if self.claim and self.claim.search.has_room else None
         quick = [*self.actions]
         slow = []
         if not self.kinds.isdisjoint(IN_TRANSACTION):
             slow = [each for each in quick if isinstance(self.actions[each], IN_TRANSACTION)]
             quick = [each for each in quick if not isinstance(self.actions[each], IN_TRANSACTION)]
+
         if claim is not None and not (self.claimed or self.results or self.interrupted):
             await self._settle_together(session, quick, slow, claim)
         if len(self.results) < len(self.actions):
             await self._write_all(session, [*quick, *slow])
+
         failures = sum(isinstance(failure, StatementFailed) for failure in filter(None, self.results.values()))
         # No slot is free until the whole settlement returns.
         self.room = self._slots - failures if len(self.results) == len(self.actions) else 0
@@ -411,7 +453,9 @@ class Settle(_RowOperation):
     async def _write_together(self, session: Session, batch: Deliveries, claim: Claim | None) -> None:
         actions = [*map(self.actions.__getitem__, batch)]
         tokens = [*map(self.tokens.__getitem__, batch)]
-        self._writing, request, started = batch, claim.search.request if claim else None, time.monotonic()
+        self._writing = batch
+        request = claim.search.request if claim else None
+        started = time.monotonic()
         try:
             result = await self._store.settle_and_claim(session, actions, tokens, request)
         except BaseException as error:
@@ -430,11 +474,11 @@ class Extend(_RowOperation):
     """Renew leases. `renewed` has the new token of each delivery whose result is None.
 
     Args:
-        store: The store.
-        deliveries: The rows.
-        in_transaction: Those whose handlers may have locked them. Such a row cannot be renewed, but nobody can claim it
-            either, so it counts as renewed with its old token, and is listed in `self_locked`.
-        ours: Those that no lost connection can have ended, each with whether one may have renewed it.
+        store: The queue's lease statements.
+        deliveries: The rows to renew.
+        in_transaction: The rows whose handlers may have locked them. A locked row cannot be renewed, but nobody can
+            claim it either, so it counts as renewed with its old token, and is listed in `self_locked`.
+        ours: The rows without an interrupted settlement or release. True marks an interrupted renewal.
     """
 
     def __init__(
@@ -454,28 +498,33 @@ class Extend(_RowOperation):
         await super().run(session)
         # An expired FIFO lease is reported as lost, but its group cannot move on while the row is locked.
         missed = [each for each in self._in_transaction if isinstance(self.results[each], RowLocked | LeaseLost)]
-        if not (tokens := [self.tokens[received] for received in missed]):
+        if not missed:
             return
+
+        tokens = [self.tokens[received] for received in missed]
         async with session.atomic():
             unlocked = await self._store.lock(session, tokens)
             stored = await self._store.stored(session, [token.id for token in tokens])
         for index, received in enumerate(missed):
             if index not in unlocked and tokens[index] in stored:
-                self.results[received], self.renewed[received] = None, tokens[index]
+                self.results[received] = None
+                self.renewed[received] = tokens[index]
                 self.self_locked.add(received)
 
     async def _write(self, session: Session, batch: Batch) -> Collection[int]:
         store = self._store
         ours = self._ours
-        if unsure := [each for each in batch if each in ours and (ours[each] or each in self.interrupted)]:
+        unsure = [each for each in batch if each in ours and (ours[each] or each in self.interrupted)]
+        if unsure:
             await self._find_tokens(session, unsure)
         tokens = [self.tokens[received] for received in batch]
-        renewed = await (self._custom if "extend" in store.queue.spec.custom else store.extend)(session, tokens)
+        extend = self._custom if "extend" in store.queue.spec.custom else store.extend
+        renewed = await extend(session, tokens)
         self.renewed.update((batch[index], token) for index, token in renewed.items())
         return renewed
 
     async def _find_tokens(self, session: Session, unsure: Deliveries) -> None:
-        """Learn what a lost connection has written. A live lease with our attempt is ours."""
+        """Read the tokens that an interrupted renewal may have written. An unexpired lease with our attempt is ours."""
         if self._store.queue.table.attempt:
             stored = await self._store.stored(session, [self.tokens[each].id for each in unsure])
             live = {(token.id, token.attempt): token for token, unexpired in stored.items() if unexpired}
