@@ -39,18 +39,23 @@ _RELEASED: Final = (
 )
 
 
-def record_failures(progress: Progress, failures: Mapping[ClaimedRow, Exception], *, impatient: bool = False) -> None:
-    """Give verdicts to the rows that `isolate` has found. Unless they are `Blocked`, their locks are to be released."""
+def record_failures(progress: Progress, failures: Mapping[ClaimedRow, Exception], *, brief_waits: bool = False) -> None:
+    """Give verdicts to the rows whose settlement has failed. Unless they are `Blocked`, they are to be unlocked."""
     for row, error in failures.items():
-        step = after_failure(error, [progress.actions[row]], impatient=impatient)
+        step = after_failure(error, [progress.actions[row]], brief_waits=brief_waits)
         if step is Next.WAIT:
             progress.keep(row, error, Blocked)
+        elif step is Next.REFUSE:
+            progress.verdicts[row] = DeadLetterRefused(error)
         else:
-            progress.verdicts[row] = DeadLetterRefused(error) if step is Next.REFUSE else lock_lost(_RELEASED, error)
+            progress.verdicts[row] = lock_lost(_RELEASED, error)
 
 
 def refused_dead_letters(progress: Progress) -> list[ClaimedRow]:
-    """Return the rows whose attempt must be restored, or their next deliveries would be taken for crashes."""
+    """Return the rows that could not be dead-lettered.
+
+    Their attempts must be restored, or their next deliveries would be taken for crashes.
+    """
     return [row for row, verdict in progress.verdicts.items() if isinstance(verdict, DeadLetterRefused)]
 
 
@@ -87,7 +92,7 @@ class AdvisoryStore(QueueStore[Q], ABC, Generic[N, Q]):
     def take_many(
         self, session: N, keys: dict[Any, Any], request: ClaimRequest
     ) -> Callable[[], Awaitable[ClaimResult]] | None:
-        """Return a function that does all of `acquire` with few statements, if the dialect has one."""
+        """Return a function that locks and claims all requested rows with few statements, if the dialect has one."""
         return None
 
     @abstractmethod
@@ -96,7 +101,7 @@ class AdvisoryStore(QueueStore[Q], ABC, Generic[N, Q]):
 
     @abstractmethod
     async def take(self, session: N, keys: dict[Any, Any], candidate: Candidate) -> ClaimResult:
-        """Try to claim one of them. Unless that succeeds, its key is not held afterwards."""
+        """Try to lock a candidate row's key and claim the row. Unless that succeeds, the key is not held afterwards."""
 
     def unlock_statement(self, locks: Sequence[Any]) -> Statement | None:
         """Return a statement that releases locks, if one suffices. A false value in its result means failure."""
@@ -123,21 +128,21 @@ class AdvisoryStore(QueueStore[Q], ABC, Generic[N, Q]):
     async def verify(self, session: N, row: ClaimedRow) -> None:
         """Raise `NoRowsAffected` if a row is known to have changed since it was claimed."""
 
-    async def apply(self, actions: Actions, session: N, *, impatient: bool = False) -> None:
+    async def apply(self, actions: Actions, session: N, *, brief_waits: bool = False) -> None:
         """Apply actions in the open transaction, without releasing their locks. The caller rolls back errors."""
         if self.queue.catalog.cheap_fingerprint:
             await self.queue.refresh(session)
         writes = _writes(actions)
         for row in writes:
             await self.verify(session, row)
-        await apply_actions(session, self, writes, impatient=impatient)
+        await apply_actions(session, self, writes, brief_waits=brief_waits)
 
     async def refund(self, rows: Sequence[ClaimedRow], session: N) -> None:
         """Restore the attempts of rows that no handler has seen, or that could not be dead-lettered."""
         await session.execute(self.queue.statements.refund, {"ids": [row.id for row in rows]})
 
     async def try_refund(self, rows: Sequence[ClaimedRow], session: N) -> None:
-        """Call `refund` on a dedicated connection if there is anything to restore. A failure is only logged."""
+        """Restore the attempts of rows on a dedicated connection, if the table counts any. A failure is only logged."""
         try:
             if self.queue.table.attempt and rows:
                 await self.refund(rows, session)
@@ -145,7 +150,7 @@ class AdvisoryStore(QueueStore[Q], ABC, Generic[N, Q]):
             self.refund_failed(error)
 
     def refund_failed(self, error: BaseException) -> None:
-        """Log a failure of `refund`."""
+        """Log that the attempts of released rows could not be restored."""
         self.queue.warn(
             "table %r: could not restore the attempt count of released rows, so they lose one attempt: %s",
             self.queue.table.name,
@@ -174,7 +179,12 @@ class AdvisoryClaim(LockClaim):
         return await self._store.acquire(self._session, self._keys, request)
 
     def _forget(self, ids: Iterable[Any]) -> list[Any]:
-        locks = [lock for row_id in ids if (lock := self._keys.pop(row_id, None)) is not None]
+        """Drop this process's record of the locks of some rows, and return those locks."""
+        locks: list[Any] = []
+        for row_id in ids:
+            lock = self._keys.pop(row_id, None)
+            if lock is not None:
+                locks.append(lock)
         self._store.forget(locks)
         return locks
 
@@ -187,8 +197,9 @@ class AdvisoryClaim(LockClaim):
 
     async def _unlock(self, ids: Iterable[Any], *, everything: bool = False) -> None:
         """Release locks. Unless the server confirms that, close the connection, which releases them all."""
+        unlock = self._store.unlock_all if everything else self._store.unlock
         with contextlib.suppress(SessionError):
-            if await (self._store.unlock_all if everything else self._store.unlock)(self._session, self._forget(ids)):
+            if await unlock(self._session, self._forget(ids)):
                 return
         self._session.close()
 
@@ -218,19 +229,21 @@ class AdvisoryClaim(LockClaim):
     def _written(self, actions: Actions) -> Sequence[ClaimedRow]:
         return [*_writes(actions)]
 
-    async def _settle(self, progress: Progress, then: ClaimRequest | None, *, impatient: bool) -> None:
+    async def _settle(self, progress: Progress, then: ClaimRequest | None, *, brief_waits: bool) -> None:
         # A late cancel request may have failed the transaction. With only blocked rows, no commit would end it.
         if self._session.transaction_failed or not progress.open:
             await self._session.rollback()
+
         rows = [*progress.open]
-        failures = await isolate(rows, partial(self._attempt, progress, impatient=impatient)) if rows else {}
+        failures = await isolate(rows, partial(self._attempt, progress, brief_waits=brief_waits)) if rows else {}
         if failures:  # the verdicts come first, so that a timeout in what follows restores no attempt again
-            record_failures(progress, failures, impatient=impatient)
+            record_failures(progress, failures, brief_waits=brief_waits)
             released = [row for row in failures if type(progress.verdicts[row]) is LeaseLost]
             with contextlib.suppress(StatementFailed):
                 await self._refund_waiting([row for row in released if is_lock_wait(failures[row])])
             await self._store.try_refund(refused_dead_letters(progress), self._session)
         await self._unlock([row.id for row in progress.ended])
+
         if then and then.limit == 1 and self._store.claims_after_settling and not any(progress.verdicts.values()):
             with contextlib.suppress(SessionError, LinkError):  # the next separate claim reports it
                 progress.claimed = await self._try_claim(then)
@@ -239,9 +252,10 @@ class AdvisoryClaim(LockClaim):
         await self._refund_waiting([row for row in progress.held if row.id in self._keys])
 
     async def _refund_waiting(self, waited: Sequence[ClaimedRow]) -> None:
-        """Restore the attempts, or a lock that a trigger needs would end in a dead letter.
+        """Restore the attempts of rows whose settlement has waited in vain for a lock.
 
-        A row that is itself locked keeps its attempt, but claims skip it until it is free.
+        Otherwise a lock that a trigger needs would end in a dead letter. A row that is itself locked keeps its attempt,
+        but claims skip it until it is free.
         """
         if waited and self._queue.table.attempt:
             await self._session.rollback()
@@ -249,33 +263,37 @@ class AdvisoryClaim(LockClaim):
             await self._store.try_refund([row for row in waited if row not in locked], self._session)
             await self._session.commit()
 
-    async def _attempt(self, progress: Progress, rows: Sequence[ClaimedRow], *, impatient: bool) -> Exception | None:
+    async def _attempt(self, progress: Progress, rows: Sequence[ClaimedRow], *, brief_waits: bool) -> Exception | None:
         """Settle rows in a transaction of their own."""
         session = self._session
         checked = self._queue.statements.schema.suppresses_writes
         started = time.monotonic()
         actions = progress.of(rows)
         try:
-            if impatient:
+            if brief_waits:
                 await self._limit_waits()
             if batchable(actions) and not checked and "lock" not in self._queue.spec.custom:
                 await self._commit_and_unlock(progress, actions)
             else:
                 if not session.in_transaction:
                     await session.batch(session.begin)
-                await self._store.apply(actions, session, impatient=impatient)
+                await self._store.apply(actions, session, brief_waits=brief_waits)
                 await self._commit(progress, actions, (), ())
         except (StatementFailed, LinkError) as error:
-            self._store.waits.note(failure := error, started)
+            failure = error
+            self._store.waits.note(error, started)
         else:
             return None
         await session.rollback()
         return None if rows[0] in progress.verdicts else failure
 
     async def _commit_and_unlock(self, progress: Progress, actions: Actions) -> None:
-        """Settle in one round trip."""
+        """Settle rows, commit and release their advisory locks, all in one round trip."""
         statements: Statements[Any] = self._queue.statements
-        writes = {row: each for row, action in actions.items() for each in statements.settlements([(row.id, action)])}
+        writes: dict[ClaimedRow, Statement] = {}
+        for row, action in actions.items():
+            for statement in statements.settlements([(row.id, action)]):
+                writes[row] = statement
         unlock = self._store.unlock_statement([self._keys.get(row.id) for row in actions])
         written, unlocked = await self._commit(progress, actions, [*writes.values()], [unlock] if unlock else [])
         self._forget([row.id for row in actions])

@@ -23,6 +23,8 @@ from links.sql.schemas.prepared import retrying
 from settlement.sql import Custom, MoveToTable, RecordFailure, SettlementAction
 
 _BLOCKED: Final = "another transaction has locked the row, or something that its settlement needs"
+_MOVE_LOCK_WAIT: Final = 1.0
+"""The seconds for which one attempt to dead-letter rows waits for a lock."""
 
 
 def batchable(actions: Actions) -> bool:
@@ -30,23 +32,33 @@ def batchable(actions: Actions) -> bool:
     return not any(isinstance(action, (MoveToTable, Custom, RecordFailure)) for action in actions.values())
 
 
-async def apply_actions(session: Session, store: QueueStore[Any], actions: Actions, *, impatient: bool = False) -> None:
-    """Apply actions in the open transaction. The caller rolls back errors and, if `impatient`, limits lock waits."""
+async def apply_actions(
+    session: Session, store: QueueStore[Any], actions: Actions, *, brief_waits: bool = False
+) -> None:
+    """Apply settlement actions in the open transaction.
+
+    The caller rolls back after an error. `brief_waits` means that it has already limited the waits for locks.
+    """
     statements: Statements[Any] = store.queue.statements
     plain: list[tuple[Any, SettlementAction]] = []
     moves: dict[Hashable, dict[Token, SettlementAction]] = {}
     for row, action in actions.items():
-        token = Token(
-            row.id, None, row.attempt if statements.counts_on_claim or row.attempt is None else row.attempt - 1
-        )
+        stored_attempt = row.attempt
+        if not statements.counts_on_claim and stored_attempt is not None:
+            stored_attempt -= 1
+        token = Token(row.id, None, stored_attempt)
         if isinstance(action, Custom):
             await settle_custom(session, store.queue, token, action)
         elif (key := move_key(action)) is not None:
             moves.setdefault(key, {})[token] = action
         else:
             plain.append((row.id, action))
+
     for batch in moves.values():
-        await (DeadLettering(store, batch).run(session) if impatient else _dead_letter(session, store, batch))
+        if brief_waits:
+            await DeadLettering(store, batch).run(session)
+        else:
+            await _dead_letter(session, store, batch)
     if writes := statements.settlements(plain):
         counts = [result.rowcount for result in await session.batch(*writes)]
         if counts != [len(parameters["ids"]) for _, parameters in writes]:
@@ -54,11 +66,14 @@ async def apply_actions(session: Session, store: QueueStore[Any], actions: Actio
 
 
 async def _dead_letter(session: Session, store: QueueStore[Any], batch: Mapping[Token, SettlementAction]) -> None:
-    """Wait for a locked dead-letter table for `TIMING.locked_destination`, or a second if that was in vain recently."""
+    """Dead-letter rows, and try again while their dead-letter table is locked.
+
+    The wait lasts for `TIMING.locked_destination`, or only a second if such a wait was in vain recently.
+    """
     started = time.monotonic()
     while True:
         try:
-            await DeadLettering(store, batch, session.limit_lock_waits(1.0)).run(session)
+            await DeadLettering(store, batch, session.limit_lock_waits(_MOVE_LOCK_WAIT)).run(session)
         except StatementFailed as error:
             if Failure.LOCK_TIMEOUT not in error.failure or Failure.TX_ABORTED in error.failure:
                 raise
@@ -75,7 +90,7 @@ class LockClaim(ABC):
 
     A row is `Blocked` if its settlement needs a lock that another transaction holds. Locks on the row itself are found
     beforehand. One that a trigger, foreign key, custom statement or dead letter needs shows only in the attempt, so a
-    batch is *impatient*: it gives up after a second, and is split like any other that fails. A claim that has only
+    batch has `brief_waits`: it gives up after a second, and is split like any other that fails. A claim that has only
     blocked rows left waits for them as a single row does.
     """
 
@@ -89,8 +104,8 @@ class LockClaim(ABC):
     async def _acquire(self, request: ClaimRequest) -> ClaimResult: ...
 
     @abstractmethod
-    async def _settle(self, progress: Progress, then: ClaimRequest | None, *, impatient: bool) -> None:
-        """Give the `open` rows their verdicts."""
+    async def _settle(self, progress: Progress, then: ClaimRequest | None, *, brief_waits: bool) -> None:
+        """Settle the rows that have no verdict in `progress` yet, and record their verdicts there."""
 
     @abstractmethod
     async def _end(self) -> None:
@@ -98,11 +113,11 @@ class LockClaim(ABC):
 
     @abstractmethod
     async def release(self, rows: Mapping[ClaimedRow, bool], *, last: bool) -> None:
-        """See `LockHolder.release`. Never raises."""
+        """Release rows, each mapped to whether its attempt counts. `last` means that no others remain. Never raises."""
 
     @abstractmethod
     async def resume(self, over: Sequence[ClaimedRow], rest: Sequence[ClaimedRow]) -> Sequence[ClaimedRow]:
-        """See `LockHolder.resume`."""
+        """After a handler's transaction, unlock the rows that are `over`, and keep the `rest`. Returns any lost."""
 
     @property
     def holds_locks(self) -> bool:
@@ -130,23 +145,27 @@ class LockClaim(ABC):
         raise failure
 
     async def settle(self, progress: Progress, then: ClaimRequest | None) -> None:
-        """See `LockHolder.settle`."""
+        """Commit the actions in `progress`, and record their results there. The claim `then` may follow at once."""
         session = self._session
         queue = self._queue
         actions = progress.actions
         dirty = session.handler.dirty
-        impatient = False
+        brief_waits = False
         if len(actions) + len(progress.rest) > 1 and not dirty:
             locked = await self._locked(self._written(actions))
             self._blocked.update(locked)
-            if not (self._blocked.issuperset(actions) and self._blocked.issuperset(progress.rest)):
-                impatient = session.waits_long and (queue.statements.schema.has_side_effects or not batchable(actions))
+            all_blocked = self._blocked.issuperset(actions) and self._blocked.issuperset(progress.rest)
+            if not all_blocked:
+                if session.waits_long:
+                    brief_waits = queue.statements.schema.has_side_effects or not batchable(actions)
                 progress.verdicts.update((row, Blocked(_BLOCKED)) for row in locked)
+
         # A separate claim is needed to refresh the schema, take a guard or run a custom statement.
         if dirty or progress.verdicts or not queue.fresh or queue.table.fifo or "claim" in queue.spec.custom:
             then = None
-        await self._settle(progress, then, impatient=impatient)
-        if impatient or self._blocked:
+        await self._settle(progress, then, brief_waits=brief_waits)
+
+        if brief_waits or self._blocked:
             self._blocked.difference_update(actions)
             self._blocked.update(row for row, verdict in progress.verdicts.items() if isinstance(verdict, Blocked))
         if dirty and not session.in_transaction:  # otherwise the row is still held
@@ -169,15 +188,19 @@ class LockClaim(ABC):
         custom = self._queue.spec.custom.keys() - {"lock", "unlock"}
         if not rows or custom or session.transaction_failed or not statements.settle_lock:
             return []
+
         try:
             for pause in (0.0, *TIMING.locked_row):
                 if pause:
                     await session.sleep(pause)
                 begin = () if session.in_transaction else (session.begin,)
                 lock = statements.existing + statements.settle_lock, {"ids": [row.id for row in rows]}
-                locked = {*(await session.batch(*begin, lock))[-1].rows}
+                results = await session.batch(*begin, lock)
+                locked = {*results[-1].rows}
                 if rows := [row for row in rows if (row.id,) not in locked]:
-                    found = {*(await session.execute(statements.existing, {"ids": [row.id for row in rows]})).rows}
+                    # A row that could not be locked may have been deleted instead.
+                    existing = await session.execute(statements.existing, {"ids": [row.id for row in rows]})
+                    found = {*existing.rows}
                     rows = [row for row in rows if (row.id,) in found]
                 if not rows:
                     break

@@ -9,7 +9,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 import trio
 
-from links.errors import ConnectionBroken, LeaseLost, LinkRefused, NotApplied, OperationFailed
+from links.errors import ConnectionBroken, LeaseLost, LinkRefused, NotApplied, OperationFailed, SettlementUnknown
 from links.runtime import cleaning_up
 from links.sql.connections.connector import Connector
 from links.sql.connections.executor import Executor
@@ -42,7 +42,7 @@ class LockHolder(Protocol):
     """
 
     isolation: str | None
-    """The level of its handlers' transactions, if not read committed."""
+    """The isolation level of the handlers' transactions, or None for read committed."""
 
     async def claim(self, request: ClaimRequest) -> ClaimResult:
         """Claim rows.
@@ -65,15 +65,15 @@ class LockHolder(Protocol):
         ...
 
     def settling(self, acks: Actions) -> Settling:
-        """Return what acknowledges rows in that transaction."""
+        """Return the statements or the function that acknowledge rows inside their handler's transaction."""
         ...
 
     async def resume(self, over: Sequence[ClaimedRow], rest: Sequence[ClaimedRow]) -> Sequence[ClaimedRow]:
-        """After that transaction, unlock the rows that are `over`, and keep the `rest`. Returns those that are lost."""
+        """After a handler's transaction, unlock the rows that are `over`, and keep the `rest`. Returns any lost."""
         ...
 
     def is_lost(self) -> bool:
-        """Return whether the claim has been lost with its connection. A handler may be using that."""
+        """Return whether the claim has been lost with its connection. This is safe while a handler uses it."""
         ...
 
     async def until_lost(self) -> str:
@@ -135,19 +135,27 @@ class DedicatedHolder:
             raise OperationFailed(str(error)) from error.__cause__
 
     async def _borrow(self) -> None:
+        """Give back any connection, and take a working one from the pool, or open one, for the next claim."""
         is_outdated = self._dialect.watch.is_outdated
         store = self._store
         after_failure = (self._connected or self._resting) and is_outdated(self._runner)
         self.rest()
         self._resting = False
-        while (runner := self._pool.take()) and (is_outdated(runner) or runner.session.is_lost()):
+
+        runner = self._pool.take()
+        while runner is not None and (is_outdated(runner) or runner.session.is_lost()):
             self._pool.discard(runner)
-        self._runner = runner or await self._connect(TIMING.reconnect if after_failure else TIMING.statement)
+            runner = self._pool.take()
+        if runner is None:
+            runner = await self._connect(TIMING.reconnect if after_failure else TIMING.statement)
+
+        self._runner = runner
         session = self._runner.session
         self._connected = True
-        self._claim = (
-            AdvisoryClaim(session, store) if isinstance(store, AdvisoryStore) else RowLockClaim(session, store)
-        )
+        if isinstance(store, AdvisoryStore):
+            self._claim = AdvisoryClaim(session, store)
+        else:
+            self._claim = RowLockClaim(session, store)
 
     async def _connect(self, limit: float) -> Runner:
         try:
@@ -198,7 +206,8 @@ class DedicatedHolder:
         needs_row = isinstance(self._store, AdvisoryStore) and self._store.ack_needs_row
         if batchable(acks) and not (needs_row or queue.statements.schema.suppresses_writes):
             writes = queue.statements.settlements((row.id, action) for row, action in acks.items())
-            statements = [each for write in writes if (each := self._runner.session.handler.inline(write)) is not None]
+            inlined = map(self._runner.session.handler.inline, writes)
+            statements = [each for each in inlined if each is not None]
             if len(statements) == len(writes):
                 return Settling(statements=statements)
         return Settling(partial(apply_actions, store=self._store, actions=acks))
@@ -251,7 +260,10 @@ class SharedHolder:
         return submission
 
     async def claim(self, request: ClaimRequest) -> ClaimResult:
-        """Cancellation: a running claim is awaited for `TIMING.cancellation`, and its attempts are restored."""
+        """Claim rows through the broker's executor.
+
+        Cancellation: a running claim is awaited for `TIMING.cancellation`, and its attempts are restored.
+        """
         claim = _SharedClaim(self._store, self._keys, request)
         submission = self._submission = Submission(claim)
         try:
@@ -273,15 +285,18 @@ class SharedHolder:
 
     async def _attempt(self, progress: Progress, rows: Sequence[ClaimedRow]) -> Exception | None:
         actions = progress.of(rows)
-        verdict = None
+        verdict: NotApplied | SettlementUnknown | None = None
         if all(isinstance(action, PutBack) for action in actions.values()):
             await trio.lowlevel.checkpoint()
-        elif (submission := await self._execute(partial(self._store.apply, actions))).error is not None:
-            if not (submission.late or submission.uncertain):
-                return submission.error
-            verdict = (
-                NotApplied(str(submission.error)) if submission.late else unconfirmed("settlement", submission.error)
-            )
+        else:
+            submission = await self._execute(partial(self._store.apply, actions))
+            if submission.error is not None:
+                if submission.late:
+                    verdict = NotApplied(str(submission.error))
+                elif submission.uncertain:
+                    verdict = unconfirmed("settlement", submission.error)
+                else:
+                    return submission.error
         progress.verdicts.update(dict.fromkeys(rows, verdict))
         return None
 

@@ -1,7 +1,22 @@
 """The link for the lock strategies.
 
-It has one `Slot` for each concurrent claim. A claim has one row, or up to a batch of rows. While the queue is empty,
-one slot polls and the others wait. While it has rows, they all claim concurrently.
+On a server, a lock belongs to the connection that took it. So each concurrent claim needs a connection of its own, and
+its rows must be settled on that connection. Yet an empty queue should not be polled on all of them.
+
+The link has one `Slot` for each concurrent claim: a task that claims one row, or up to a batch of rows, and holds them
+until they are settled. The link decides when a slot may claim, hands the rows to `receive`, and passes each settlement
+to the slot that holds its row.
+
+If the latest claim found nothing, one slot is the *poller*, which waits for the next poll, and the other free slots
+sleep. Otherwise every free slot may claim at once, but only three at a time after large rows. Each claim that ends
+wakes one sleeping slot.
+
+For example, a link has the slots A, B and C, and two rows arrive in its empty queue:
+
+1. A is the poller, and claims row 1. That wakes B, which claims row 2 without waiting for a poll.
+2. That wakes C, which finds nothing, and becomes the poller.
+3. Row 1 is acknowledged, and A commits that. Since the queue seems empty, A does not claim again, and sleeps.
+4. The end of A's lock may have freed another row with the same key, so C polls at once.
 """
 
 from __future__ import annotations
@@ -47,11 +62,11 @@ from settlement.ledger import FinalStatus
 
 R = TypeVar("R")
 _AFTER_CONFLICT: Final = 0.01
-"""How long a row is skipped at first if only a conflict prevented its settlement."""
+"""The seconds for which a row is skipped at first if only a conflict prevented its settlement."""
 _CLAIMING: Final = "claiming on a dedicated connection"
 _UNSETTLED: Final = Step.DEAD_LETTER, Step.SETTLE
 _MAX_FAILURES: Final = 5
-"""How many claims must fail in a row, on connections that work, before the link does."""
+"""How many claims must fail in a row, on connections that work, before the link fails and is restarted."""
 _LARGE_CLAIMS: Final = 3
 """How many claims of large rows run at once. A driver holds several copies of a row while it reads it."""
 
@@ -69,11 +84,20 @@ class LockLink(SqlLink[R]):
         self._lost = lost
         self.close_timeout = context.close_timeout
         self.size = min(context.size, context.limit)
+        """The most rows in one claim."""
         self._slots = [Slot(self, new_holder()) for _ in range(context.limit // self.size)]
         self._slot_of: dict[Received[R], Slot] = {}
         self._ready: deque[Received[R]] = deque()
+        """The rows that slots have claimed, and that `receive` has not returned yet."""
         self._scope = trio.CancelScope(shield=True)
-        self._receivers, self._idle_slots, self._monitor, self._closer = (trio.lowlevel.ParkingLot() for _ in range(4))
+        self._receivers = trio.lowlevel.ParkingLot()
+        """Where `receive` waits for claimed rows."""
+        self._idle_slots = trio.lowlevel.ParkingLot()
+        """Where slots without rows wait until they may claim."""
+        self._monitor = trio.lowlevel.ParkingLot()
+        """Where `_monitor_long_claims` waits until a slot has new rows."""
+        self._closer = trio.lowlevel.ParkingLot()
+        """Where `aclose` waits for the running claims."""
         self._empty = True
         """Whether the latest claim found nothing."""
         self._large = False
@@ -81,8 +105,10 @@ class LockLink(SqlLink[R]):
         self._poller: Slot | None = None
         self._running_claims = 0
         self._error: LinkError | None = None
-        self._failures, self._failing_since = 0, math.inf
-        """The number of claims that have failed in a row, and when the first of them began."""
+        self._failures = 0
+        """How many claims have failed in a row."""
+        self._failing_since = math.inf
+        """When the first of the claims that have failed in a row began."""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the slots, and finally close their connections.
@@ -102,6 +128,7 @@ class LockLink(SqlLink[R]):
                 slot.holder.close()
 
     async def _monitor_long_claims(self) -> None:
+        """Make each slot that has held the same rows for `TIMING.watch` look out for the loss of its connection."""
         while True:
             claims = [(slot, slot.claim) for slot in self._slots if slot.unmonitored]
             if not claims:
@@ -122,11 +149,14 @@ class LockLink(SqlLink[R]):
             if self._error is not None:
                 raise type(self._error)(str(self._error)) from self._error.__cause__
             await self._receivers.park()
+
         ready = self._ready
         count = min(limit, len(ready))
-        if count < len(ready) and (divided := ready[count].claim) is not ready[0].claim:
-            while ready[count - 1].claim is divided:
-                count -= 1
+        if count < len(ready):
+            divided = ready[count].claim
+            if divided is not ready[0].claim:
+                while ready[count - 1].claim is divided:
+                    count -= 1
         return [ready.popleft() for _ in range(count)]
 
     def stop(self) -> None:
@@ -144,16 +174,20 @@ class LockLink(SqlLink[R]):
         slots = self._by_slot(actions)
         requests: list[Request] = []
         results: dict[Received[Any], Verdict] = {}
+
+        # An ack whose handler has written something is applied only by the commit of that transaction.
         for current, group in by_transaction(settlements).items():
             slot: Slot = handle_of(group[0].received.delivery).owner
             acks = {each.received: actions.pop(each.received) for each in acks_with_writes(current, group)}
-            if slot.has(current) and (ending := slot.end_transaction(acks)):
+            ending = slot.end_transaction(acks) if slot.has(current) else None
+            if ending is not None:
                 ending.settling = {each.received for each in group}
                 requests.append(ending)
-                if ending.actions is acks:
+                if ending.actions is acks:  # Otherwise the transaction was already being ended without these acks.
                     continue
             if held := [each for each in acks if each in self._slot_of]:  # their writes were rolled back earlier
                 results.update(dict.fromkeys(held, verdict_for(INCOMPLETE, held, self.aside)))
+
         for slot, deliveries in slots.items():
             if own := {each: actions[each] for each in deliveries if each in actions}:
                 requests.append(slot.submit(Request(own)))
@@ -165,6 +199,7 @@ class LockLink(SqlLink[R]):
         return verdicts
 
     def _verdict(self, settlement: Settlement, results: Mapping[Received[Any], Verdict]) -> Verdict:
+        """Return a settlement's verdict from its slot's results, and schedule any poll that its action calls for."""
         received = settlement.received
         action = settlement.plan.verb
         if received not in results:
@@ -216,8 +251,8 @@ class LockLink(SqlLink[R]):
 
     # --- called by the slots
 
-    async def until_turn(self, slot: Slot) -> ClaimRequest:
-        """Wait until this slot should claim. Call `end_turn` afterwards. Cancellation: no effect."""
+    async def until_claim_due(self, slot: Slot) -> ClaimRequest:
+        """Wait until this slot should claim. Call `claim_returned` afterwards. Cancellation: no effect."""
         while (
             self._stopped
             or (self._empty and self._poller is not None)
@@ -231,7 +266,7 @@ class LockLink(SqlLink[R]):
         self._running_claims += 1
         return self._request(self._claim_limit, self._held_by_others(slot), large=self._large)
 
-    def end_turn(self, slot: Slot) -> None:
+    def claim_returned(self, slot: Slot) -> None:
         """Note that a slot's claim has returned."""
         if self._poller is slot:
             self._poller = None
@@ -240,8 +275,9 @@ class LockLink(SqlLink[R]):
 
     def next_request(self, slot: Slot) -> ClaimRequest | None:
         """Return the request for a claim that directly follows a settlement, or None if there should be none."""
-        separate = self._stopped or self._empty or self._large or self._claim_limit < self.size
-        return None if separate else self._request(self.size, self._held_by_others(slot))
+        if self._stopped or self._empty or self._large or self._claim_limit < self.size:
+            return None
+        return self._request(self.size, self._held_by_others(slot))
 
     @property
     def _claim_limit(self) -> int:
@@ -253,12 +289,18 @@ class LockLink(SqlLink[R]):
         if self.size == 1 or not self.aside:
             return self.size
         now = trio.current_time()
-        rows = (row for step in _UNSETTLED for row in self.aside.rows(step).values())
-        due = (row.until <= now < row.until + max(row.pause, TIMING.unsettled_first) for row in rows)
-        return 1 if any(due) else self.size
+        for step in _UNSETTLED:
+            for row in self.aside.rows(step).values():
+                alone_for = max(row.pause, TIMING.unsettled_first)
+                if row.until <= now < row.until + alone_for:
+                    return 1
+        return self.size
 
     def _held_by_others(self, slot: Slot) -> set[Any]:
-        """Claims skip these, because their locks lapse for a moment after a failed settlement."""
+        """Return the ids of the rows that the link's other slots hold.
+
+        Claims skip these, because their locks lapse for a moment after a failed settlement.
+        """
         return {received.token.id for received, holder in self._slot_of.items() if holder is not slot}
 
     def claimed(self, slot: Slot, request: ClaimRequest, result: ClaimResult) -> dict[Received[Any], ClaimedRow]:
@@ -271,11 +313,11 @@ class LockLink(SqlLink[R]):
         if self._idle_slots:  # checking costs less than unparking nobody
             self._idle_slots.unpark()
         if not rows:
-            if not self._held_by_others(slot).issuperset(
-                request.held
-            ):  # a row, and perhaps its key, was freed meanwhile
+            still_held = self._held_by_others(slot)
+            if not still_held.issuperset(request.held):  # A row, and perhaps its key, was freed during the claim.
                 self._schedule.wake()
             return found
+
         self._large = any_large(found)
         if self._poller is not None and not self._empty:
             self._schedule.wake()
@@ -284,7 +326,8 @@ class LockLink(SqlLink[R]):
         for received in found:
             received.claim = slot.claim
             self._slot_of[received] = slot
-        if unwanted := found if self._stopped else unreadable:
+        unwanted = found if self._stopped else unreadable
+        if unwanted:
             self._release(unwanted)
         self._ready.extend(received for received in found if received not in unwanted)
         self._receivers.unpark()
@@ -302,7 +345,8 @@ class LockLink(SqlLink[R]):
         """Report locks that ended unexpectedly, except for the rows that nobody has received yet."""
         unreceived = set(self._ready).intersection(deliveries)
         self._ready = deque(each for each in self._ready if each not in unreceived)
-        if not (lost := [each for each in deliveries if each not in unreceived]):
+        lost = [each for each in deliveries if each not in unreceived]
+        if not lost:
             return
         first = lost[0].delivery
         others = len(lost) - 1
@@ -321,7 +365,7 @@ class LockLink(SqlLink[R]):
             self.aside.add(Step.SETTLE, {row_id: cause}, first, quiet=TIMING.unsettled_first)
 
     def fail(self, error: LinkError) -> None:
-        """Make `receive` raise."""
+        """Fail the link: `receive` raises this error once it has no more rows to return."""
         self._error = self._error or error
         self._receivers.unpark_all()
 
@@ -329,13 +373,16 @@ class LockLink(SqlLink[R]):
         """Note the result of a claim. If none works and no row is held, the link fails, so that it is restarted."""
         if problem is None:
             if self._failures:
-                self._failures, self._failing_since = 0, math.inf
+                self._failures = 0
+                self._failing_since = math.inf
                 self.degraded(_CLAIMING, None)
             self.degraded(LINK, None)
             return
+
         self._schedule.wake()  # the poll did not happen
         self.degraded(_CLAIMING, str(problem))
-        self._failures, self._failing_since = self._failures + 1, min(self._failing_since, started)
+        self._failures += 1
+        self._failing_since = min(self._failing_since, started)
         seconds = trio.current_time() - self._failing_since
         hopeless = isinstance(problem, ConnectionBroken) or self._failures >= _MAX_FAILURES
         if hopeless and seconds >= TIMING.reconnect and not any(slot.holds_rows for slot in self._slots):

@@ -36,7 +36,7 @@ class Blocked(NotApplied):
 
 
 class Next(enum.Enum):
-    """What follows a failed attempt.
+    """What follows a failed attempt to settle rows that are held by locks.
 
     Attributes:
         SPLIT: Attempt parts of its rows.
@@ -54,10 +54,10 @@ class Next(enum.Enum):
 
 
 def after_failure(
-    error: BaseException, actions: Sequence[SettlementAction], *, impatient: bool = False, claim_ended: bool = False
+    error: BaseException, actions: Sequence[SettlementAction], *, brief_waits: bool = False, claim_ended: bool = False
 ) -> Next:
-    """Decide about a failed attempt. It was `impatient` if it has waited only briefly for locks."""
-    if impatient and is_lock_wait(error):
+    """Decide what follows a failed attempt to settle rows. `brief_waits` means that its lock waits were limited."""
+    if brief_waits and is_lock_wait(error):
         return Next.SPLIT if len(actions) > 1 else Next.WAIT
     if claim_ended:
         return Next.ABORT
@@ -126,4 +126,5 @@ class Progress:
     def end_claim(self, verdict: LeaseLost | SettlementUnknown) -> None:
         """Note that no row is claimed any more, and give a verdict to those whose settlement has not ended."""
         over = {row: each for row, each in self.verdicts.copy().items() if not isinstance(each, NotApplied)}
-        self.verdicts, self.lost = dict.fromkeys(self.actions, verdict) | over, {*self.rest}
+        self.verdicts = dict.fromkeys(self.actions, verdict) | over
+        self.lost = {*self.rest}

@@ -17,7 +17,7 @@ class Request:
     def __init__(self, actions: Mapping[Received[Any], SettlementAction | None]) -> None:
         self.actions = actions
         self.verdicts: dict[Received[Any], Verdict] = {}
-        """A delivery that was no longer held has none."""
+        """By delivery, the result of its settlement or release. A delivery that was no longer held has no entry."""
         self.settling: Collection[Received[Any]] = ()
         """For the end of a transaction, all of its deliveries whose settlements are waiting."""
         self.done = trio.Event()
@@ -52,7 +52,7 @@ class Joined(Request):
         super().__init__(self._actions)
 
     def add(self, request: Request) -> bool:
-        """Include a request if that is possible."""
+        """Join another request to this one, and return True, if it only settles rows that are not included yet."""
         actions = request.actions
         if not actions or None in actions.values() or not self._actions.keys().isdisjoint(actions):
             return False

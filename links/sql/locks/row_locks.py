@@ -75,7 +75,8 @@ class RowLockClaim(LockClaim):
         session = self._session
         if "claim" in self._queue.spec.custom:
             await session.batch(*self._store.begin())
-            if not (found := await custom_claim(session, self._queue, request)).rows:
+            found = await custom_claim(session, self._queue, request)
+            if not found.rows:
                 await self._end()
             return found
         for pause in (0.0, *TIMING.fifo_row_lock):
@@ -115,14 +116,14 @@ class RowLockClaim(LockClaim):
         if last:  # a transaction cannot unlock only some of its rows
             await self._end()
 
-    async def _settle(self, progress: Progress, then: ClaimRequest | None, *, impatient: bool) -> None:
+    async def _settle(self, progress: Progress, then: ClaimRequest | None, *, brief_waits: bool) -> None:
         try:
             if self._session.transaction_failed:  # for example by a cancel request that arrived late
                 raise StatementFailed("an earlier statement in the transaction failed")
             if (actions := progress.open) and batchable(actions):
-                await self._settle_at_once(progress, then, impatient=impatient)
+                await self._settle_at_once(progress, then, brief_waits=brief_waits)
             if len(progress.verdicts) < len(progress.actions):
-                await self._settle_in_parts(progress, impatient=impatient)
+                await self._settle_in_parts(progress, brief_waits=brief_waits)
         except StatementFailed as error:
             failure = error
         else:
@@ -131,24 +132,29 @@ class RowLockClaim(LockClaim):
         progress.end_claim(lock_lost(_ROLLED_BACK, failure))
         progress.transient = Failure.CONFLICT in failure.failure
 
-    def _after(self, error: Exception, actions: Actions, started: float, *, impatient: bool) -> Next:
-        """Raise the error of an attempt if its transaction has failed at COMMIT, or was aborted by the server."""
+    def _after(self, error: Exception, actions: Actions, started: float, *, brief_waits: bool) -> Next:
+        """Decide what follows a failed attempt to settle rows.
+
+        Raises the attempt's error if that ends the claim, because its transaction has failed at COMMIT or was aborted
+        by the server.
+        """
         self._store.waits.note(error, started)
         ended = isinstance(error, StatementFailed) and (
             not self._session.in_transaction or Failure.TX_ABORTED in error.failure
         )
-        if (step := after_failure(error, [*actions.values()], impatient=impatient, claim_ended=ended)) is Next.ABORT:
+        step = after_failure(error, [*actions.values()], brief_waits=brief_waits, claim_ended=ended)
+        if step is Next.ABORT:
             raise error
         return step
 
-    async def _settle_at_once(self, progress: Progress, then: ClaimRequest | None, *, impatient: bool) -> None:
-        """Share the round trip of COMMIT. After a failure, the rows that must be tried apart are left `open`."""
+    async def _settle_at_once(self, progress: Progress, then: ClaimRequest | None, *, brief_waits: bool) -> None:
+        """Settle rows in the round trip of COMMIT. After a failure, those that must be tried apart are left `open`."""
         session = self._session
         statements = self._queue.statements
         actions = progress.open
         started = time.monotonic()
         try:
-            if impatient:
+            if brief_waits:
                 await self._limit_waits()
             writes = statements.settlements((row.id, action) for row, action in actions.items())
             if writes and statements.schema.suppresses_writes:
@@ -166,12 +172,13 @@ class RowLockClaim(LockClaim):
             failure = error
         else:
             return
-        step = self._after(failure, actions, started, impatient=impatient)
+
+        step = self._after(failure, actions, started, brief_waits=brief_waits)
         if step in (Next.WAIT, Next.FAIL):
             progress.keep(next(iter(actions)), failure, Blocked if step is Next.WAIT else NotApplied)
         progress.lose(await self._lock_again(progress.held), failure)
 
-    async def _settle_in_parts(self, progress: Progress, *, impatient: bool) -> None:
+    async def _settle_in_parts(self, progress: Progress, *, brief_waits: bool) -> None:
         """Apply actions in savepoints, and commit those that succeed."""
         session = self._session
         rows = [*progress.open]
@@ -181,23 +188,25 @@ class RowLockClaim(LockClaim):
             started = time.monotonic()
             try:
                 async with session.atomic():
-                    if impatient:
+                    if brief_waits:
                         await self._limit_waits()
-                    await apply_actions(session, self._store, actions, impatient=impatient)
-                    if impatient:  # a deferred trigger may wait too
+                    await apply_actions(session, self._store, actions, brief_waits=brief_waits)
+                    if brief_waits:  # a deferred trigger may wait too
                         await session.batch("SET CONSTRAINTS ALL IMMEDIATE", "SET CONSTRAINTS ALL DEFERRED")
             except (StatementFailed, LinkError) as error:
-                self._after(error, actions, started, impatient=impatient)
+                self._after(error, actions, started, brief_waits=brief_waits)
                 return error
             return None
 
         refused: dict[ClaimedRow, Exception] = {}
         failures = await isolate(rows, attempt)
         for row, error in failures.items():
-            if (step := after_failure(error, [progress.actions[row]], impatient=impatient)) is Next.REFUSE:
+            step = after_failure(error, [progress.actions[row]], brief_waits=brief_waits)
+            if step is Next.REFUSE:
                 refused[row] = error
             else:
                 progress.keep(row, error, Blocked if step is Next.WAIT else NotApplied)
+
         if refused or len(failures) < len(rows):
             done = [row for row in rows if row not in failures]
             unlocked = {*rows}.difference(failures).union(refused)
@@ -210,8 +219,9 @@ class RowLockClaim(LockClaim):
         """Roll back, lock rows, and return those that were lost. A waiting ALTER TABLE can run in between."""
         await self._session.rollback()
         lost = rows
-        with contextlib.suppress(SessionError):
-            lost = _not_relocked(rows, await self._session.batch(*self._relock(rows))) if rows else rows
+        if rows:
+            with contextlib.suppress(SessionError):
+                lost = _not_relocked(rows, await self._session.batch(*self._relock(rows)))
         if len(lost) == len(rows):
             await self._end()
         return lost
@@ -219,10 +229,12 @@ class RowLockClaim(LockClaim):
     async def _commit_and_relock(
         self, progress: Progress, settled: Iterable[ClaimedRow], writes: Sequence[Statement], rest: Sequence[ClaimedRow]
     ) -> None:
-        """Commit, and lock `rest` again."""
-        _, results = await self._commit(progress, settled, writes, self._relock(rest) if rest else self._store.end())
+        """Commit the settlement of some rows, and lock the `rest` of their claim again in the same round trip."""
+        after = self._relock(rest) if rest else self._store.end()
+        _, results = await self._commit(progress, settled, writes, after)
         if rest:
-            progress.lose(lost := _not_relocked(rest, results))
+            lost = _not_relocked(rest, results)
+            progress.lose(lost)
             if len(lost) == len(rest):
                 await self._end()
 
@@ -232,6 +244,6 @@ class RowLockClaim(LockClaim):
 
 
 def _not_relocked(rows: Sequence[ClaimedRow], results: Sequence[Result]) -> list[ClaimedRow]:
-    """A changed attempt means that another consumer has had the row meanwhile."""
+    """Return the rows that were not locked again, or whose changed attempt shows that another consumer had them."""
     relocked = set(results[-1].rows)
     return [row for row in rows if (row.id, row.attempt) not in relocked]

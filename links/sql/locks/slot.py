@@ -1,4 +1,24 @@
-"""One of the concurrent claims of a `LockLink`, which keeps its rows locked until they are settled."""
+"""One of the concurrent claims of a `LockLink`, which keeps its rows locked until they are settled.
+
+The connection that holds a claim's locks has three users: the handler's transaction, the link's settlements, and the
+*monitor*, which waits for the connection's loss. Only one of them may use it at a time.
+
+So the link never uses the connection. It gives the slot a `Request`, and the slot's task serves these in order. While a
+handler has a transaction, only the request that ends it is served, and the others wait. A new transaction likewise
+waits for the earlier one, and for all requests. The monitor runs when there is nothing else to do, once the link has
+asked for it. When no row is left, the task claims again.
+
+A transaction commits only if all of its deliveries are acknowledged. A row whose verdict is `NotApplied` stays in the
+slot for another attempt; any other verdict ends it.
+
+For example, a slot claims row 7, whose handler works for a second, writes in a transaction, and returns `Ack`:
+
+1. After 50 ms the link calls `monitor`. If the connection closed now, the row would be reported as lost at once.
+2. The handler's `enter_block` stops the monitor, and begins the transaction. While the block is open, the task only
+   checks the connection every `TIMING.recheck`.
+3. The link calls `end_transaction` with the ack. The task commits both, and the request gets the verdict None.
+4. The slot has no rows now, and asks the link when to claim again.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +66,10 @@ from settlement.delivery import Delivery
 from settlement.sql import SettlementAction
 
 _UNLOCKED: Final = "the row could not be locked again after a commit or rollback; another consumer may have claimed it"
+_FIRST_PAUSE: Final = 0.05
+"""The seconds for which a slot waits after a failed claim. The pause doubles with each further failure."""
+_LONGEST_PAUSE: Final = 5.0
+"""The most seconds for which a slot waits after a failed claim."""
 
 
 class SlotOwner(Protocol):
@@ -56,11 +80,11 @@ class SlotOwner(Protocol):
     close_timeout: float
     size: int
 
-    async def until_turn(self, slot: Slot) -> ClaimRequest:
-        """Wait until this slot should claim. Call `end_turn` afterwards. Cancellation: no effect."""
+    async def until_claim_due(self, slot: Slot) -> ClaimRequest:
+        """Wait until this slot should claim. Call `claim_returned` afterwards. Cancellation: no effect."""
         ...
 
-    def end_turn(self, slot: Slot) -> None:
+    def claim_returned(self, slot: Slot) -> None:
         """Note that a slot's claim has returned."""
         ...
 
@@ -85,7 +109,7 @@ class SlotOwner(Protocol):
         ...
 
     def fail(self, error: LinkError) -> None:
-        """Make `receive` raise."""
+        """Fail the link: `receive` raises this error once it has no more rows to return."""
         ...
 
     def report(self, problem: LinkError | None, started: float) -> None:
@@ -100,26 +124,35 @@ class Slot:
         self._link = link
         self.holder = holder
         self.claim = object()
-        """Identifies the claim whose rows it holds."""
+        """An object that identifies the claim whose rows the slot holds. Each claim gets a new one."""
         self.claiming: object = None
-        """Identifies the running claim."""
+        """An object that identifies the slot's running attempt to claim rows, or None if there is none."""
         self._rows: dict[Received[Any], ClaimedRow] = {}
         self._requests: deque[Request] = deque()
         self._changed = trio.lowlevel.ParkingLot()
         self._transaction: Transaction | None = None
-        """That of a handler. The rows of a split batch take turns, and their requests wait until it has ended."""
+        """The handler transaction that has the slot's connection, if any.
+
+        If a claim's rows went to several handlers, their other transactions and requests wait until it has ended.
+        """
         self._members: Sequence[Received[Any]] = ()
+        """The deliveries that share the current handler transaction."""
         self._ending: Request | None = None
-        """Asks to end the transaction: to commit it with these acks or, without any, to roll it back."""
-        self._stopped = self._monitored = False
+        """The request to end the handler's transaction: to commit it with its acks or, without any, to roll back."""
+        self._stopped = False
+        self._monitored = False
+        """Whether the current rows have been held for so long that the slot looks out for a lost connection."""
         self._monitor: trio.CancelScope | None = None
+        """The cancel scope of the running wait for the connection's loss, which must end before any other use."""
         self._serving: trio.CancelScope | None = None
+        """The cancel scope of the request that is being served. It stays set if the slot's task is cancelled."""
         self._deadline = math.inf
+        """When the slot's requests are interrupted. Infinite unless `hurry` has been called."""
 
     # --- called by the link
 
     def submit(self, request: Request) -> Request:
-        """Queue a request."""
+        """Queue a request to settle or release rows, and return it."""
         if not (self._requests or self._ending):
             self._deadline = math.inf
         self._requests.append(request)
@@ -137,7 +170,7 @@ class Slot:
         return self._ending
 
     def has(self, current: Transaction | None) -> bool:
-        """Return whether a transaction has not ended."""
+        """Return whether a handler transaction is the slot's current one, and so has not ended."""
         return current is not None and current is self._transaction
 
     def undo(self, deliveries: Iterable[Received[Any]]) -> None:
@@ -167,7 +200,7 @@ class Slot:
 
     @property
     def holds_rows(self) -> bool:
-        """Whether a claim has not ended."""
+        """Whether the slot has claimed rows that are not yet settled, released or lost."""
         return bool(self._rows)
 
     @property
@@ -218,17 +251,20 @@ class Slot:
         return current
 
     async def _new_transaction(self, delivery: Delivery[Any], batch: Sequence[ClaimHandle] | None) -> Transaction:
+        """Wait until the connection is free, and return a new transaction for a delivery or its whole batch."""
         if batch is None and self._link.size > 1:
             raise ValueError(
                 f"{delivery.source!r}: transaction(delivery) is not available in a batch handler with RowLock or "
                 "AdvisoryLock, because the rows of a batch share one transaction; use transaction(batch)"
             )
         check_one_call(self.dialect, self._link.context.limit, self._link.size)
+
         handle: ClaimHandle = handle_of(delivery)
+        handles = batch or [handle]
         while handle.transaction is None:
             held = {handle_of(received.delivery): received for received in self._rows}
-            members = [held[each] for each in batch or [handle] if each in held]
-            if len(members) < len(batch or [handle]) or self.is_settling(handle):
+            members = [held[each] for each in handles if each in held]
+            if len(members) < len(handles) or self.is_settling(handle):
                 raise not_in_flight(delivery)
             if self._transaction is not None or self._requests:
                 await self._changed.park()
@@ -245,13 +281,18 @@ class Slot:
         self._changed.unpark_all()
 
     def is_settling(self, handle: ClaimHandle) -> bool:
-        requests = [*self._requests, *([self._ending] if self._ending else [])]
+        requests = [*self._requests]
+        if self._ending is not None:
+            requests.append(self._ending)
         return any(handle_of(each.delivery) is handle for request in requests for each in request.actions)
 
     # --- the slot's task
 
     async def run(self) -> None:
-        """Claim and serve. Cancellation: rows that no handler has seen are released, within one close timeout."""
+        """Claim rows and serve the requests for them, again and again.
+
+        Cancellation: rows that no handler has seen are released, within one close timeout.
+        """
         try:
             while True:
                 await self._claim()
@@ -260,11 +301,12 @@ class Slot:
             self._stopped = True
 
     async def _claim(self) -> None:
+        """Claim whenever the link allows it, until the slot has rows."""
         link = self._link
         pause = 0.0
         while not self._rows:
             self.holder.rest()
-            request = await link.until_turn(self)
+            request = await link.until_claim_due(self)
             found = ClaimResult()
             self.claiming = object()
             problem: LinkError | None = None
@@ -272,23 +314,30 @@ class Slot:
             try:
                 found = await self.holder.claim(request)
             except LinkRefused as error:
-                link.fail(problem := error)
+                problem = error
+                link.fail(error)
             except (ConnectionBroken, OperationFailed) as error:
                 problem = error
             finally:
                 self.claiming = None
-                link.end_turn(self)
+                link.claim_returned(self)
                 self._start_holding(request, found)
+
             link.report(problem, started)
-            if pause := 0.0 if problem is None else backoff(pause, 0.05, 5.0):
+            if problem is None:
+                pause = 0.0
+            else:
+                pause = backoff(pause, _FIRST_PAUSE, _LONGEST_PAUSE)
                 await trio.sleep(pause)
 
     def _start_holding(self, request: ClaimRequest, found: ClaimResult) -> None:
         self._drop_transaction()
-        self._monitored, self.claim = False, object()
+        self._monitored = False
+        self.claim = object()
         self._rows = self._link.claimed(self, request, found)
 
     async def _hold(self) -> None:
+        """Serve requests and monitor the connection, until the slot has no rows left."""
         try:
             while self._rows:
                 if self._in_block and self._monitored:
@@ -316,7 +365,10 @@ class Slot:
             self._drop_transaction()
 
     def _next_request(self) -> Request:
-        """Join waiting settlements. Under row locks, each commit must lock the rest of the batch again."""
+        """Return the next request to serve, after joining the waiting settlements into one if possible.
+
+        That saves commits, each of which must lock the rest of the batch again under row locks.
+        """
         requests = self._requests
         if len(requests) > 1 and self._link.size > 1:
             joined = Joined()
@@ -327,6 +379,7 @@ class Slot:
         return requests[0]
 
     async def _watch(self) -> None:
+        """Wait until the idle connection is lost, and report its rows. Cancelling `_monitor` ends the wait."""
         with trio.CancelScope() as self._monitor:
             reason = await self.holder.until_lost()
             self.holder.close()
@@ -335,7 +388,10 @@ class Slot:
         self._changed.unpark_all()
 
     async def _watch_block(self) -> None:
-        """Poll, because only the handler may wait for the connection's socket."""
+        """Wait briefly, and then check whether the connection of a handler's open block has been lost.
+
+        This has to poll, because only the handler may wait for the connection's socket.
+        """
         with trio.move_on_after(TIMING.recheck):
             await self._changed.park()
         if self._in_block and self.holder.is_lost():
@@ -362,14 +418,20 @@ class Slot:
     async def _finish(self, request: Request) -> None:
         """End the handler's transaction. Cancellation: the result is unknown; the caller must close the connection."""
         current = cast("Transaction", self._transaction)
-        members = [x for x in self._members if x in self._rows]
-        acks = {self._rows[each]: action for each in members if (action := request.actions.get(each))}
+        members = [each for each in self._members if each in self._rows]
+        acks: dict[ClaimedRow, SettlementAction] = {}
+        for received in members:
+            if action := request.actions.get(received):
+                acks[self._rows[received]] = action
         keep = bool(acks) and len(acks) == len(self._members)
+        # These verdicts stand if the task is cancelled before it knows better.
         request.verdicts.update((each, _interrupted()) for each in members if each in request.actions)
+
         finished: Finished | None = None
         lost: Sequence[ClaimedRow] = [*self._rows.values()]
         with trio.CancelScope(deadline=self._deadline) as self._serving:
-            finished = await current.finish(keep=keep, settlement=self.holder.settling(acks) if keep else None)
+            settlement = self.holder.settling(acks) if keep else None
+            finished = await current.finish(keep=keep, settlement=settlement)
             held = finished.end in (End.ROLLED_BACK, End.FAILED, End.REFUSED)
             over = set[ClaimedRow]() if held else {self._rows[each] for each in members}
             lost = await self.holder.resume([*over], [row for row in lost if row not in over])
@@ -378,7 +440,11 @@ class Slot:
         finished = finished or current.abandon()
         if interrupted:
             self.holder.close()
-        self._conclude(request, finished if keep or finished.end is End.BY_HANDLER else INCOMPLETE, members, {*lost})
+
+        if not keep and finished.end is not End.BY_HANDLER:
+            finished = INCOMPLETE
+        self._conclude(request, finished, members, {*lost})
+        # A held row whose writes were lost keeps its transaction, so that it is not acknowledged without them.
         attach([each for each in members if not (current.has_writes and each in self._rows)], None)
         self._ending = None
         self._drop_transaction()
@@ -394,7 +460,9 @@ class Slot:
             lost = {*lost, *map(self._rows.__getitem__, members)}
         decided = [each for each in members if each in carried]
         verdict = verdict_for(finished, decided, self._link.aside) if decided else None
-        reason = "the connection was closed" if (closed := self.holder.is_lost()) else _UNLOCKED
+        closed = self.holder.is_lost()
+        reason = "the connection was closed" if closed else _UNLOCKED
+
         for received in members:
             row = self._rows[received]
             result = verdict
@@ -412,17 +480,29 @@ class Slot:
         self._lose([received for received, row in self._rows.items() if row in lost], reason)
 
     async def _serve(self, request: Request) -> None:
-        """Cancellation: the result is unknown, and the caller must close the connection."""
+        """Release and settle the rows of a request, and start holding any rows that were claimed along with that.
+
+        Cancellation: the result is unknown, and the caller must close the connection.
+        """
         held = {received: self._rows[received] for received in request.actions if received in self._rows}
-        actions = {row: action for received, row in held.items() if (action := request.actions[received])}
-        released = {self._rows.pop(received): received for received, row in held.items() if row not in actions}
-        then = self._link.next_request(self) if actions and len(actions) == len(self._rows) else None
+        actions: dict[ClaimedRow, SettlementAction] = {}
+        released: dict[ClaimedRow, bool] = {}
+        for received, row in held.items():
+            if action := request.actions[received]:
+                actions[row] = action
+            else:
+                del self._rows[received]
+                released[row] = received.counts
+        then = None
+        if actions and len(actions) == len(self._rows):  # No row will be left, so the next claim can follow at once.
+            then = self._link.next_request(self)
         progress = Progress(actions, [row for row in self._rows.values() if row not in actions])
+
         finished = False
         try:
             with trio.CancelScope(deadline=self._deadline) as self._serving:
                 if released:
-                    await self.holder.release({row: x.counts for row, x in released.items()}, last=not self._rows)
+                    await self.holder.release(released, last=not self._rows)
                 if actions:
                     await self.holder.settle(progress, then)
                 finished = True
@@ -433,9 +513,10 @@ class Slot:
         self._serving = None
         if not finished:
             self.holder.close()
+
         self._after_settlement(request, progress, interrupted=not finished)
         self._requests.popleft().finish()
-        if self._changed:  # a handler is waiting for its turn
+        if self._changed:  # A handler is waiting to begin its transaction.
             self._changed.unpark_all()
         if progress.claimed is not None and then is not None:
             self._drop_requests()
