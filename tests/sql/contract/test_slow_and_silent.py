@@ -147,7 +147,7 @@ async def test_a_long_settlement_reports_and_renews_the_rows_that_failed(backend
     set_timing(monkeypatch, settlement_slice=0.0)
     backend.create_trigger("BEFORE DELETE", "raise")
     backend.add(*[b"bad"] * 4)
-    take_turn, events, renewed = LeaseSettler._take_turn, [], record_calls(monkeypatch, Extend, "__init__")
+    apply_slice, events, renewed = LeaseSettler._apply_slice, [], record_calls(monkeypatch, Extend, "__init__")
 
     async def renewing_first(link, actions, to_renew, deadline, **options):
         if len(actions) == 1 and not renewed:  # the other three have failed, but the runtime does not know yet
@@ -157,12 +157,12 @@ async def test_a_long_settlement_reports_and_renews_the_rows_that_failed(backend
             link._renewals.renew_due(to_renew)
             await link._until_renewed(to_renew, deadline)
             await backend.drop_trigger()
-        return await take_turn(link, actions, to_renew, deadline, **options)
+        return await apply_slice(link, actions, to_renew, deadline, **options)
 
     async def accept(batch):
         events.append(len(batch))
 
-    monkeypatch.setattr(LeaseSettler, "_take_turn", renewing_first)
+    monkeypatch.setattr(LeaseSettler, "_apply_slice", renewing_first)
     subscription = BatchSubscription(backend.broker().queue(backend.table(), claim=Lease(3000)), accept, size=4)
     async with open_runtime(subscription) as runtime:
         await runtime.wait_for("jobs", acked=4, within=60)
