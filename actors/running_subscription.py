@@ -48,7 +48,7 @@ from settlement.ledger import Ledger
 __all__ = ["RunningSubscription"]
 
 RECONNECT_WAIT: Final = 60.0
-"""Seconds after which a link tries the same connection again, if only the link found it broken."""
+"""The seconds that a link waits for a new connection after finding its own broken, before it tries that again."""
 SLOW_ATTACH: Final = 5.0
 """Seconds after which a subscription that is changing links, or has been resumed, is degraded."""
 
@@ -68,7 +68,7 @@ def warn_of_default_drop(subscription: AnySubscription) -> None:
 
 
 class RunningSubscription:
-    """The runtime's side of a `Subscription`."""
+    """Runs one subscription in a runtime: it attaches and restarts its links, and keeps its state and ledger."""
 
     def __init__(
         self,
@@ -86,7 +86,7 @@ class RunningSubscription:
         self._dispatch = dispatch
         self._throttle = Throttle(subscription.rate)
         self._cause = Cause.STARTING
-        """Other threads may read it. It determines the state."""
+        """Why the subscription is in its present state, which follows from this. Other threads may read it."""
         self._link: LinkActor | LinkState = LinkState.NONE
         """The session while it is attached and has not failed, or else why there is no link."""
         publishers = Publishers(self.source.broker)
@@ -115,7 +115,7 @@ class RunningSubscription:
         self._pass_scope = trio.CancelScope()
         """The scope of the current pass through the loop. It is cancelled only while there is no link."""
         self._connection_in_use = 0
-        """The `connection_count` with which the latest session began."""
+        """The number of the broker's connection on which the latest session began. It rises with each reconnect."""
 
     async def run(self, startup: StartUp) -> None:
         """Run until drained. Raises `LinkGaveUp` and `HandlerFailed`."""
@@ -130,7 +130,8 @@ class RunningSubscription:
                 nursery.start_soon(self._timer.run, name=f"{self.subscription.name}: delay timer")
                 try:
                     with self._loop_scope:
-                        async with in_background(self._breaker.run) if self._breaker else nullcontext():
+                        breaker = in_background(self._breaker.run) if self._breaker else nullcontext()
+                        async with breaker:
                             await self._loop(startup)
                     self._set_link(LinkState.STOPPED)
                     self._timer.close()
@@ -143,7 +144,7 @@ class RunningSubscription:
             self._set_link(LinkState.STOPPED)
 
     async def _loop(self, startup: StartUp) -> None:
-        """Each pass waits out a pause or an open breaker, or runs one link session."""
+        """Run link sessions until a drain. Each pass waits out a pause or an open breaker, or runs one session."""
         self._supervisor.reset()
         previous: SessionEnd | LinkError | None = None
         delay = 0.0
@@ -179,10 +180,12 @@ class RunningSubscription:
         self._supervisor.history.exclude_time(trio.current_time() - began)
 
     async def _run_session(self, startup: StartUp, *, isolated: bool) -> SessionEnd:
-        async with self._services.isolation.turn() if isolated else nullcontext():
+        isolation = self._services.isolation.exclusively() if isolated else nullcontext()
+        async with isolation:
             self._session = session = LinkActor(self._services, self.update_state, self._failing, isolated=isolated)
             try:
-                async with in_background(self._report_slow_attach) if startup.gate.is_set() else nullcontext():
+                watch = in_background(self._report_slow_attach) if startup.gate.is_set() else nullcontext()
+                async with watch:
                     return await session.run(partial(self._attached, session, startup), self._progressed, startup.gate)
             finally:
                 self._session = None
@@ -300,7 +303,7 @@ class RunningSubscription:
         self._loop_scope.cancel()
 
     def was_busy_since(self, time: float) -> bool:
-        """Return whether a delivery has been in flight since then."""
+        """Return whether a delivery has been in flight since `time`, on trio's clock."""
         session = self._session
         return session is not None and session.was_busy_since(time)
 
@@ -316,14 +319,16 @@ class RunningSubscription:
 
     @property
     def brokers(self) -> list[Broker]:
-        """The brokers that must be open."""
+        """The brokers that must be open for this subscription's source, handler and dead letters."""
         destination = self.subscription.policy.dead_letter
-        return [
+        brokers = [
             self.source.broker,
             *self.source.brokers(),
             *(resource.broker for resource in resources_of(self.subscription.handler)),
-            *([destination.broker] if isinstance(destination, Publisher) else []),
         ]
+        if isinstance(destination, Publisher):
+            brokers.append(destination.broker)
+        return brokers
 
     @property
     def publishing(self) -> bool:
@@ -342,16 +347,21 @@ class RunningSubscription:
         """A snapshot of the subscription's state."""
         cause = self._cause
         session = self._session
+        in_flight = 0
+        oldest_handler = None
+        if session is not None:
+            in_flight = session.count()
+            oldest_handler = session.oldest_handler
         return Statistics(
             attached=is_attached(cause),
             degraded=tuple(f"{what}: {why}" for what, why in self.recorder.degraded.copy().items()),
-            in_flight=0 if session is None else session.count(),
+            in_flight=in_flight,
             waiting=self._timer.waiting,
             restarts=self._restarts,
             paused=self._throttle.paused,
             state=state_after(cause),
             reason=cause.value,
-            oldest_handler=None if session is None else session.oldest_handler,
+            oldest_handler=oldest_handler,
             breaker=None if self._breaker is None else self._throttle.phase.value,
             duplicates=self.recorder.duplicates,
             latest_error=self.recorder.latest_error(),

@@ -28,7 +28,7 @@ MAX_WAKING = 2
 
 
 class Backlog:
-    """A FIFO queue, bounded only by the link's in-flight limit."""
+    """The FIFO queue of deliveries that wait for a worker. Only the link's in-flight limit bounds it."""
 
     def __init__(
         self, *, spreads: bool, throttle: Throttle | None = None, batch_size: int = 1, keys: SerialKeys | None = None
@@ -40,7 +40,7 @@ class Backlog:
         self._lot = trio.lowlevel.ParkingLot()
         self._max_waking = math.inf if spreads else MAX_WAKING
         self._woken = 0
-        """Workers that were unparked but have not run yet. Cancellation cannot intervene between the two."""
+        """The number of workers that were unparked but have not run yet. Cancellation cannot come between the two."""
         self._changed: trio.Event | None = None
         self.closed = False
 
@@ -49,7 +49,7 @@ class Backlog:
 
     @property
     def waiting_for_keys(self) -> int:
-        """The number of deliveries that may not start before another has finished."""
+        """The number of deliveries that wait until another with the same `serial_by` key has finished."""
         return 0 if self._keys is None else self._keys.waiting
 
     @property
@@ -76,7 +76,7 @@ class Backlog:
         self.wake()
 
     def remove_first(self) -> None:
-        """Remove `first`, even if it may not start."""
+        """Remove the next delivery, even if a pause, the breaker or the rate limit would not let it start."""
         self._ready.popleft()
 
     def put(self, batch: Iterable[Received[Any]]) -> None:
@@ -85,7 +85,7 @@ class Backlog:
         self.wake()
 
     def free_keys(self, batch: Sequence[Received[Any]]) -> None:
-        """See `Capacity.free_keys`."""
+        """Free the `serial_by` keys of finished deliveries, and queue the next delivery of each key."""
         if self._keys is not None and (ready := self._keys.free(batch)):
             self._ready.extend(ready)
             self.wake()
@@ -101,10 +101,13 @@ class Backlog:
         return received
 
     def take_from_claim(self, claim: object) -> Received[Any] | None:
-        """Return the next delivery for a batch that already has its first, if its claim is that batch's."""
-        return self._take_now() if self._ready and self._ready[0].claim is claim else None
+        """Take the next delivery to fill up a batch, or return None unless it belongs to the batch's `claim`."""
+        if self._ready and self._ready[0].claim is claim:
+            return self._take_now()
+        return None
 
     def _take_now(self) -> Received[Any] | None:
+        """Take the next delivery without waiting for the rate limit."""
         return Backlog.take(self)
 
     async def receive(self) -> Received[Any] | None:
@@ -117,7 +120,7 @@ class Backlog:
         return received
 
     async def park(self) -> None:
-        """Wait until it is worth looking again. Cancellation: no effect."""
+        """Wait as an idle worker until a delivery may be ready, without taking it. Cancellation: no effect."""
         await self._lot.park()
         self._woken -= 1
 
@@ -148,7 +151,8 @@ class Backlog:
 
     def wake(self) -> None:
         """Wake workers for the waiting deliveries."""
-        more = min(math.ceil(len(self._ready) / self._batch_size), self._max_waking) - self._woken
+        batches = math.ceil(len(self._ready) / self._batch_size)
+        more = min(batches, self._max_waking) - self._woken
         if more > 0:
             self._woken += len(self._lot.unpark(count=more))
         if self._changed is not None:
@@ -176,13 +180,14 @@ class RateLimitedBacklog(Backlog):
         self._taken = trio.Event()
 
     def put(self, batch: Iterable[Received[Any]]) -> None:
-        """See `Backlog.put`."""
+        """Append deliveries without blocking. Raises `HandlerFailed`."""
         super().put(batch)
-        if self.waiting_for_keys and not self._ready:  # let a worker find that it is still starved
+        # If every delivery waits for its key, a worker must wake to find that it is still starved.
+        if self.waiting_for_keys and not self._ready:
             self._woken += len(self._lot.unpark())
 
     def take(self) -> Received[Any] | None:
-        """See `Backlog.take`."""
+        """Return the next delivery, or None if there is none or the rate, a pause or the breaker holds it back."""
         if trio.current_time() < self._throttle.next_start:
             return None
         if not self._ready:
@@ -190,17 +195,18 @@ class RateLimitedBacklog(Backlog):
         return self._take_now()
 
     def _take_now(self) -> Received[Any] | None:
-        if (received := super()._take_now()) is not None and received in self._still_open:
+        received = super()._take_now()
+        if received is not None and received in self._still_open:
             self.count_start()
         return received
 
     def count_start(self) -> None:
-        """See `Backlog.count_start`."""
+        """Count a delivery against the rate limit, which delays the next start."""
         self._throttle.count_delivery()
         self._taken.set()
 
     async def run(self) -> None:
-        """Also wake a worker whenever the rate allows another delivery. Cancellation: no effect."""
+        """Wake workers when a pause or the breaker changes, or the rate allows a delivery. Cancellation: no effect."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(super().run)
             await self._follow_rate()

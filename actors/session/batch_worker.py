@@ -27,7 +27,7 @@ class BatchWorker(Worker):
         self.collector = collector
 
     async def run(self) -> None:
-        """See `Worker.run`."""
+        """Handle batches until the backlog ends. Raises `HandlerFailed`, and the link's errors."""
         self._set_up_context()
         while batch := await self.collector.next_batch():
             if self._drain.requested.is_set():
@@ -39,6 +39,7 @@ class BatchWorker(Worker):
                 self._report.end()
 
     async def _handle(self, batch: list[Received[Any]]) -> None:
+        """Decode a batch, call the handler with its readable deliveries, and apply every outcome."""
         readable: dict[Received[Any], Delivery[Any]] = {}
         undecodable: list[Handled] = []
         for received in batch:
@@ -47,37 +48,43 @@ class BatchWorker(Worker):
                 undecodable.append(delivery)
             else:
                 readable[received] = delivery
-        if undecodable and not (readable and undecodable[0].received.claim is not None):  # a claim settles as a whole
+
+        # A claim is settled as a whole, so its undecodable deliveries wait for the outcomes of its readable ones.
+        if undecodable and not (readable and undecodable[0].received.claim is not None):
             await self._apply_outcomes(undecodable)
             undecodable = []
-            if self._drain.requested.is_set() or self._backlog.stopped:  # that began during the settlement
-                self._in_flight.restart(unstarted := [*readable])
+            # A drain, a pause or an open breaker may have begun during that settlement.
+            if self._drain.requested.is_set() or self._backlog.stopped:
+                unstarted = [*readable]
+                self._in_flight.restart(unstarted)
                 self._backlog.put_first(unstarted)
                 return
             readable = {received: delivery for received, delivery in readable.items() if self._may_start(received)}
         if not readable:
             return
+
         held = [*readable]
         called = await self._call(self._subscription.handler, [*readable.values()], held)
         if called is None:
             await self._release(held)  # one lost lease cancels the batch, so release the others now
             await self._apply_outcomes(undecodable)
             return
+
         result, failure = called
         if failure is not None and self._splits(held, failure):
             self._split(held, "the handler failed", failure)
             await self._apply_outcomes(undecodable)
         elif undecodable or failure is not None or not (result is None or type(result) is Ack):
-            outcomes = (
-                self._of_result(held, result)
-                if failure is None
-                else self._outcomes.failed(held, failure, self._charges)
-            )
+            if failure is None:
+                outcomes = self._of_result(held, result)
+            else:
+                outcomes = self._outcomes.failed(held, failure, self._charges)
             if undone := [each.received for each in outcomes if each.ending is UNDONE]:
                 self._split(undone, "another delivery of the batch was not acknowledged, so nothing was committed")
             await self._apply_outcomes([*undecodable, *(each for each in outcomes if each.ending is not UNDONE)])
         else:
             await self._acknowledge(held, result or ACK)
+
         if not is_ack(result) or result is SKIPPED:
             for received, outcome in zip(held, per_delivery(result, len(held)), strict=False):
                 if outcome is SKIPPED and received.rolled_back is None:
@@ -86,7 +93,10 @@ class BatchWorker(Worker):
             await self._apply_outcomes(self._after_rollbacks(rolled_back))
 
     def _after_rollbacks(self, batch: list[Received[Any]]) -> list[Handled]:
-        """Return the outcomes that replace acks. Deliveries that shared a transaction have the same verdict."""
+        """Return the outcomes that replace the acks that the link has rolled back.
+
+        Deliveries that shared a transaction have the same verdict.
+        """
         shared: dict[RolledBack, list[Received[Any]]] = {}
         for received in batch:
             shared.setdefault(cast("RolledBack", received.rolled_back), []).append(received)
@@ -97,14 +107,15 @@ class BatchWorker(Worker):
                 continue
             for received in members:
                 received.rolled_back = None
-            if verdict.failure is None or self._isolates(members):  # one row may be what refuses the ack
+            # A single row may be what refuses the ack, so each delivery is then tried alone.
+            if verdict.failure is None or self._isolates(members):
                 self._split(members, f"{COMMITTING} failed", verdict.failure or verdict)
             else:
                 outcomes += self._outcomes.apply_policy(self._policy.failed, members, verdict.failure, COMMITTING)
         return outcomes
 
     async def _acknowledge(self, held: list[Received[Any]], ack: Ack) -> None:
-        """Do what `_apply_outcomes` would, with fewer objects for each delivery."""
+        """Acknowledge a whole batch. This is a fast path of `_apply_outcomes`, with fewer objects for each delivery."""
         self._end_report_unless_committing(held)
         decide = self._source.decide
         policy = self._policy
@@ -118,7 +129,9 @@ class BatchWorker(Worker):
         return self._subscription.isolate_failures and len(batch) > 1
 
     def _splits(self, batch: Sequence[Received[Any]], failure: Exception) -> bool:
-        if missing := missing_connections(failure):  # no message is at fault, but a batch may need too many
+        """Return whether this failure of the handler has each delivery of the batch handled again alone."""
+        # No message is at fault if connections are missing, but a batch may need more than a single delivery does.
+        if missing := missing_connections(failure):
             return len(batch) > 1 and any(each.for_one for each in missing)
         return self._isolates(batch)
 
@@ -162,6 +175,7 @@ class BatchWorker(Worker):
         return [outcomes[received] for received in held]
 
     def _per_delivery(self, result: object, count: int) -> Sequence[object]:
+        """Turn a handler's result into exactly `count` results. Deliveries that it leaves out are retried."""
         if len(results := per_delivery(result, count)) == count:
             return results
         if isinstance(self._subscription, OfJob) and not all(each is None or is_outcome(each) for each in results):
@@ -178,4 +192,5 @@ class BatchWorker(Worker):
             error,
             extra=log_fields(name),
         )
-        return [*results[:count], *[Retry()] * (count - len(results))]
+        missing = count - len(results)
+        return [*results[:count], *[Retry()] * missing]

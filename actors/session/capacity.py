@@ -17,15 +17,22 @@ from links.abc import Received, Settlement
 __all__ = ["Capacity"]
 
 MAX_SET_ASIDE = 1000
-"""Each of these deliveries stays in memory, and has its lease renewed and its settlement retried."""
+"""The most deliveries of a session that can be exempt from its in-flight limit.
+
+Each of them stays in memory, and has its lease renewed and its settlement retried.
+"""
 
 
 def _without_keys(_batch: Sequence[Received[Any]]) -> None:
-    pass
+    """Stand in for `Capacity.free_keys` where there is no `serial_by`, and do nothing."""
 
 
 class Capacity:
-    """The capacity of one link session. `held` limits the deliveries that wait unsettled, and `timer` the copies."""
+    """Counts the slots, holds and retry copies that the deliveries of one link session occupy.
+
+    `limit` is the number of slots. `held` limits the deliveries that wait unsettled during a delay, and `timer` limits
+    the retry copies.
+    """
 
     def __init__(self, limit: int, timer: DelayTimer, held: int | None = None) -> None:
         self.limit = limit
@@ -35,17 +42,27 @@ class Capacity:
         self.aside: set[Received[Any]] = set()
         """The deliveries that do not count towards the limit. Neither a pause nor a drain waits for them."""
         self.now = trio.lowlevel.current_clock().current_time
-        """Twice as fast as `trio.current_time`, which matters for each delivery. It also works in other threads."""
-        self.last_arrival = self.last_freed = self.now()
-        """When a delivery last arrived, and when one last gave up its slot other than by being released."""
+        """Returns trio's time, in any thread.
+
+        It is twice as fast as `trio.current_time`, which matters for each delivery.
+        """
+        self.last_arrival = self.now()
+        """When a delivery last arrived, on trio's clock."""
+        self.last_freed = self.last_arrival
+        """When a delivery last gave up its slot other than by being released, on trio's clock."""
         self.free_keys: Callable[[Sequence[Received[Any]]], None] = _without_keys
-        """Lets the deliveries start that wait for the `serial_by` keys of these. A second call has no effect."""
+        """Frees the `serial_by` keys of the given deliveries, so that the next of each key can start.
+
+        A second call for a delivery has no effect.
+        """
         self._changed: trio.Event | None = None
         self._awaited: dict[Received[Any], trio.Event] = {}
+        """For each delivery that a worker waits for, the event that lets the worker continue."""
         self._holds = None if held is None else trio.Semaphore(held)
         self._held: set[Received[Any]] = set()
         self._timer = timer
         self._copied: set[Received[Any]] = set()
+        """The deliveries that have reserved room for a retry copy in the delay timer."""
 
     # --- slots
 
@@ -74,7 +91,7 @@ class Capacity:
         await self._changed.wait()
 
     def wake(self) -> None:
-        """End the waits of `changed`."""
+        """Wake the tasks that are waiting in `changed`."""
         if self._changed is not None:
             self._changed.set()
             self._changed = None
@@ -120,7 +137,7 @@ class Capacity:
 
     @property
     def can_hold(self) -> bool:
-        """Whether `hold` would find room without waiting."""
+        """Whether there is room to hold another delivery unsettled during a delay."""
         return self._holds is None or self._holds.value > 0
 
     async def hold(self, received: Received[Any]) -> None:
@@ -130,7 +147,7 @@ class Capacity:
             self._held.add(received)
 
     def end_hold(self, received: Received[Any]) -> None:
-        """Undo `hold`, if it was called."""
+        """Free the room that `hold` has reserved for a delivery, if there is any."""
         if received in self._held and self._holds is not None:
             self._held.remove(received)
             self._holds.release()
@@ -143,7 +160,7 @@ class Capacity:
         self._copied.add(received)
 
     def cancel_copy(self, received: Received[Any]) -> None:
-        """Undo `reserve_copy`, if it was called."""
+        """Free the room that `reserve_copy` has reserved for a delivery's retry copy, if there is any."""
         if received in self._copied:
             self._copied.remove(received)
             self._timer.release()
@@ -156,8 +173,10 @@ class Capacity:
     def close(self, unanswered: Sequence[Settlement]) -> None:
         """Publish the copies of settlements that may have been applied, and give up the room for all others."""
         for settlement in unanswered:
-            if settlement.plan.after and settlement.received in self._copied:  # or the delay timer has it already
+            # Without a reservation, the delay timer has the copy already.
+            if settlement.plan.after and settlement.received in self._copied:
                 self.republish(settlement)
         for received in [*self._copied]:
             self.cancel_copy(received)
-        self.free_keys = _without_keys  # the backlog may refer to this object
+        # This breaks a reference cycle, since the backlog may refer to this object.
+        self.free_keys = _without_keys

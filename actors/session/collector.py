@@ -20,7 +20,7 @@ __all__ = ["BatchCollector"]
 
 
 class BatchCollector:
-    """Hands out batches of `size` deliveries, or of fewer once a worker has been free for them for `wait` seconds."""
+    """Hands out batches of `size` deliveries, or a smaller one after a free worker has waited for `wait` seconds."""
 
     def __init__(self, backlog: Backlog, size: int, wait: float) -> None:
         self._backlog = backlog
@@ -29,6 +29,7 @@ class BatchCollector:
         self._due = math.inf
         """When the batch that is being filled starts even if it is not full."""
         self._alone = WeakSet[Received[Any]]()
+        """The deliveries of failed batches, each of which must be handled in a batch of its own."""
 
     def skip_wait(self) -> None:
         """Start the batch that is being filled, if there is one, without waiting for more deliveries."""
@@ -55,7 +56,10 @@ class BatchCollector:
                 await backlog.park()
 
     def _is_filling(self) -> bool:
-        """Return whether to wait for more. The deliveries of one claim arrive together, so theirs cannot grow."""
+        """Return whether the next batch should wait for more deliveries, and start its timer if so.
+
+        The deliveries of one claim arrive together, so their batch cannot grow.
+        """
         backlog = self._backlog
         if backlog.first is None:
             self._due = math.inf
@@ -69,12 +73,15 @@ class BatchCollector:
         return now < self._due
 
     def _complete(self, batch: list[Received[Any]]) -> list[Received[Any]]:
+        """Add waiting deliveries to a batch that has only its first, and return the batch."""
         backlog = self._backlog
         claim = batch[0].claim
         alone = self._alone or None
         if alone is not None and batch[0] in alone:
             return batch
-        while len(batch) < self._size and not (alone is not None and backlog.first in alone):
+        while len(batch) < self._size:
+            if alone is not None and backlog.first in alone:
+                break
             if (received := backlog.take_from_claim(claim)) is None:
                 break
             batch.append(received)

@@ -22,7 +22,7 @@ INTERVAL: Final = 0.01
 
 
 class Confirmer:
-    """The confirming task of a link session, if `Link.proves` is true."""
+    """The task that waits for the broker to confirm a session's settlements. It runs if `Link.proves` is true."""
 
     def __init__(self, link: Link[Any], in_flight: InFlight) -> None:
         self._link = link

@@ -61,7 +61,7 @@ class DeadLetterPublisher:
         self._drain = drain
         self._attempts: set[trio.CancelScope] = set()
         self._blocked: set[PendingSettlement[Publish]] = set()
-        """The requests that were set aside, and whose publish is still unconfirmed."""
+        """The unconfirmed publishes whose deliveries were set aside, so that they occupy no slot."""
 
     async def run(self) -> None:
         """Serve the mailbox until cancelled."""
@@ -129,7 +129,8 @@ class DeadLetterPublisher:
             self._recorder.degrade(operation, reason, pending)
             self._set_aside(pending)
 
-        if self._blocked:  # this one will not be faster
+        # While the broker blocks earlier publishes, this one will not be faster.
+        if self._blocked:
             self._set_aside(pending)
         with trio.CancelScope(deadline=self._deadline()) as attempt:
             self._attempts.add(attempt)
@@ -146,6 +147,7 @@ class DeadLetterPublisher:
         return "the broker did not confirm it in time" if attempt.cancelled_caught else None
 
     def _set_aside(self, pending: PendingSettlement[Publish]) -> None:
+        """Free a delivery's slot and worker while its publish waits for the subscription's own broker."""
         received = pending.settlement.received
         if self._publishers.is_to_own_broker(pending.step) and received in self._in_flight.open:
             self._blocked.add(pending)
@@ -153,8 +155,11 @@ class DeadLetterPublisher:
             self._in_flight.capacity.unblock_worker(received)
 
     def _deadline(self) -> float:
-        """Allow the last attempt half of the close timeout, which leaves the other half for the settlement."""
-        return trio.current_time() + self._drain.close_timeout / 2 if self._drain.grace_over.is_set() else math.inf
+        """Return the deadline for an attempt to publish. There is none until a drain's grace period is over."""
+        if not self._drain.grace_over.is_set():
+            return math.inf
+        # The other half of the close timeout is left for the settlement.
+        return trio.current_time() + self._drain.close_timeout / 2
 
     async def _watch_drain(self) -> None:
         await self._drain.grace_over.wait()

@@ -30,7 +30,7 @@ class Decoder:
         self._last_attempt = self._policy.max_attempts or math.inf
 
     def is_suspect(self, delivery: Delivery[Any]) -> bool:
-        """Return whether the message is to be handled alone, and so must not be decoded before then."""
+        """Return whether the message may have crashed a process, and so must not be decoded until it is alone."""
         return delivery.attempt > self._last_attempt and self._policy.overrun(delivery) == 1 and self._counts_crashes()
 
     def read(self, received: Received[Any]) -> Delivery[Any] | Exception:
@@ -59,7 +59,10 @@ class Decoder:
         return decoded(delivery, message)
 
     def refuse_coroutine(self, result: Any, function: str, wanted: str, delivery: Delivery[Any]) -> NoReturn:
-        """Raise `HandlerFailed`. The message is not at fault, so the policy gets no chance to drop it."""
+        """Raise `HandlerFailed`, because `decode` or `serial_by` has returned a coroutine.
+
+        The message is not at fault, so the policy gets no chance to drop it.
+        """
         result.close()
         error = TypeError(f"{function} returned a coroutine instead of a {wanted}")
         raise HandlerFailed(self._name, delivery, advice=_MAKE_SYNCHRONOUS.format(function)) from error

@@ -29,7 +29,7 @@ __all__ = ["HandlerThreads", "call_in_own_thread"]
 R = TypeVar("R")
 
 _IDLE_TIMEOUT: Final = 1.0
-"""The seconds after which an unused thread returns to trio's thread cache, where other jobs can use it."""
+"""The seconds after which an unused thread returns to trio's thread cache, where other code can use it."""
 
 
 async def call_in_own_thread(function: Callable[[], R]) -> R:
@@ -79,10 +79,11 @@ class HandlerThreads:
         self._token = trio.lowlevel.current_trio_token()
         self._queue = SimpleQueue[_Call | _Request]()
         self._lock = threading.Lock()
-        """Protects the next two attributes, and `cancelled` and `thread_scope` of each call."""
+        """Protects `_spare`, `_unreported`, and the `cancelled` and `thread_scope` of each call."""
         self._spare = 0
         """The number of threads beyond those that the unfinished calls need."""
         self._unreported: list[_Call] = []
+        """The finished calls whose waiting tasks have yet to be woken."""
 
     # --- in trio's thread
 
@@ -123,6 +124,7 @@ class HandlerThreads:
             call.error = None  # Its traceback refers to the call, and that cycle would keep the delivery in memory.
 
     def _cancel(self, call: _Call) -> trio.lowlevel.Abort:
+        """Pass a task's cancellation on to the thread of its call. The task goes on waiting for the result."""
         with self._lock:
             call.cancelled = True
             scope = call.thread_scope
@@ -175,7 +177,7 @@ class HandlerThreads:
         return self._make_call(item, scope)
 
     def _make_call(self, call: _Call, scope: trio.CancelScope) -> bool:
-        """Make a call and ask for its report. Return whether this thread can make further calls."""
+        """Run a call, and queue a request to report its result. Return whether this thread can run further calls."""
         with self._lock:
             call.thread_scope = scope
         if call.cancelled:

@@ -30,6 +30,7 @@ from settlement.ledger import FinalStatus
 __all__ = ["Holder", "InFlight"]
 
 _GONE: Any = object()
+"""The default for looking up a delivery that has left the table. None will not do, because it is a state."""
 
 
 class Holder(Protocol):
@@ -41,7 +42,7 @@ class Holder(Protocol):
 
 
 class InFlight:
-    """The in-flight table.
+    """The table of a link session's deliveries that have no final status yet, and of who has each.
 
     `default_status` is the final status of a delivery that is never settled. `spared_from` is the first attempt that a
     drain gives back if it interrupts the delivery, or None if it gives back none.
@@ -66,8 +67,9 @@ class InFlight:
         self.open: KeysView[Received[Any]] = self._states.keys()
         """The deliveries that have no final status yet, except for those that only await confirmation."""
         self.uncertain: set[Received[Any]] = set()
-        """Those whose settlement is being retried, but may have been applied. See `NotApplied.uncertain`."""
+        """The deliveries whose settlement is being retried, but may have been applied. See `NotApplied.uncertain`."""
         self._unconfirmed: dict[AwaitingConfirmation, None] = {}
+        """The groups of settlements that await the broker's confirmation, as an ordered set."""
         self._unconfirmed_count = 0
 
     def count(self) -> int:
@@ -88,10 +90,11 @@ class InFlight:
         received.started = True
 
     def restart(self, batch: Sequence[Received[Any]]) -> None:
-        """Undo `start`, for deliveries that are about to return to the backlog. Revoked ones are unaffected."""
+        """Mark deliveries as not started, before they return to the backlog. Revoked ones are unaffected."""
         for received in batch:
             if received in self._states:
-                self._states[received], received.started = None, False
+                self._states[received] = None
+                received.started = False
                 self._link.will_handle_again(received)
         self.capacity.wake()  # a pause may be waiting for them
 
@@ -113,7 +116,8 @@ class InFlight:
 
     def roll_back(self, received: Received[Any], verdict: RolledBack) -> None:
         """Return a delivery to the worker that waits for its commit."""
-        self._states[received], received.rolled_back = None, verdict
+        self._states[received] = None
+        received.rolled_back = verdict
         self._link.will_handle_again(received)
         self.capacity.unblock_worker(received)
 
@@ -143,7 +147,10 @@ class InFlight:
         return still_open
 
     def ended(self, status: FinalStatus, batch: Sequence[Received[Any]]) -> None:
-        """Record the final status of these deliveries. If it says "not settled", the `uncertain` ones are unknown."""
+        """Record the final status of these deliveries.
+
+        If the status means that they were not settled, those in `uncertain` are recorded as unknown instead.
+        """
         for received in batch:
             del self._states[received]
         if self.uncertain and status in (FinalStatus.SUPERSEDED, self.default_status):
@@ -158,8 +165,9 @@ class InFlight:
         """Record confirmed settlements. With `status`, record that instead, because no confirmation will come."""
         del self._unconfirmed[sent]
         self._unconfirmed_count -= sent.count
-        observed, sent.observed = sent.observed, []  # they refer to `sent`
-        self._recorder.ended(status or sent.status, [each for each in observed if each.sent_with is sent], sent.count)
+        observed = [each for each in sent.observed if each.sent_with is sent]
+        sent.observed = []  # The deliveries refer to `sent`, so the list would make a reference cycle.
+        self._recorder.ended(status or sent.status, observed, sent.count)
 
     def abandon(self, received: Received[Any], status: FinalStatus | None = None) -> None:
         """End a delivery without settling it, and free all the capacity that it holds."""
@@ -174,7 +182,8 @@ class InFlight:
 
         Return False if the delivery has already ended, or if the reply to its settlement will decide its status.
         """
-        if (sent := received.sent_with) in self._unconfirmed:
+        sent = received.sent_with
+        if sent in self._unconfirmed:
             received.sent_with = None
             sent.count -= 1
             self._unconfirmed_count -= 1
@@ -200,7 +209,9 @@ class InFlight:
         if received not in self._states:
             return False
         holder = self._states[received]
-        if holder is not None and (isinstance(holder, Settlement) or not holder.cancel(received)):
+        if isinstance(holder, Settlement):
+            return False
+        if holder is not None and not holder.cancel(received):
             return False
         self._end_without_settlement(FinalStatus.SUPERSEDED, received)
         return True

@@ -31,14 +31,14 @@ class SessionParts:
 
     Attributes:
         link: The link.
-        traits: Its optional attributes.
-        in_flight: Its deliveries.
-        backlog: Those that wait for a worker.
+        traits: The optional attributes of the link and its source.
+        in_flight: The deliveries that have no final status yet.
+        backlog: The deliveries that wait for a worker.
         keeper: The lease keeper, if the source has leases.
         pool: The workers.
         size: The most deliveries per handler call.
-        for_probe: Whether it has room for one delivery, because it was attached for a probe.
-        isolated: Whether it has room for one delivery, because it was attached for a suspect.
+        for_probe: Whether the session has room for only one delivery, which a circuit breaker will try.
+        isolated: Whether the session has room for only one delivery, which may have crashed a process.
     """
 
     link: Link[Any]
@@ -58,7 +58,7 @@ class Intake:
     def __init__(self, services: Services, session: SessionParts, changed: Callable[[], None]) -> None:
         self.activity = Activity.ALONE if session.isolated else Activity.RECEIVING
         self.end: SessionEnd | None = None
-        """Set when the session stops receiving."""
+        """Why the session has stopped receiving, or None while it receives."""
         self._services = services
         self._subscription = services.subscription
         self._session = session
@@ -68,7 +68,7 @@ class Intake:
         self._changed = changed
         self._link_stopped = False
         self._scope = trio.CancelScope()
-        """The scope of whatever fills the backlog."""
+        """The cancel scope of the code that fills the backlog. `stop` cancels it."""
         self._unstarted: Sequence[Received[Any]] = ()
         """Deliveries that were taken out of the workers' reach, and are about to be released."""
 
@@ -80,9 +80,11 @@ class Intake:
     def stop(self, end: SessionEnd) -> None:
         """Stop filling the backlog."""
         if self._session.for_probe and self.end is None and end in (SessionEnd.TRIPPED, SessionEnd.PROBED):
-            self._link.stop()  # now, or the probe's settlement would make room for another delivery
+            # The link must stop now, or the probe's settlement would make room for another delivery.
+            self._link.stop()
             if end is SessionEnd.PROBED and self._subscription.concurrency > 1:
-                self._unstarted = self._backlog.take_all()  # a long job would keep the other workers idle
+                # This session has one slot, so a long handler call would keep the other workers idle.
+                self._unstarted = self._backlog.take_all()
         self.end = end
         self._scope.cancel()
 
@@ -97,7 +99,8 @@ class Intake:
             self._stop_link()
             breaker = self._services.breaker
             if self._session.for_probe and self.end is SessionEnd.TRIPPED and breaker is not None:
-                for received in self._backlog.take_all():  # another subscription had the probe, and may have each one
+                # Another subscription ran the shared breaker's probe, and may run every later one too.
+                for received in self._backlog.take_all():
                     postpone(received, breaker.circuit.search)
             await self._wind_down()
         finally:
@@ -109,10 +112,13 @@ class Intake:
             self._link.stop()
 
     async def _wind_down(self) -> None:
-        self.end = self.end or SessionEnd.ISOLATED  # no suspect arrived in time
+        """Release the deliveries that have not started, once receiving has stopped."""
+        # Receiving ends without a reason only if an isolated session got no suspect in time.
+        self.end = self.end or SessionEnd.ISOLATED
         await self.release([*self._unstarted, *self._backlog.take_all()])
 
     async def _receive(self, progressed: Callable[[], None]) -> None:
+        """Move deliveries from the link to the backlog whenever there are free slots, until the session ends."""
         session = self._session
         capacity = self._capacity
         failures = 0
@@ -120,6 +126,7 @@ class Intake:
         # A link that attaches only to keep its queue alive takes no messages, since its loss would cost them attempts.
         while session.traits.needs_consumer and throttle.paused:
             await throttle.changed.wait()
+
         while self.end is None:
             free_slots = await capacity.wait_for_slots()
             if self.end is not None:  # the drain itself freed this slot
@@ -134,10 +141,12 @@ class Intake:
                     raise LinkBroken(f"receiving failed {failures} times in a row: {error}") from error
                 name = self._subscription.name
                 log.warning("%s: receiving failed and will be retried: %s", name, error, extra=log_fields(name))
-                await trio.sleep(backoff(failures, 0.5))
+                await trio.sleep(backoff(failures, jitter=0.5))
                 continue
             failures = 0
-            session.in_flight.take(batch)  # no await between `receive` and here, or cancellation could lose the batch
+
+            # There must be no await between `receive` and here, or a cancellation could lose the batch.
+            session.in_flight.take(batch)
             if batch and batch[0].claim is not None:
                 capacity.claim_size = min(session.size, capacity.limit)
             if session.keeper is not None:
@@ -148,7 +157,7 @@ class Intake:
             del batch  # or its bodies would stay in memory until the next one arrives
 
     def _screen(self, batch: Sequence[Received[Any]]) -> None:
-        """Look at deliveries that have just joined the backlog."""
+        """Let a subclass inspect the deliveries that have just joined the backlog. By default, do nothing."""
 
     async def release(self, unsettled: Sequence[Received[Any]]) -> None:
         """Return deliveries to the broker unsettled. Cancellation: they return when the link closes."""

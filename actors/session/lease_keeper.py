@@ -60,7 +60,10 @@ class LeaseKeeper:
         self._now = in_flight.capacity.now
         self._mailbox, self._incoming = trio.open_memory_channel[Leased](math.inf)
         self._covered_from = math.inf
-        """Leases that expire at this time or later need no message. Infinite while the keeper is idle."""
+        """The earliest expiry for which the next renewal comes in time. Infinite while the keeper is idle.
+
+        Only a lease that expires sooner needs a `Leased` message.
+        """
 
     def watch(self, batch: Sequence[Received[Any]]) -> None:
         """Send `Leased` to the mailbox, unless a renewal is already scheduled in time for these new deliveries."""
@@ -91,17 +94,21 @@ class LeaseKeeper:
         """Wait for the next renewal, expiring leases meanwhile. Return True early if the event loop was blocked."""
         if self._now() >= due:
             return False
-        known_since = -math.inf  # a lease that had expired on arrival is no sign of blocking
+        # A lease that had expired on arrival is no sign of blocking, so lateness counts only from that arrival.
+        known_since = -math.inf
         while True:
             self._covered_from = due + self._margin
             wake = min(due, self._earliest() - self._margin)
             with trio.move_on_at(wake):
-                due = self._rescheduled(due, leased := await self._incoming.receive())
+                leased = await self._incoming.receive()
+                due = self._rescheduled(due, leased)
                 if leased.expires - self._margin < leased.received_at:
                     known_since = leased.received_at
                 continue
+
             if self._now() - wake > self._margin / 2:
-                if (late := self._now() - max(wake, known_since)) > self._margin / 2:
+                late = self._now() - max(wake, known_since)
+                if late > self._margin / 2:
                     self._blocking.renewal_is_late(self._subscription, late)
                 return True
             await self._sweep()
@@ -115,11 +122,13 @@ class LeaseKeeper:
         return due if due < lost_at else (leased.received_at + lost_at) / 2
 
     async def _renew(self, link: Link[Any], *, late: bool) -> None:
+        """Renew all leases once, and report those that are lost. `late` is whether the event loop was blocked."""
         held = self._held()
         if not held:
             return
         deadline = self._earliest() - self._margin
-        if late or deadline == math.inf:  # infinite if only expired leases await their settlement
+        # The deadline is infinite if only expired leases await their settlement.
+        if late or deadline == math.inf:
             deadline = trio.current_time() + self._margin
         lost: Sequence[Received[Any]] = ()
         with trio.move_on_at(deadline):
@@ -144,12 +153,14 @@ class LeaseKeeper:
         return min((_expiry(received) for received in self._held() if not self.expired(received)), default=math.inf)
 
     async def _sweep(self) -> None:
+        """Report the leases that have expired by the local clock."""
         await self._report([*filter(self.expired, self._held())], confirmed=False)
 
     async def _report(self, lost: Sequence[Received[Any]], *, confirmed: bool) -> None:
-        """Wait for the link actor to end these deliveries, so that the next renewal leaves them out."""
+        """Report lost leases, and wait until the link actor has acted, so that the next renewal leaves them out."""
         if lost:
-            self._link_actor.send_nowait(message := LeasesLost(lost, confirmed, trio.Event()))
+            message = LeasesLost(lost, confirmed, trio.Event())
+            self._link_actor.send_nowait(message)
             await message.done.wait()
 
 

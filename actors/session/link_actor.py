@@ -1,16 +1,36 @@
 """The link actor: attaches a link, starts the tasks that use it, and reports what `actors.state` needs to know.
 
+A *link session* lasts from one attach to its detach. Many tasks share its link, and stopping them all at once would
+lose the outcomes of finished handlers. So the tasks form a pipeline, whose stages close in order, each when its senders
+are done:
+
+1. The intake receives deliveries into the backlog. When it stops, it releases those that have not started.
+2. The workers call the handler.
+3. The pre-settlement carries out any wait or publish that must precede a settlement.
+4. The settler sends the settlements.
+5. The confirmer waits until the broker has read them, on links where they get no reply.
+
+The subscription says when the intake stops, through `carry_out`:
+
+* A drain stops it at once. Handlers that still run when the grace period ends are cancelled, except that a job's
+  threads are waited for.
+* A pause stops it only once every started delivery is settled, and no handler starts meanwhile. A resume before then
+  keeps the session. So does a pause on a link that cannot return its deliveries without harm.
+* An open breaker acts as a pause does. Each *probe*, the one delivery that the breaker tries, then has a session with
+  room for one delivery, because some brokers count every release.
+
+Crash isolation (`actors.supervision.isolation`) also ends the session. None of these is a restart.
+
+For example, at concurrency 2, the handlers of A and B are running and C is in the backlog when a drain begins with a
+grace period of 15 s. C is released at once. A returns after 3 s, and is acknowledged. B is cancelled after 15 s, and
+stays unsettled. The remaining stages close, the link detaches, and `run` returns `SessionEnd.DRAINED`.
+
 Mailboxes: `SettlementBatch`, served by the actor's settler task (`actors.session.settler`), and `LeasesLost`. That has
 a task of its own, because a settlement can take long.
 
 Restart rule: the tasks of a link session, including its lease keeper and dead-letter publisher, fail together. After a
 transient failure the subscription starts a new session with backoff, within the runtime's restart limits. Any other
 error stops the runtime.
-
-A drain closes the stages in order, each when its senders are done: backlog, workers, pre-settlement, settler,
-confirmer. A pause ends the session in the same way, but only once every started delivery is settled. Crash isolation
-(`actors.supervision.isolation`) also ends the session. An open breaker ends it as a pause does, and each probe then
-has a session with room for one delivery, because some brokers count every release. None of these is a restart.
 
 Cancellation: deliveries in flight are recorded as unsettled, or as unknown if their settlement was being sent. Closing
 the link returns them to the broker.
@@ -71,8 +91,9 @@ class LinkActor:
     """
 
     _session: SessionParts
+    """The parts of the session. Set when the link is attached."""
     _intake: Intake
-    """Both are set when the link is attached."""
+    """The receiving side of the session. Set when the link is attached."""
 
     def __init__(
         self, services: Services, changed: Callable[[], None], failing: Callable[[LinkError], None], *, isolated: bool
@@ -85,18 +106,22 @@ class LinkActor:
         self._failed = False
         self._isolated = isolated
         self._for_probe = services.throttle.phase is Phase.PROBING and services.throttle.postpones
-        single = isolated or self._for_probe
         subscription = services.subscription
-        self._size = subscription.size if isinstance(subscription, BatchSubscription) and not single else 1
-        self._limit = 1 if single else in_flight_limit(subscription)
+        if isolated or self._for_probe:
+            self._size = 1
+            self._limit = 1
+        else:
+            self._size = subscription.size if isinstance(subscription, BatchSubscription) else 1
+            self._limit = in_flight_limit(subscription)
         self._pool = WorkerPool(services)
         self._in_flight: InFlight | None = None
         self._pre_settlement: PreSettlement | None = None
         self._mailbox, self._lost_leases = trio.open_memory_channel[LeasesLost](math.inf)
         self._end_when_finished: SessionEnd | None = None
+        """Why the session is to end once its started deliveries are settled, or None if it is to go on."""
         self._end_requested = trio.Event()
 
-    # --- reports; any thread may read those before `facts`
+    # --- reports; any thread may use `count` and `oldest_handler`
 
     def count(self) -> int:
         """Return the number of deliveries that have no final status yet."""
@@ -106,11 +131,13 @@ class LinkActor:
     def oldest_handler(self) -> float | None:
         """The seconds for which the longest-running handler has run, if any is running."""
         since = self._pool.oldest_start
-        return None if since is None else max(self._session.in_flight.capacity.now() - since, 0.0)
+        if since is None:
+            return None
+        return max(self._session.in_flight.capacity.now() - since, 0.0)
 
     @property
     def facts(self) -> SessionFacts:
-        """What the state depends on. The link must be attached."""
+        """The facts about this session from which the subscription's state is decided. The link must be attached."""
         return SessionFacts(self._intake.activity, self._for_probe, self._session.traits.can_detach, self._intake.end)
 
     @property
@@ -124,9 +151,11 @@ class LinkActor:
         return self._pool
 
     def was_busy_since(self, time: float) -> bool:
-        """Return whether a delivery has been in flight since then."""
-        capacity = None if self._in_flight is None else self._in_flight.capacity
-        return capacity is not None and (capacity.taken > 0 or capacity.last_freed >= time)
+        """Return whether a delivery has been in flight since `time`, on trio's clock."""
+        if self._in_flight is None:
+            return False
+        capacity = self._in_flight.capacity
+        return capacity.taken > 0 or capacity.last_freed >= time
 
     def carry_out(self, decision: Decision) -> None:
         """Stop receiving if and when `actors.state.decide` says so."""
@@ -139,7 +168,7 @@ class LinkActor:
     # --- the session
 
     async def run(self, attached: Callable[[], None], progressed: Callable[[], None], gate: trio.Event) -> SessionEnd:
-        """Attach, wait for `gate`, process deliveries, detach, and return why.
+        """Attach, wait for `gate`, process deliveries, detach, and return why the session has ended.
 
         Calls `attached` once, and `progressed` whenever deliveries arrive and after `HEALTHY_AFTER` seconds. Raises
         the link's errors and `HandlerFailed`.
@@ -174,20 +203,25 @@ class LinkActor:
                     self._session.in_flight.close()
                     link.degraded = lambda _operation, _reason: None  # nobody would withdraw a later report
         finally:
-            recorder.link_closed(link)  # only now, or health would be clean while a link that has failed is closing
-            self._pool.workers, self._pre_settlement = [], None  # they refer to this session
+            # If its reports were withdrawn sooner, health would be clean while a link that has failed is closing.
+            recorder.link_closed(link)
+            # These refer to this session, and would keep it in a reference cycle.
+            self._pool.workers = []
+            self._pre_settlement = None
         return self._intake.end or SessionEnd.ISOLATED
 
     def _prepare(self, link: Link[Any]) -> Decoder | SerialKeys:
-        """Create the session's parts, and return the one that decodes."""
+        """Create the session's parts, and return the object whose `read` gives workers their decoded deliveries."""
         services = self._services
         subscription = self._subscription
         source = self._subscription.source
         traits = Traits(source, link)
         services.throttle.postpones = traits.can_detach and traits.refunds
         services.throttle.needs_consumer = traits.needs_consumer
+
         capacity = Capacity(self._limit, services.timer, traits.held)
         status = FinalStatus.REFUSED if source.at_most_once else FinalStatus.UNSETTLED
+        # If a drain interrupts a delivery, a job gets any attempt back, and a plain subscription only its last.
         spared_from = 1 if isinstance(subscription, OfJob) else subscription.policy.max_attempts
         self._in_flight = InFlight(link, capacity, services.recorder, status, spared_from)
         keeper = None
@@ -200,6 +234,7 @@ class LinkActor:
                 services.blocking,
                 link_actor=self._mailbox,
             )
+
         decoder = Decoder(subscription, lambda: traits.counts_crashes)
         keys = None
         if not isinstance(subscription, BatchSubscription) and subscription.serial_by is not None:
@@ -207,6 +242,7 @@ class LinkActor:
         backlog = self._new_backlog(link, self._in_flight, keys)
         if keys is not None:
             capacity.free_keys = backlog.free_keys
+
         self._session = SessionParts(
             link, traits, self._in_flight, backlog, keeper, self._pool, self._size, self._for_probe, self._isolated
         )
@@ -215,6 +251,7 @@ class LinkActor:
         return keys or decoder
 
     def _new_backlog(self, link: Link[Any], in_flight: InFlight, keys: SerialKeys | None) -> Backlog:
+        """Create the backlog. Under a rate limit, this may also lower the number of slots until more are needed."""
         rate = self._subscription.rate
         source = self._subscription.source
         throttle = self._services.throttle
@@ -233,7 +270,7 @@ class LinkActor:
         nursery.start_soon(task, *arguments, name=self._services.task_name(role))
 
     async def _consume(self, reader: Decoder | SerialKeys, progressed: Callable[[], None]) -> None:
-        """Start the tasks that have no end of their own, and cancel them when the others have finished."""
+        """Process deliveries until the session ends, beside the background tasks that run until they are cancelled."""
         services = self._services
         session = self._session
         dead_letters = DeadLetterPublisher(
@@ -261,6 +298,7 @@ class LinkActor:
     async def _work(
         self, reader: Decoder | SerialKeys, dead_letters: DeadLetterPublisher, progressed: Callable[[], None]
     ) -> None:
+        """Run the pipeline from the intake to the confirmer, until each of its stages has closed."""
         services = self._services
         subscription = self._subscription
         session = self._session
@@ -271,14 +309,14 @@ class LinkActor:
         serial = subscription.concurrency == 1
         source = subscription.source
         recorder = services.recorder
+
         to_confirmer, unconfirmed = trio.open_memory_channel[AwaitingConfirmation](math.inf)
         settler = Settler(
             link, in_flight, recorder, self._drain, to_confirmer, traits=traits, mode=source.settles, serial=serial
         )
         self._pre_settlement = pre_settlement = PreSettlement(link, in_flight, settler, services.timer, dead_letters)
-        postponer = Postponer(
-            source if services.throttle.postpones else None, in_flight, backlog, pre_settlement, settler
-        )
+        postponing_source = source if services.throttle.postpones else None
+        postponer = Postponer(postponing_source, in_flight, backlog, pre_settlement, settler)
         context = WorkerContext(
             subscription,
             recorder,
@@ -299,7 +337,9 @@ class LinkActor:
         async def run_workers() -> None:
             await self._pool.run(context, min(self._size, self._limit))  # a larger batch could never fill
             pre_settlement.close()
-            if backlog:  # meant to be handled before crash isolation, but held back, or kept since
+            # Deliveries are left if the throttle held them back before crash isolation, or if they have since been
+            # postponed into the backlog.
+            if backlog:
                 await self._intake.release(backlog.take_all())
             if not self._drain.requested.is_set():
                 nursery.cancel_scope.relative_deadline = WIND_DOWN
@@ -314,18 +354,22 @@ class LinkActor:
                 try:
                     await self._reporting_failure(partial(self._intake.run, progressed, postponer.postpone))
                 except BaseException:
-                    nursery.cancel_scope.cancel()  # trio would too, but leave the tasks' frames in a reference cycle
+                    # trio would cancel the nursery too, but would leave the tasks' frames in a reference cycle.
+                    nursery.cancel_scope.cancel()
                     raise
         finally:
             pre_settlement.cancel_all()
 
     async def _reporting_failure(self, uses_link: Callable[[], Awaitable[object]]) -> None:
+        """Run a task that uses the link. Report the first transient failure at once if handlers are running."""
         try:
             await uses_link()
         except Exception as error:
-            if self._pool.running and not self._failed and isinstance(first := leaves(error)[0], TRANSIENT):
-                self._failed = True
-                self._failing(first)
+            if self._pool.running and not self._failed:
+                first = leaves(error)[0]
+                if isinstance(first, TRANSIENT):
+                    self._failed = True
+                    self._failing(first)
             raise
 
     # --- ending
@@ -335,6 +379,7 @@ class LinkActor:
         self._changed()
 
     async def _wind_down(self) -> None:
+        """Stop the intake once the started deliveries are settled, if a pause or the breaker still asks for that."""
         while True:
             await self._end_requested.wait()
             self._end_requested = trio.Event()
@@ -352,7 +397,7 @@ class LinkActor:
     # --- lost deliveries
 
     def _lost(self, received: Received[Any], status: FinalStatus = FinalStatus.UNSETTLED) -> None:
-        """See `links.abc.Lost`."""
+        """End a delivery that the broker has taken back. The link calls this; see `links.abc.Lost`."""
         if self._in_flight is not None:
             self._in_flight.lose(status, received)
 

@@ -30,6 +30,7 @@ from settlement.policy import DEFAULT_FAIL_FAST, DEFAULT_RETRY, Answer, Ending, 
 __all__ = ["Handled", "Outcomes"]
 
 _LOGGED_IDS = 5
+"""The most delivery ids that a log line lists for a batch."""
 _RETRYING = (FinalStatus.RETRIED, FinalStatus.DELAYED)
 _NO_CHARGES: Mapping[Received[Any], Charge] = MappingProxyType({})
 _UNDECODABLE = "it cannot be decoded: fix the decoder or the message, or change on_undecodable in the Policy"
@@ -58,7 +59,7 @@ class Handled:
 
 
 class Outcomes:
-    """The decisions of one link session.
+    """Turns the results and exceptions of one link session's handlers into outcomes and plans.
 
     `read` works as `Decoder.read`, and `tentative` as `PreSettlement.tentative`. `refunds` is `Source.refunds`.
     Failures are passed in from the worker's own task, because they go to its `CALL_REPORT`.
@@ -92,7 +93,8 @@ class Outcomes:
         if type(result) is HandlerCrashed:
             return Handled(received, DeadLetter(), result)
         stage = "decoding or serial_by" if getattr(self._subscription, "serial_by", None) else "decoding"
-        return self.apply_policy(self._policy.undecodable, [received], result, stage, _UNDECODABLE, called=False)[0]
+        (handled,) = self.apply_policy(self._policy.undecodable, [received], result, stage, _UNDECODABLE, called=False)
+        return handled
 
     def apply_policy(
         self,
@@ -115,6 +117,7 @@ class Outcomes:
         if called:
             report.fail(error)
         self._recorder.deliveries_failed(len(batch), error)
+
         outcomes: list[Handled] = []
         for received in batch:
             delivery = received.delivery
@@ -133,6 +136,7 @@ class Outcomes:
             outcomes.append(Handled(received, answer, error, plan))
             if answer is DEFAULT_RETRY and self._policy.max_attempts is not None:
                 self._recorder.rapid_retries.failed(delivery, self._policy.max_attempts)
+
         report.handler_context().run(
             log.error,
             "%s: %s failed for %s; %s",
@@ -174,6 +178,7 @@ class Outcomes:
         return self.apply_policy(self._policy.failed, [received], verdict.failure, COMMITTING)
 
     def _postponed(self, batch: Sequence[Received[Any]], delay: float, reason: object) -> list[Handled]:
+        """Log a warning, and return outcomes that retry these deliveries after `delay` without using an attempt."""
         CALL_REPORT.get().handler_context().run(
             log.warning,
             "%s: %s will be tried again without using an attempt: %s",
@@ -185,7 +190,7 @@ class Outcomes:
         return [Handled(received, RetryAfter(delay, counted=False), spared=True) for received in batch]
 
     def _after_breaker(self, received: Received[Any], answer: Answer, charge: Charge | None) -> tuple[Answer, bool]:
-        """Return the answer to an exception, and whether the breaker spares the delivery's attempt."""
+        """Adjust the policy's answer to an exception for the breaker. Also return whether no attempt is to be used."""
         if self._breaker is None or charge is None:
             return answer, False
         wait = self._breaker.wait
@@ -194,7 +199,8 @@ class Outcomes:
         if isinstance(answer, Retry | RetryAfter):
             retry = self._source.decide(answer, received.delivery, self._policy)
             if charge.spares(retry.line):
-                return RetryAfter(max(wait, answer.delay if isinstance(answer, RetryAfter) else 0), counted=False), True
+                delay = answer.delay if isinstance(answer, RetryAfter) else 0
+                return RetryAfter(max(wait, delay), counted=False), True
         return answer, False
 
     def checked(self, handled: Handled) -> Handled:
@@ -207,7 +213,7 @@ class Outcomes:
         return self.apply_policy(self._policy.failed, [handled.received], error)[0]
 
     def decide(self, handled: Handled) -> Plan[Any]:
-        """Return the plan for an outcome, and report it unless it is tentative."""
+        """Return the plan for an outcome, and report it unless a refused publish could still change it."""
         delivery = handled.received.delivery
         plan = handled.plan or self._source.decide(handled.ending, delivery, self._policy)
         if not self._refunds and isinstance(handled.ending, RetryAfter) and not handled.ending.counted:
@@ -224,7 +230,7 @@ class Outcomes:
         return plan
 
     def conclude(self, handled: Handled, plan: Plan[Any], published: bool) -> Plan[Any]:
-        """Report and return the final form of a tentative plan."""
+        """Report and return the final form of a plan that depended on whether its publish was accepted."""
         delivery = handled.received.delivery
         if not published:
             plan = unpublished(self._source, plan, delivery, self._policy)
@@ -238,7 +244,8 @@ class Outcomes:
         handled.plan = handled.plan or self._source.decide(handled.ending, handled.received.delivery, self._policy)
         if handled.plan.line is not FinalStatus.DEAD_LETTERED:
             return None
-        if isinstance(delivery := self._read(handled.received), Exception):
+        delivery = self._read(handled.received)
+        if isinstance(delivery, Exception):
             return None
         return delivery, failure_of(delivery, handled.ending, handled.cause, datetime.now(UTC))
 
@@ -261,9 +268,16 @@ def _consequences(outcomes: Sequence[Handled]) -> str:
         if plan.line is FinalStatus.DELAYED and isinstance(handled.ending, RetryAfter):
             delays.append(plan.notice.kept if isinstance(plan.notice, DelayIgnored) else handled.ending.delay)
     if delays:
-        span = dict.fromkeys(f"{round(delay, 1 if delay >= 1 else 3):.12g}" for delay in (min(delays), max(delays)))
-        texts[FinalStatus.DELAYED] = f"the message will be retried in {' to '.join(span)} s"
+        shortest = _format_delay(min(delays))
+        longest = _format_delay(max(delays))
+        span = shortest if shortest == longest else f"{shortest} to {longest}"
+        texts[FinalStatus.DELAYED] = f"the message will be retried in {span} s"
     return " or ".join(texts.values())
+
+
+def _format_delay(seconds: float) -> str:
+    decimals = 1 if seconds >= 1 else 3
+    return f"{round(seconds, decimals):.12g}"
 
 
 def describe(batch: Sequence[Received[Any]]) -> str:

@@ -17,7 +17,7 @@ __all__ = ["Postponer"]
 
 @attrs.frozen
 class Postponer:
-    """The postponements of one link session.
+    """Puts off the deliveries of one link session without using their attempts.
 
     Attributes:
         source: The source, or None if the link keeps its deliveries while the breaker is open.

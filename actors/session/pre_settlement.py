@@ -40,13 +40,14 @@ class PreSettlement:
         self._publisher = publisher
         self._reply_to, self._replies = trio.open_memory_channel[StepFinished](math.inf)
         self._scopes: dict[Received[Any], trio.CancelScope] = {}
-        """The scope of each delivery's current step."""
+        """The cancel scope of the wait or publish that each delivery is in."""
         self._conclusions: dict[Received[Any], Callable[[bool], Plan[Any]]] = {}
+        """For each delivery whose plan is `tentative`, the function that returns its final plan."""
         self._closed = False
 
     @property
     def busy(self) -> bool:
-        """Whether any delivery has steps left."""
+        """Whether any delivery still has a wait or a publish ahead of its settlement."""
         return bool(self._scopes)
 
     def tentative(self, plan: Plan[Any]) -> bool:
@@ -71,7 +72,7 @@ class PreSettlement:
             self.cancel(received)
 
     def cancel(self, received: Received[Any]) -> bool:
-        """See `Holder.cancel`."""
+        """Cancel a delivery's current wait or publish. Return False if it has none."""
         if (scope := self._scopes.get(received)) is not None:
             scope.cancel()
         return scope is not None
@@ -98,6 +99,7 @@ class PreSettlement:
         self._settler.close()
 
     def _advance(self, reply: StepFinished, nursery: trio.Nursery) -> None:
+        """After a step has finished, start the delivery's next step, settle it, or abandon it if it was cancelled."""
         pending = reply.pending
         settlement = pending.settlement
         received = pending.settlement.received
@@ -115,6 +117,7 @@ class PreSettlement:
             nursery.start_soon(self._settle, settlement)
 
     def _route(self, settlement: Settlement, steps: tuple[Step, ...]) -> None:
+        """Send the first of `steps` to the delay timer if it is a wait, or else to the dead-letter publisher."""
         step = steps[0]
         remaining = steps[1:]
         scope = self._scopes[settlement.received] = trio.CancelScope()

@@ -2,7 +2,7 @@
 
 Deliveries stay in the backlog until one is tried or postponed, so a pause or a drain finds them there.
 
-Cancellation: as for a worker.
+Cancellation: a probe that is running has no outcome, so its delivery stays unsettled.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from links.abc import Received
 __all__ = ["probe"]
 
 BUSY_CHECK: Final = 1.0
-"""Seconds between two looks while earlier calls use up the subscription's concurrency."""
+"""The seconds between checks for room for a probe, while earlier calls use up the subscription's concurrency."""
 
 
 async def probe(
@@ -35,7 +35,10 @@ async def probe(
     handle: Callable[[Received[Any]], Awaitable[None]],
     postpone: Callable[[Received[Any], float], None],
 ) -> None:
-    """Run until the backlog is closed. `handle` must call the handler before its first checkpoint."""
+    """Pass a delivery to `handle` whenever the breaker wants to try one, until the backlog is closed.
+
+    `handle` must call the handler before its first checkpoint.
+    """
     circuit = breaker.circuit
     while not backlog.closed:
         first = backlog.first
@@ -43,7 +46,8 @@ async def probe(
         start = math.inf
         if first is not None and circuit.wants_probe and not (throttle.paused or drain.requested.is_set()):
             key = breaker.key(first)
-            start = max(circuit.offer_at(key), throttle.next_start, now + BUSY_CHECK if is_full() else now)
+            room_at = now + BUSY_CHECK if is_full() else now
+            start = max(circuit.offer_at(key), throttle.next_start, room_at)
             if start <= now:
                 backlog.remove_first()
                 if circuit.choose(key, now):

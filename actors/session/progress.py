@@ -56,8 +56,10 @@ def obstacle(load: Load, stuck_after: float, crowded_for: float) -> str | None:
     """Describe what has stopped the session for `stuck_after` seconds, if anything has."""
     if load.since_work < stuck_after:
         return _CROWDED.format(stuck_after) if crowded_for >= stuck_after else None
-    if load.idle_workers and (load.may_receive or load.waiting or load.since_arrival < stuck_after):
-        return None  # a delivery that waits beside an idle worker is held back by the rate, or by a batch's `wait`
+    # A delivery that waits beside an idle worker is held back by the rate, or by a batch's `wait`.
+    expects_work = load.may_receive or load.waiting or load.since_arrival < stuck_after
+    if load.idle_workers and expects_work:
+        return None
     stopped = f"no delivery has ended for {stuck_after:g} s, and no other can start"
     if load.running:
         return (
@@ -68,7 +70,7 @@ def obstacle(load: Load, stuck_after: float, crowded_for: float) -> str | None:
 
 
 def _load(services: Services, session: SessionParts, intake: Intake) -> Load | None:
-    """Return None if the session is stopped on purpose."""
+    """Take a snapshot of a session's work. Return None if a drain, a pause or the breaker has stopped it."""
     backlog = session.backlog
     capacity = session.in_flight.capacity
     pool = session.pool
@@ -112,19 +114,28 @@ async def watch_progress(services: Services, session: SessionParts, intake: Inta
     last_check = -math.inf
     try:
         while True:
-            now, time = _load(services, session, intake), trio.current_time()
-            _log_long_calls(services, session, last_check - stuck_after, time - stuck_after)
-            last_check = time
-            crowded_since = min(crowded_since, time) if now is not None and now.crowded else math.inf
-            problem = None if now is None or not capacity.taken else obstacle(now, stuck_after, time - crowded_since)
+            load = _load(services, session, intake)
+            now = trio.current_time()
+            _log_long_calls(services, session, last_check - stuck_after, now - stuck_after)
+            last_check = now
+
+            is_crowded = load is not None and load.crowded
+            crowded_since = min(crowded_since, now) if is_crowded else math.inf
+            problem = None
+            if load is not None and capacity.taken:
+                problem = obstacle(load, stuck_after, now - crowded_since)
             if problem is not None:
                 recorder.degrade(OPERATION, recorder.degraded.get(OPERATION, problem), capacity, retrying=False)
-            elif now is None:
+            elif load is None:
                 recorder.withdraw(OPERATION, capacity)
             else:
                 recorder.recover(OPERATION)
-            with trio.move_on_after(stuck_after / CHECKS if capacity.taken else math.inf):
-                if capacity.taken and (problem is None or (now is not None and now.since_work < stuck_after)):
+
+            # A session that is working is checked only at intervals. An empty or stuck one is checked at any change.
+            worked_recently = load is not None and load.since_work < stuck_after
+            interval = stuck_after / CHECKS if capacity.taken else math.inf
+            with trio.move_on_after(interval):
+                if capacity.taken and (problem is None or worked_recently):
                     await trio.sleep_forever()
                 await capacity.changed()
     finally:

@@ -28,7 +28,7 @@ class Services:
         timer: The subscription's delay timer.
         drain: The shutdown state.
         throttle: The pause switch and rate limit.
-        isolation: The turns that subscriptions take to handle a suspect.
+        isolation: Lets one subscription at a time handle the suspect of a crash.
         blocking: Warns of a blocked event loop.
         breaker: The subscription's part in its breaker, if it has one.
     """

@@ -22,8 +22,10 @@ from links.abc import Received, Settlement
 
 __all__ = ["SettlementRetrier"]
 
-FIRST, MOST = 1.0, 60.0
-"""Seconds before the first retry, and the limit up to which the wait doubles."""
+FIRST = 1.0
+"""The seconds before the first retry of a settlement."""
+MOST = 60.0
+"""The longest wait between retries of a settlement, in seconds. The wait doubles until it reaches this."""
 
 OPERATION = "settling"
 """The name under which failures appear in `Statistics.degraded`."""
@@ -31,13 +33,15 @@ OPERATION = "settling"
 
 @attrs.define
 class _Retry:
+    """A settlement that is to be sent again at `due`, after a wait of `wait` seconds."""
+
     settlement: Settlement
     due: float
     wait: float
 
 
 class SettlementRetrier:
-    """The retrying task of one link session."""
+    """The task of a link session that sends settlements again if the broker did not apply them."""
 
     def __init__(
         self,
@@ -72,7 +76,10 @@ class SettlementRetrier:
         return wait
 
     def cancel(self, received: Received[Any]) -> bool:  # noqa: ARG002 -- required by `Holder`
-        """See `Holder.cancel`. If the delivery has been revoked, the retrying task frees its slot."""
+        """Return False, because a submitted settlement cannot be cancelled.
+
+        If the delivery has been revoked, the retrying task frees its slot.
+        """
         self._wake()
         return False
 
@@ -99,7 +106,8 @@ class SettlementRetrier:
             if due:
                 await self._retry(due)
             elif self._retries or not self._closed:
-                with trio.CancelScope(deadline=min((each.due for each in self._retries.values()), default=math.inf)):
+                next_due = min((each.due for each in self._retries.values()), default=math.inf)
+                with trio.CancelScope(deadline=next_due):
                     await self._changed.wait()
 
     async def _retry(self, due: list[Settlement]) -> None:
@@ -112,13 +120,18 @@ class SettlementRetrier:
             self._recorder.recover(OPERATION)
 
     def _abandon_stale(self) -> None:
-        """Abandon revoked deliveries, those that were set aside once closed, and all once the grace period is over."""
+        """Give up the retries that are no longer wanted, and leave their deliveries unsettled.
+
+        That applies to revoked deliveries, after `close` to those that were set aside, and after the grace period to
+        all.
+        """
         over = self._drain.grace_over.is_set()
         in_flight = self._in_flight
         if over and self._retries:
             in_flight.interrupt()  # the link actor may not have woken yet
         unwanted = self._capacity.aside if self._closed else ()
-        for received in [each for each in self._retries if over or each not in in_flight.open or each in unwanted]:
+        stale = [each for each in self._retries if over or each not in in_flight.open or each in unwanted]
+        for received in stale:
             del self._retries[received]
             self._in_flight.abandon(received)
         if not self._retries:

@@ -33,9 +33,13 @@ _STATUS_OF_VERDICT: dict[type[SettlementError], FinalStatus] = {
     AlreadySettled: FinalStatus.REFUSED,
 }
 _MAX_OVERLAPPING = 2
-"""More would only wait inside the link, where the lease keeper does not renew them."""
+"""The most large batches that are settled at once, each in a task of its own.
+
+More would only wait inside the link, where the lease keeper does not renew them.
+"""
 _ByStatus = dict[FinalStatus, list[Received[Any]]]
 _Failure = tuple[Settlement, SettlementError, str]
+"""A settlement that has failed, the link's verdict, and the log's words for what happens to the message."""
 
 
 class Settler:
@@ -73,6 +77,7 @@ class Settler:
         self._overlapping: set[Settlement] = set()
         """The first settlement of each large batch that is being settled in its own task."""
         self._free_tasks = 1
+        """With `SettlementMode.ALONE`, the number of tasks that wait at the mailbox."""
         self._retrier = SettlementRetrier(self._settle, in_flight, recorder, drain)
 
     def submit(self, *settlements: Settlement) -> None:
@@ -88,6 +93,7 @@ class Settler:
             self._batch += settlements
 
     def _may_overlap(self, count: int) -> bool:
+        """Return whether a batch of `count` settlements may be sent in a task of its own, beside other batches."""
         smallest = self._traits.overlap_from
         return smallest is not None and count >= smallest and len(self._overlapping) < _MAX_OVERLAPPING
 
@@ -100,11 +106,15 @@ class Settler:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._retrier.run)
             async with trio.open_nursery() as tasks:
-                await (self._take_turns if self._alone else self._serve)(tasks)
+                if self._alone:
+                    await self._serve_concurrently(tasks)
+                else:
+                    await self._serve(tasks)
             self._retrier.close()
         self._confirmer.close()
 
     async def _serve(self, tasks: trio.Nursery) -> None:
+        """Settle the shared batches one after another, and start a task for each batch that was submitted apart."""
         async for batch in self._incoming:
             if batch is self._batch:
                 self._batch = []
@@ -113,13 +123,16 @@ class Settler:
                 tasks.start_soon(self._settle_alone, batch)
             del batch  # or its bodies would stay in memory until the next one arrives
 
-    async def _take_turns(self, tasks: trio.Nursery) -> None:
-        """Share the mailbox with other tasks, of which one is always free. That costs less than a task per batch."""
+    async def _serve_concurrently(self, tasks: trio.Nursery) -> None:
+        """Settle batches from the mailbox, as one of several tasks of which one is always free.
+
+        That costs less than a task per batch.
+        """
         async for batch in self._incoming:
             if self._free_tasks > 1:
                 self._free_tasks -= 1
             else:
-                tasks.start_soon(self._take_turns, tasks)
+                tasks.start_soon(self._serve_concurrently, tasks)
             await self._settle(batch)
             del batch
             self._free_tasks += 1
@@ -130,7 +143,7 @@ class Settler:
 
     async def _settle(self, settlements: Sequence[Settlement]) -> None:
         """Send settlements, record the verdicts and free the slots. Raises the link's errors."""
-        # a cancelled session sends nothing, even if its handlers have returned outcomes
+        # A cancelled session sends nothing, even if its handlers have returned outcomes.
         await trio.lowlevel.checkpoint_if_cancelled()
         in_flight = self._in_flight
         opened = self._in_flight.open
@@ -146,6 +159,8 @@ class Settler:
             else:
                 in_flight.sending(settlement)
                 outgoing.append(settlement)
+
+        # On a link that needs no confirmation, a delivery ends as soon as `Link.settle` has returned.
         sent: _ByStatus = {} if in_flight.needs_confirmation else ended
         if outgoing:
             verdicts = await self._link.settle(outgoing)
@@ -159,10 +174,12 @@ class Settler:
                     elif isinstance(verdict, RolledBack):
                         in_flight.roll_back(settlement.received, verdict)
                     else:
-                        failures.append((settlement, verdict, self._failed(settlement, verdict, ended)))
+                        consequence = self._failed(settlement, verdict, ended)
+                        failures.append((settlement, verdict, consequence))
                 self._warn(failures)
             else:
                 self._all_done(outgoing, sent)
+
         for status, batch in ended.items():
             in_flight.ended(status, batch)
             self._capacity.free(batch)
@@ -172,7 +189,7 @@ class Settler:
                 self._capacity.free(batch)
 
     def _all_done(self, settlements: Sequence[Settlement], by_status: _ByStatus) -> None:
-        """Call `_done` for each settlement, with a fast path for a batch that shares one plan."""
+        """Add successful settlements to `by_status` as `_done` does, with a fast path if they share one plan."""
         plan = settlements[0].plan
         alike = [settlement.received for settlement in settlements if settlement.plan is plan]
         if len(alike) == len(settlements) and not plan.after:
@@ -182,12 +199,13 @@ class Settler:
                 self._done(settlement, by_status)
 
     def _done(self, settlement: Settlement, by_status: _ByStatus) -> None:
+        """Add the delivery of a successful settlement to `by_status`, and pass on its retry copy if it has one."""
         by_status.setdefault(settlement.plan.line, []).append(settlement.received)
         if settlement.plan.after:
             self._capacity.republish(settlement)
 
     def _failed(self, settlement: Settlement, verdict: SettlementError, by_status: _ByStatus) -> str:
-        """Act on a verdict, and return what happens to the message, for the log."""
+        """Retry a failed settlement or end its delivery. Return what happens to the message, for the log."""
         if isinstance(verdict, NotApplied) and verdict.uncertain:
             self._in_flight.uncertain.add(settlement.received)
         uncertain = settlement.received in self._in_flight.uncertain
@@ -217,8 +235,13 @@ class Settler:
         repeats: list[_Failure] = []
         for failure in failures:
             _, verdict, consequence = failure
-            (repeats if (kind := (consequence, without_numbers(verdict))) in seen else firsts).append(failure)
+            kind = (consequence, without_numbers(verdict))
+            if kind in seen:
+                repeats.append(failure)
+            else:
+                firsts.append(failure)
             seen.add(kind)
+
         ordered = firsts + repeats
         for settlement, verdict, consequence in ordered[:LOGGED_AT_ONCE]:
             delivery = settlement.received.delivery
@@ -232,7 +255,8 @@ class Settler:
                 verdict,
                 extra=log_fields(name, delivery),
             )
-        for consequence, count in Counter(consequence for *_, consequence in ordered[LOGGED_AT_ONCE:]).items():
+        unlogged = Counter(consequence for *_, consequence in ordered[LOGGED_AT_ONCE:])
+        for consequence, count in unlogged.items():
             log.warning(
                 "%s: %d more settlement(s) failed at the same time; for each, %s",
                 name,

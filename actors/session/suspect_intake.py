@@ -20,14 +20,21 @@ class SuspectIntake(Intake):
     """An intake that has a message handled alone if it may have crashed a process."""
 
     _suspects: Sequence[Received[Any]] = ()
+    """The deliveries that may have crashed a process, and are kept out of the backlog until they can run alone."""
 
     @property
     def unfinished(self) -> int:
-        """See `Intake.unfinished`."""
+        """The number of deliveries that a worker has taken and that still have their slots.
+
+        Kept suspects are not among them.
+        """
         return super().unfinished - len(self._suspects)
 
     def _screen(self, batch: Sequence[Received[Any]]) -> None:
-        """End a normal session at a suspect, and an isolated one at a message that need not wait its turn."""
+        """Check new deliveries for the suspect of a crash, which ends a normal session.
+
+        An isolated session ends at an ordinary message instead, unless the concurrency is 1.
+        """
         policy = self._subscription.policy
         isolation = self._services.isolation
         if self.end is not None or not self._session.traits.counts_crashes:
@@ -41,7 +48,8 @@ class SuspectIntake(Intake):
         elif overrun := policy.overrun(batch[0].delivery):
             isolation.found(batch[0])
             self._scope.deadline = math.inf if overrun == 1 else self._capacity.now() + isolation.quiet
-        elif self._subscription.concurrency > 1:  # a long job would keep the other workers idle
+        elif self._subscription.concurrency > 1:
+            # This session has one slot, so a long handler call would keep the other workers idle.
             self.stop(SessionEnd.ISOLATED)
             self._changed()
 
@@ -53,7 +61,8 @@ class SuspectIntake(Intake):
         backlog = self._backlog
         busy = self._session.pool.running > 0
         parts = split(backlog.take_all(), subscription.policy, concurrency=subscription.concurrency, busy=busy)
-        self._suspects, self._scope = parts.keep, trio.CancelScope()
+        self._suspects = parts.keep
+        self._scope = trio.CancelScope()
         await self.release(parts.release)
         backlog.put(parts.handle)
         if self._suspects:
@@ -74,15 +83,18 @@ class SuspectIntake(Intake):
                 await self._capacity.changed()
         if self._capacity.taken > len(self._suspects):
             return  # only detaching returns the others, so the next session handles the suspect
+
         await trio.sleep_until(self._services.throttle.next_start)
-        async with isolation.turn():
+        async with isolation.exclusively():
             await trio.lowlevel.checkpoint_if_cancelled()
             suspect, *others = self._suspects
-            self._suspects, self.activity = [suspect], Activity.ALONE
+            self._suspects = [suspect]
+            self.activity = Activity.ALONE
             self.end = SessionEnd.SUSPECT if others else SessionEnd.ISOLATED
             self._changed()
             await self.release(others)
             await self._link.flush()
+
             isolation.found(suspect)
             self._suspects = ()
             backlog.put([suspect])
@@ -95,5 +107,6 @@ class SuspectIntake(Intake):
             await self._until_a_handler_may_have_ended()
 
     async def _until_a_handler_may_have_ended(self) -> None:
-        with trio.move_on_after(QUIET):  # a handler whose delivery is then held frees no slot
+        # The wait needs a limit, because a handler whose delivery is then held for a delay frees no slot.
+        with trio.move_on_after(QUIET):
             await self._capacity.changed()

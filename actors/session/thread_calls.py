@@ -30,7 +30,10 @@ class ThreadCalls:
     def __init__(self, threads: HandlerThreads) -> None:
         self._threads = threads
         self._cancel_worker: Callable[[], None] | None = None
-        """Set only by `ask_to_stop`. It makes a reference cycle, which would keep a worker alive after a reconnect."""
+        """The function that cancels the worker, or None before `ask_to_stop`.
+
+        It is set only then because it makes a reference cycle, which would keep a worker alive after a reconnect.
+        """
         self._scopes: set[trio.CancelScope] = set()
         self._waiters = trio.lowlevel.ParkingLot()
 

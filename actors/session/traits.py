@@ -30,7 +30,10 @@ def attach(
 
 
 class Traits:
-    """The attributes of `Source` and `Link` that have the same names. The properties are those that can change."""
+    """The optional attributes of a `Source` and its `Link`, with a default for any that has the wrong type.
+
+    They keep their names. Those that can change are properties.
+    """
 
     def __init__(self, source: Source[Any], link: Link[Any]) -> None:
         self._link = link
@@ -50,17 +53,17 @@ class Traits:
 
     @property
     def counts_crashes(self) -> bool:
-        """See `Link.counts_crashes`."""
+        """Whether a crash raises the link's redelivery count, as crash isolation needs. See `Link.counts_crashes`."""
         return self._link.counts_crashes is True
 
     @property
     def prefetch(self) -> int | None:
-        """See `Link.prefetch`."""
+        """The most deliveries that the broker sends at present, or None if that does not vary below the limit."""
         return _count(self._link.prefetch)
 
     @property
     def overlap_from(self) -> int | None:
-        """See `Link.overlap_from`."""
+        """The size from which a batch's settlements get a call of their own, or None for never."""
         return _count(self._link.overlap_from)
 
 

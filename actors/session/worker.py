@@ -4,6 +4,20 @@ A handler runs in a cancel scope that the end of the grace period, a lost lease 
 scope costs more than the rest of the dispatch, so consecutive deliveries share one where possible. It is cancelled only
 on behalf of the current delivery, and the worker then continues in a new scope.
 
+The rule of a `SingleWorker` is to stay on its fast path, in one scope, while each outcome needs only a settlement. It
+leaves the scope for anything else: an exception, an undecodable message, a transaction to commit, or a plan with a
+wait, a publish or something to log. `_apply_outcomes` deals with those. A call that was cancelled has no outcome,
+even if the handler swallows `Cancelled` and returns, and its exceptions are only logged. The time limit `within` is
+different: it raises `trio.TooSlowError`, which goes to the policy like any other exception.
+
+For example, the backlog holds A, B, C and D:
+
+1. The handler returns None for A. The worker submits the ack, and starts B in the same scope. If A's lease is lost
+   now, `cancel` returns False and B runs on.
+2. The handler raises `ValueError` for B. The worker leaves the scope, asks the policy, and passes on its plan.
+3. C starts in a second scope, and its lease is lost. That scope is cancelled, and C is not settled.
+4. D starts in a third scope.
+
 Cancellation: the handler has no outcome, so its delivery stays unsettled.
 """
 
@@ -46,9 +60,14 @@ __all__ = ["SingleWorker", "Worker", "WorkerContext"]
 
 ACK = Ack()
 _IDLE: Any = None
+"""What an idle worker assigns to its local variables, so that its last delivery can be freed."""
 _ON_DEAD_LETTER_LIMIT = 30.0
+"""The seconds after which a call of `on_dead_letter` is cancelled."""
 _ALWAYS_VALID = frozenset({Ack, Drop})
-"""The outcomes that need nothing from the policy or the source. So does a `RetryAfter` that is counted."""
+"""The outcome types that a worker can pass straight to `Source.decide`, whatever the policy and the transport.
+
+For retries, see `SingleWorker._is_plain_retry`.
+"""
 
 
 @attrs.frozen
@@ -92,7 +111,7 @@ class Worker:
     """The base of single and batch workers."""
 
     _context: TaskContext
-    """Set by `run`, in the worker's own task."""
+    """The context variables with which each handler call starts. Set by `run`, in the worker's own task."""
 
     def __init__(self, context: WorkerContext) -> None:
         self._subscription = context.subscription
@@ -114,27 +133,30 @@ class Worker:
         self._breaker = context.breaker
         self._postponer = context.postponer
         self._charges: dict[Received[Any], Charge] = {}
-        """The breaker's decisions about the latest call, if that raised a matching exception."""
+        """The breaker's decision on whether each delivery of the latest call uses an attempt.
+
+        It is empty unless that call raised an exception that the breaker matches.
+        """
         self.in_handler = False
         self.since = -math.inf
         """When the latest handler call began."""
         self._scope: trio.CancelScope | None = None
         self._current: Sequence[Received[Any]] = ()
-        """The deliveries being processed in that scope."""
+        """The deliveries that the worker is processing in its current cancel scope."""
         self._members: Collection[Received[Any]] = ()
-        """Those of a batch as a set, once it is needed: `cancel` may be called for each of thousands."""
+        """The current batch as a set, built on demand, because `cancel` may be called for each of thousands."""
         self._cancelled = False
-        """Whether that scope was cancelled."""
+        """Whether the worker's current cancel scope was cancelled."""
         self.thread_calls = ThreadCalls(context.threads)
         self._report = CallReport(context.recorder)
 
     @property
     def deliveries(self) -> Sequence[Received[Any]]:
-        """While `in_handler` is true, the deliveries of that call."""
+        """The deliveries of the running handler call. This is valid only while `in_handler` is true."""
         return self._current
 
     async def run(self) -> None:
-        """Run until the backlog ends. Raises `HandlerFailed`, and the link's errors."""
+        """Handle deliveries until the backlog ends. Raises `HandlerFailed`, and the link's errors."""
         raise NotImplementedError
 
     def _set_up_context(self) -> None:
@@ -150,7 +172,7 @@ class Worker:
             self._report.end()
 
     def cancel(self, received: Received[Any]) -> bool:
-        """See `Holder.cancel`."""
+        """Cancel the current work if this delivery is part of it, and return whether it is."""
         if len(self._current) > 1 and not self._members:
             self._members = {*self._current}
         if received not in (self._members or self._current):
@@ -190,6 +212,7 @@ class Worker:
             self._scope.cancel()
 
     def _new_scope(self) -> trio.CancelScope:
+        """Return a cancel scope for the next piece of work. After the grace period, it is usually cancelled."""
         self._scope = scope = trio.CancelScope()
         # The outcome of a thread that has outlasted the grace period is carried out within the close timeout.
         self._cancelled = self._drain.grace_over.is_set() and not self.thread_calls.asked_to_stop
@@ -214,6 +237,7 @@ class Worker:
         self._end_report_unless_committing(handled.received for handled in batch)
         if self._subscription.on_dead_letter is not None:
             batch = [handled for handled in batch if await self._announce(handled)]
+
         ready: list[Settlement] = []
         unblocked: list[trio.Event] = []
         for handled in batch:
@@ -228,9 +252,9 @@ class Worker:
                     unblocked += self._submit(ready)
                     if not await self._reserve(received, self._hold):
                         continue
-                conclude = (
-                    partial(self._outcomes.conclude, handled, plan) if self._pre_settlement.tentative(plan) else None
-                )
+                conclude = None
+                if self._pre_settlement.tentative(plan):
+                    conclude = partial(self._outcomes.conclude, handled, plan)
                 self._pre_settlement.start(Settlement(received, plan), conclude)
                 if waits:
                     self._capacity.free_keys([received])
@@ -238,18 +262,24 @@ class Worker:
                     unblocked.append(self._capacity.unblocked(received))
                 continue
             if plan.after:
-                unblocked += self._submit(ready)  # their reservations may use up the capacity that this one needs
+                # The ready settlements go first, because their reservations may use up the room that this one needs.
+                unblocked += self._submit(ready)
                 if not await self._reserve(received, self._capacity.reserve_copy):
                     continue
             ready.append(Settlement(received, plan))
-        await self._until_unblocked(unblocked + self._submit(ready))
+        unblocked += self._submit(ready)
+        await self._until_unblocked(unblocked)
 
     async def _announce(self, handled: Handled) -> bool:
         """Call `on_dead_letter` if this is a dead letter. Return False if it is cancelled, ending the delivery."""
         received = handled.received
         function = self._subscription.on_dead_letter
-        if function is None or (arguments := self._outcomes.dead_letter(handled)) is None:
+        if function is None:
             return True
+        arguments = self._outcomes.dead_letter(handled)
+        if arguments is None:
+            return True
+
         self._pre_settlement.defer(received)
         self._current = (received,)
         try:
@@ -265,6 +295,7 @@ class Worker:
                 describe(self._current),
                 extra=fields_of(self._subscription.name, self._current),
             )
+
         self._current = ()
         if self._context.changed():
             await self._context.restore()
@@ -280,14 +311,16 @@ class Worker:
             await self._release([received])
 
     async def _until_unblocked(self, events: Sequence[trio.Event]) -> None:
+        """Wait for these events from `Capacity.unblocked`, and restore the context variables for the next call."""
         for event in events:
             if event is events[0] or not event.is_set():  # a checkpoint for each delivery of a batch would be slow
                 await event.wait()
-        if self._context.changed():  # by user code that reporting has called, such as a log filter
+        # Reporting may have called user code that sets variables, such as a log filter.
+        if self._context.changed():
             await self._context.restore()
 
     def _submit(self, ready: list[Settlement]) -> list[trio.Event]:
-        """Move these settlements to the mailbox, and return the events that this worker must wait for."""
+        """Move the settlements in `ready` to the settler, and return the events that this worker must wait for."""
         if not ready:
             return []
         self._settler.submit(*ready)
@@ -359,13 +392,15 @@ class Worker:
             try:
                 result = await limited(argument)
             except BaseException as error:
+                # If a failed batch is handled again one by one, the breaker counts only those single calls.
                 final = not (self._cancelled or self._isolates(batch))
                 if final and isinstance(error, Exception) and breaker.breaker.matches(error):
                     self._charges = breaker.failed(ticket, batch, error)
                 else:
                     breaker.end(ticket)
                 raise
-            if not self._cancelled and (acked := self._acked(batch, result)):
+            acked = () if self._cancelled else self._acked(batch, result)
+            if acked:
                 breaker.succeeded(ticket, acked)
             else:
                 breaker.end(ticket)
@@ -375,7 +410,9 @@ class Worker:
 
     def _acked(self, batch: Sequence[Received[Any]], result: object) -> Sequence[Received[Any]]:
         """Return the deliveries that a handler's result shows to have succeeded."""
-        return batch if result is None or (type(result) is Ack and result is not SKIPPED) else ()
+        if result is None or (type(result) is Ack and result is not SKIPPED):
+            return batch
+        return ()
 
     def _isolates(self, batch: Sequence[Received[Any]]) -> bool:  # noqa: ARG002 -- for overrides
         """Return whether an exception makes the worker call the handler again for each of these deliveries."""
@@ -403,13 +440,19 @@ class Worker:
         else:
             for received in batch:
                 received.started = False
-        raise_bare(cast("BaseException", rest))  # not None, or the group would be an Exception
+        # `rest` is not None, or the group would have been caught as an `Exception`.
+        raise_bare(cast("BaseException", rest))
 
     async def _unless_cancelled(
         self, called: tuple[object, Exception | None] | None, batch: Sequence[Received[Any]]
     ) -> tuple[object, Exception | None] | None:
-        """Return `called`, or None if its scope was cancelled: a handler that swallows `Cancelled` has no outcome."""
-        failure = None if called is None else called[1]
+        """Return a handler's result and exception, or None if its scope was cancelled.
+
+        A handler that swallows `Cancelled` therefore has no outcome.
+        """
+        failure = None
+        if called is not None:
+            _, failure = called
         try:
             await trio.lowlevel.checkpoint_if_cancelled()
         except trio.Cancelled:
@@ -435,7 +478,7 @@ class Worker:
 
 
 class SingleWorker(Worker):
-    """Takes deliveries one by one."""
+    """The worker of a `Subscription`, which calls the handler with one delivery at a time."""
 
     _subscription: Subscription[Any]
 
@@ -443,9 +486,10 @@ class SingleWorker(Worker):
         super().__init__(context)
         self._handler = self._wrapped(self._subscription.handler)
         self._undecoded = self._subscription.decode is None and self._subscription.serial_by is None
+        """Whether the handler gets deliveries as they arrive, because there is neither `decode` nor `serial_by`."""
 
     async def run(self) -> None:
-        """See `Worker.run`."""
+        """Handle deliveries until the backlog ends. Raises `HandlerFailed`, and the link's errors."""
         self._set_up_context()
         backlog = self._backlog
         received = await backlog.receive()
@@ -476,6 +520,7 @@ class SingleWorker(Worker):
         plan: Plan[Any] | None = None
         with self._new_scope():
             while isinstance(delivery, Delivery):
+                # This repeats `_invoke`, to save a call for each delivery.
                 called = plan = None
                 self._current = (received,)
                 self._in_flight.start(received, self)
@@ -496,6 +541,8 @@ class SingleWorker(Worker):
                     self._raise_rest(group, self._current)
                 called = result, None
                 await trio.lowlevel.checkpoint_if_cancelled()  # in case the handler swallowed `Cancelled`
+
+                # An outcome that needs more than a settlement leaves the loop, for `_finish`.
                 ending: Any = ACK if result is None else result
                 if type(ending) not in _ALWAYS_VALID and not self._is_plain_retry(ending):
                     break
@@ -508,6 +555,7 @@ class SingleWorker(Worker):
                 self._current = ()
                 if self._awaits_settlement:
                     await self._capacity.unblocked(received).wait()
+
                 if (following := backlog.take()) is None:
                     received = delivery = _IDLE  # an idle worker must not keep its last body in memory
                     following = await backlog.receive()
@@ -519,6 +567,7 @@ class SingleWorker(Worker):
                 delivery = received.delivery
                 if not self._undecoded or received.unreadable is not None or delivery.attempt > self._last_attempt:
                     delivery = self._outcomes.decode(received)
+
         if isinstance(delivery, Handled):
             await self._apply_outcomes([delivery])
         elif self._current:  # otherwise the grace period ended while the worker was idle
@@ -534,10 +583,13 @@ class SingleWorker(Worker):
     async def _finish(
         self, received: Received[Any], called: tuple[object, Exception | None] | None, plan: Plan[Any] | None
     ) -> None:
+        """Apply the result or exception of a handler call that has left the fast path of `_handle`."""
         self._current = ()
-        if (called := await self._unless_cancelled(called, [received])) is None:
+        called = await self._unless_cancelled(called, [received])
+        if called is None:
             await self._end_cancelled(received)
             return
+
         result, failure = called
         if failure is not None:
             (handled,) = self._outcomes.failed([received], failure, self._charges)

@@ -1,4 +1,4 @@
-"""The workers of one link session, and the one that a breaker's probe adds."""
+"""Runs the workers of one link session, and an extra worker for each delivery that a circuit breaker tries."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class WorkerPool:
         return len(self.workers) > self._subscription.concurrency
 
     async def run(self, context: WorkerContext, batch_size: int) -> None:
-        """Run until the backlog is closed and empty. Cancellation: as for a worker."""
+        """Run the workers until the backlog is closed and empty. Cancellation: their deliveries stay unsettled."""
         services = self._services
         concurrency = self._subscription.concurrency
         self.workers = self._new_workers(context, concurrency, batch_size)

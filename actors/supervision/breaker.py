@@ -40,13 +40,14 @@ class _Shared:
 
 
 _IN_USE = trio.lowlevel.RunVar[dict[Breaker, _Shared]]("breakers")
+"""The shared state of each breaker that a subscription in this `trio.run` uses."""
 
 
 class BreakerMember:
     """Keeps a subscription's `Throttle` and health in line with its breaker, and calls `changed` for a new phase."""
 
     _shared: _Shared
-    """Set by `run`."""
+    """The state that all subscriptions with this breaker share. Set by `run`."""
 
     def __init__(
         self,
@@ -64,7 +65,7 @@ class BreakerMember:
 
     @property
     def circuit(self) -> Circuit:
-        """The shared state. Only its methods for choosing a probe may be called from outside."""
+        """The breaker's shared state machine. Only its methods for choosing a probe may be called from outside."""
         return self._shared.circuit
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -95,13 +96,13 @@ class BreakerMember:
         return self._subscription.name, self._subscription.source.identify(received.delivery)
 
     def begin(self) -> int:
-        """Report that a handler is called, and return the ticket for one of the next three methods."""
+        """Report that a handler is called, and return the ticket to pass to `end`, `succeeded` or `failed`."""
         ticket = self.circuit.begin()
         self._announce()
         return ticket
 
     def end(self, ticket: int) -> None:
-        """Report a call that shows nothing about the service."""
+        """Report the end of a handler call that counts neither as a success nor as a failure for the breaker."""
         self.circuit.end(ticket)
         self._announce()
 
@@ -111,18 +112,20 @@ class BreakerMember:
         self._announce()
 
     def failed(self, ticket: int, batch: Sequence[Received[Any]], error: Exception) -> dict[Received[Any], Charge]:
-        """Report a matching exception, and return the charge for each delivery."""
+        """Report an exception that the breaker matches, and return its decision on each delivery's attempt."""
         self._shared.error = type(error).__name__
         charges = self.circuit.failed(ticket, [*map(self.key, batch)], trio.current_time())
         self._announce()
         return dict(zip(batch, charges, strict=True))
 
     def _announce(self) -> None:
+        """Bring every subscription of the breaker up to date, unless the breaker was and still is closed."""
         if self.circuit.phase is not Phase.CLOSED or self._throttle.phase is not Phase.CLOSED:
             for member in self._shared.members:
                 member._follow()  # noqa: SLF001 -- the same class
 
     def _follow(self) -> None:
+        """Copy the breaker's phase to this subscription's throttle, and report a change in its health."""
         circuit = self.circuit
         before = self._throttle.phase
         self._throttle.set_breaker(circuit.phase, admits=circuit.admits)

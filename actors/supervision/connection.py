@@ -74,13 +74,13 @@ class Connection:
         self._finished.set()
 
     async def _leave(self) -> None:
-        """Cancellation: deferred until `finish`."""
+        """Wait for `finish`, and then stop using the shared connection. Cancellation: deferred until `finish`."""
         with trio.CancelScope(shield=True):
             await self._finished.wait()
         await self._shared.leave(self, self._drain.close_timeout)
 
     async def _supervise(self, startup: StartUp) -> None:
-        """Cancellation: deferred until `finish`."""
+        """Connect, and reconnect with backoff after each failure. Cancellation: deferred until `finish`."""
         with self._scope:
             self._supervisor.reset()
             while True:
@@ -93,7 +93,7 @@ class Connection:
                 await self._back_off(self._supervisor.failed(error, paused=excused))
 
     async def _hold(self, startup: StartUp) -> NoReturn:
-        """Connect, and raise what ends the connection. Cancellation: it stays as it is."""
+        """Connect, and raise the error that ends the connection. Cancellation: the connection stays as it is."""
 
         def connected() -> None:
             attempt.deadline = math.inf
@@ -127,6 +127,7 @@ class Connection:
             nursery.cancel_scope.cancel()
 
     async def _sleep(self, delay: float) -> None:
+        """Wait out a backoff. A drain shortens it, but then waits until something needs the connection."""
         if await self._drain.unless_requested(delay):
             return
         await trio.sleep(min(delay, DRAIN_RETRY_DELAY))  # there is little time left
@@ -188,8 +189,9 @@ async def keep_connected(
     *,
     limits_only_start_up: bool = False,
 ) -> AsyncGenerator[None, None]:
-    """Internal. Implement `connected`. By default it defers to a runtime, with any limits.
+    """Internal. Keep a broker connected during a block, for `connected`.
 
+    By default, it leaves the decision to give up to any runtime that uses the broker, whatever its own limits are.
     With `limits_only_start_up`, it never gives up once it has connected. Cancellation: as for `connected`.
     """
     drain = Drain(0.0, close_timeout)

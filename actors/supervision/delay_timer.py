@@ -35,11 +35,13 @@ __all__ = ["DelayTimer"]
 
 MAX_CONCURRENT_PUBLISHES = 16
 DEFAULT_CAPACITY = 1000
-"""The number of waiting copies for a source that does not set `Source.copies`."""
+"""The most retry copies that may wait in the timer, for a source that does not set `Source.copies`."""
 
 
 @attrs.define(eq=False)
 class _Copy:
+    """A retry copy in the timer, with its remaining steps and the number of consecutive failed publishes."""
+
     request: Republish
     steps: tuple[Step, ...]
     failures: int = 0
@@ -55,12 +57,15 @@ class DelayTimer:
         self._recorder = recorder
         self._drain = drain
         self._heap: list[tuple[float, int, _Copy]] = []
+        """The scheduled retry copies, as (due time, sequence number, copy). The number keeps equal times in order."""
         self._sequence = count()
         self._waiting: set[Republish] = set()
         self._publishing = 0
         self._early = False
+        """Whether a shutdown has made every copy due at once."""
         self._open = True
         self._sleeping = trio.CancelScope()
+        """The scope in which `run` waits. Cancelling it makes `run` check for due copies again."""
         self._shield = trio.CancelScope(shield=True)
         self._finished = trio.Event()
 
@@ -74,7 +79,7 @@ class DelayTimer:
         await self._capacity.acquire()
 
     def release(self) -> None:
-        """Release an unused reservation."""
+        """Give back the capacity that was reserved for a retry copy that will not be made."""
         self._capacity.release()
 
     def republish(self, request: Republish) -> None:
@@ -107,7 +112,8 @@ class DelayTimer:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._watch_drain)
                     while self._open or self._waiting:
-                        with trio.CancelScope(deadline=self._start_due(nursery)) as self._sleeping:
+                        next_due = self._start_due(nursery)
+                        with trio.CancelScope(deadline=next_due) as self._sleeping:
                             for message in await receive_all(self._incoming):
                                 if isinstance(message, Republish):
                                     self._schedule(_Copy(message, message.steps))
@@ -135,10 +141,12 @@ class DelayTimer:
     def _start_due(self, nursery: trio.Nursery) -> float:
         """Start publishing the copies that are due, and return when to check again."""
         while self._heap and self._publishing < MAX_CONCURRENT_PUBLISHES:
-            if (due := self._heap[0][0]) > trio.current_time():
+            due, _, copy = self._heap[0]
+            if due > trio.current_time():
                 return due
+            heapq.heappop(self._heap)
             self._publishing += 1
-            nursery.start_soon(self._publish, heapq.heappop(self._heap)[2])
+            nursery.start_soon(self._publish, copy)
         return math.inf
 
     async def _publish(self, copy: _Copy) -> None:
@@ -155,7 +163,8 @@ class DelayTimer:
             heapq.heappush(self._heap, (trio.current_time() + wait, next(self._sequence), copy))
         else:
             self._recorder.recover(operation)
-            if copy.failures:  # the obstacle is gone, and health no longer explains why the others wait
+            if copy.failures:
+                # The other failed copies are due now: the obstacle is gone, and health no longer explains their wait.
                 self._heap = sorted((0.0 if each.failures else due, n, each) for due, n, each in self._heap)
                 copy.failures = 0
             copy.steps = copy.steps[1:]
@@ -185,7 +194,9 @@ class DelayTimer:
                 extra=log_fields(name),
             )
             # Keep their order. Include those that failed, whose backoff may be longer than the time left.
-            self._heap = [(0.0, n, copy) for n, (_, _, copy) in enumerate(sorted(self._heap), -len(self._heap))]
+            # Negative sequence numbers put them ahead of any copy that arrives later.
+            numbered = enumerate(sorted(self._heap), start=-len(self._heap))
+            self._heap = [(0.0, number, copy) for number, (_, _, copy) in numbered]
         self._sleeping.cancel()
 
     def _record_lost(self) -> None:

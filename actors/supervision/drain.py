@@ -19,7 +19,7 @@ class Drain:
         self.grace = seconds("grace", grace)
         self.close_timeout = seconds("close_timeout", close_timeout, zero=False)
         self.step_timeout = self.close_timeout / 3
-        """The share of each closing step: finishing the current operation, detaching, and disconnecting."""
+        """The seconds for each of the three closing steps: ending the current operation, detaching, disconnecting."""
         self.requested = trio.Event()
         self.grace_over = trio.Event()
 

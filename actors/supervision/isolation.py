@@ -2,15 +2,22 @@
 
 A crash leaves no evidence but the attempt count, which rises for every message that the link held. A *suspect* is a
 delivery one past the retry limit. It is handled while its subscription holds no other message, not even a prefetched
-one. A message that is two past the limit has therefore failed alone.
+one. A message that is two past the limit has therefore failed alone, and is dead-lettered without a handler call.
 
 A session that receives a suspect stops receiving, and continues in one of two ways:
 
 * If it can change links at once, it releases the suspect uncounted, and the next session has room for one delivery.
+  That is so if no handler is running and no delivery is ahead of the suspect.
 * Otherwise it keeps the suspect, releases the rest, and handles the suspect when the running handlers have finished.
-  Released earlier, the suspect would go from worker to worker and stop each of them.
+  Released earlier, the suspect would go from process to process and stop each of them.
 
-At concurrency 1 it is always the first, which keeps the order of the messages and delays none.
+At concurrency 1 it always changes links, after handling the deliveries that are ahead of the suspect. That keeps the
+order of the messages and delays none. The subscriptions of a process isolate one at a time, but none waits for the
+others for longer than `LOCK_TIMEOUT`.
+
+For example, with `max_attempts=3` and concurrency 4, a handler is running when A (attempt 1), S (attempt 4) and B
+(attempt 2) arrive. The session releases A and B, keeps S, and handles it after the running handler has finished. If S
+kills the process, it comes back with attempt 5 and is dead-lettered, while A and B have lost no attempt.
 """
 
 from __future__ import annotations
@@ -29,36 +36,43 @@ from settlement.policy import Policy
 __all__ = ["QUIET", "WIND_DOWN", "Isolation", "Split", "split"]
 
 QUIET: Final = 1.0
-"""Seconds without a suspect after which isolation ends. Doubled after each isolation that received none."""
+"""The seconds without a crash suspect after which isolation ends. Doubled after each isolation that got none."""
 MAX_QUIET: Final = 8.0
+"""The most seconds for which an isolated session waits for a crash suspect."""
 WIND_DOWN: Final = 10.0
-"""Seconds for which held delays and failing settlements can postpone what comes next, once all handlers are done."""
+"""The seconds for which an ending session waits for held delays and failing settlements, after its last handler.
+
+A drain has its own limits instead.
+"""
 LOCK_TIMEOUT: Final = 60.0
 """Seconds to wait for the isolation of other subscriptions, which may be stuck or depend on this one."""
 REPORT_AFTER: Final = 10.0
-"""Seconds for which a suspect waits before the subscription is degraded."""
+"""The seconds for which a crash suspect may wait to be handled alone before the subscription is degraded."""
 OPERATION: Final = "crash isolation"
 
 
 @attrs.define(eq=False)
-class _Turns:
-    """What the subscriptions of a process share. `current` is a new object for each turn that gets the lock."""
+class _SharedLock:
+    """The lock that lets one subscription of a process at a time handle a crash suspect.
+
+    `acquisition` is a new object each time the lock is acquired, which tells one isolation from the next.
+    """
 
     lock: trio.Lock = attrs.Factory(trio.Lock)
-    current: object = attrs.Factory(object)
+    acquisition: object = attrs.Factory(object)
 
 
-_TURNS = trio.lowlevel.RunVar[_Turns]("isolation")
+_SHARED_LOCK = trio.lowlevel.RunVar[_SharedLock]("isolation")
 
 
 @attrs.frozen
 class Split:
-    """What a session does with its unstarted deliveries, now that a suspect is among them.
+    """What a session does with its unstarted deliveries, now that the suspect of a crash is among them.
 
     Attributes:
-        handle: Those to handle as usual.
+        handle: The deliveries to handle as usual.
         keep: The suspects to keep until the running handlers have finished.
-        release: Those to release now.
+        release: The deliveries to release now.
     """
 
     handle: Sequence[Received[Any]] = ()
@@ -67,9 +81,13 @@ class Split:
 
 
 def split(waiting: Sequence[Received[Any]], policy: Policy, *, concurrency: int, busy: bool) -> Split:
-    """Choose one of the two ways. `busy` is whether a handler is running."""
+    """Decide which waiting deliveries to handle, keep and release, now that a crash suspect is among them.
+
+    `busy` is whether a handler is running.
+    """
     suspects = {each: index for index, each in enumerate(waiting) if policy.overrun(each.delivery) == 1}
-    first, ahead = next(iter(suspects.items()), (None, 0))
+    first = next(iter(suspects), None)
+    ahead = 0 if first is None else suspects[first]
     if concurrency > 1 and (busy or ahead):
         return Split(keep=[*suspects], release=[each for each in waiting if each not in suspects])
     if first is not None and first.claim is not None:  # the deliveries of a claim are handled together
@@ -78,32 +96,35 @@ def split(waiting: Sequence[Received[Any]], policy: Policy, *, concurrency: int,
 
 
 class Isolation:
-    """What one subscription remembers from one isolation to the next."""
+    """Times and reports one subscription's crash isolations, and keeps them apart from other subscriptions'."""
 
     def __init__(self, recorder: LedgerRecorder, policy: Policy) -> None:
         self.quiet = QUIET
-        """Seconds for which a session with room for one delivery waits for a suspect."""
+        """The seconds for which a session with room for one delivery waits for a crash suspect to arrive."""
         self._name = recorder.subscription
         self._recorder = recorder
         self._policy = policy
         self._saw_suspect = False
-        self._outwaited: object = None
-        """The turn of another subscription for which this one has stopped waiting."""
+        self._timed_out_on: object = None
+        """The acquisition of the shared lock, by another subscription, that this one has given up waiting for."""
 
     @asynccontextmanager
-    async def turn(self) -> AsyncGenerator[None, None]:
+    async def exclusively(self) -> AsyncGenerator[None, None]:
         """Run the block after the isolation of the other subscriptions in this process. Cancellation: no effect."""
-        _TURNS.set(turns := _TURNS.get(_Turns()))
-        lock = turns.lock
+        shared = _SHARED_LOCK.get(_SharedLock())
+        _SHARED_LOCK.set(shared)
+        lock = shared.lock
         self._saw_suspect = False
         try:
-            if not (lock.locked() and turns.current is self._outwaited):  # or one long job would stop every queue
+            # Waiting for the same holder again would let one long handler call stop every queue.
+            has_timed_out = lock.locked() and shared.acquisition is self._timed_out_on
+            if not has_timed_out:
                 with trio.move_on_after(LOCK_TIMEOUT):
                     await self.wait_for(lock.acquire, "another subscription of this process has handled its own")
                 if lock.statistics().owner is trio.lowlevel.current_task():
-                    turns.current = object()
+                    shared.acquisition = object()
                 else:
-                    self._outwaited = turns.current
+                    self._timed_out_on = shared.acquisition
             yield
         finally:
             if lock.statistics().owner is trio.lowlevel.current_task():
@@ -131,9 +152,10 @@ class Isolation:
             self._recorder.withdraw(OPERATION, self)
 
     def found(self, received: Received[Any]) -> None:
-        """Note a delivery past the retry limit during a turn, and warn if its handler is about to be called."""
+        """Note a delivery past the retry limit during isolation, and warn if its handler is about to be called."""
         self._saw_suspect = True
-        if self._policy.overrun(delivery := received.delivery) == 1:
+        delivery = received.delivery
+        if self._policy.overrun(delivery) == 1:
             log.warning(
                 "%s: delivery %s is past max_attempts=%d, probably after a crash, so it is handled alone; if this "
                 "attempt does not finish either, the message will be dead-lettered",

@@ -22,15 +22,21 @@ from links.errors import LinkError, LinkRefused
 __all__ = ["PauseFollower", "PauseTable"]
 
 INTERVAL: Final = 2.0
-"""The seconds between two readings."""
+"""The seconds between two readings of the table of pauses."""
 SLOW: Final = 3.0
-"""The seconds after which a reading is reported. With `INTERVAL`, a worker follows or is degraded within five."""
+"""The seconds after which an unfinished reading of the pauses degrades the subscriptions.
+
+Together with `INTERVAL`, a worker either follows a pause or is degraded within five seconds.
+"""
 _OPERATION: Final = "reading the pauses"
 
 
 @runtime_checkable
 class PauseTable(Protocol):
-    """What `SqlBroker.pauses` returns. See `links.sql.Pauses`, which the runtime may not import."""
+    """The table of paused jobs that `SqlBroker.pauses` returns.
+
+    See `links.sql.Pauses`, which the runtime may not import.
+    """
 
     broker: Broker
     name: str
@@ -94,6 +100,7 @@ class PauseFollower:
             await trio.sleep(INTERVAL)
 
     async def _follow_once(self) -> LinkError | None:
+        """Read the table and apply its pauses. Return the error if it cannot be read."""
         try:
             async with in_background(self._report_delay):
                 await self.table.broker.until_up()

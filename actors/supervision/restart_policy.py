@@ -21,6 +21,12 @@ MAX_BACKOFF = 30.0
 """The longest wait between retries, in seconds."""
 SHORTEST_ATTEMPT = 30.0
 """The seconds that an attempt to connect gets, however short the outage timeout is."""
+_MAX_DOUBLINGS = 30
+"""The limit on the exponent of a backoff, which keeps a long run of failures from overflowing a float."""
+_PAST_THE_LIMIT = 0.001
+"""The seconds by which an attempt to connect outlasts the outage timeout, so that its failure exceeds that limit."""
+_DEFAULT_MAX_RESTARTS = 5
+_DEFAULT_OUTAGE_TIMEOUT = 600.0
 
 
 @attrs.frozen
@@ -53,7 +59,9 @@ def backoff(failures: int, jitter: float, *, first: float = 0.1, maximum: float 
 
     `jitter`, in [0, 1), picks a point in the upper half of that time, so that clients do not all retry at once.
     """
-    return min(maximum, first * 2.0 ** min(failures - 1, 30)) * (0.5 + jitter / 2)
+    doublings = min(failures - 1, _MAX_DOUBLINGS)
+    longest = min(maximum, first * 2.0**doublings)
+    return longest * (0.5 + jitter / 2)
 
 
 @attrs.frozen
@@ -70,19 +78,18 @@ class RestartLimits:
 
     @property
     def are_default(self) -> bool:
-        """Whether these are the limits of a program that has chosen none."""
-        return (self.max_restarts, self.outage_timeout) == (5, 600)
+        """Whether both limits have their default values, as in a program that has chosen none."""
+        return self.max_restarts == _DEFAULT_MAX_RESTARTS and self.outage_timeout == _DEFAULT_OUTAGE_TIMEOUT
 
     @classmethod
     def of(cls, max_restarts: int | None, outage_timeout: Duration | None) -> RestartLimits:
-        """Check the options of a runtime. Raises `ValueError`."""
+        """Make the limits from a runtime's options, in which None means no limit. Raises `ValueError`."""
         given: object = max_restarts
         if given is not None and (type(given) is not int or given < 0):
             raise ValueError(f"max_restarts must be a whole number, 0 or more, or None for no limit, not {given!r}")
-        return cls(
-            math.inf if max_restarts is None else max_restarts,
-            math.inf if outage_timeout is None else seconds("outage_timeout", outage_timeout),
-        )
+        restarts = math.inf if max_restarts is None else max_restarts
+        timeout = math.inf if outage_timeout is None else seconds("outage_timeout", outage_timeout)
+        return cls(restarts, timeout)
 
 
 @attrs.define
@@ -97,9 +104,9 @@ class RestartPolicy:
     """
 
     started: float
-    intensity: float = 5
+    intensity: float = _DEFAULT_MAX_RESTARTS
     period: float = 60.0
-    outage_timeout: float = 600.0
+    outage_timeout: float = _DEFAULT_OUTAGE_TIMEOUT
     _failure_times: deque[float] = attrs.field(factory=deque[float], init=False)
     _failures: int = attrs.field(default=0, init=False)
     _last_healthy: float = attrs.field(init=False)
@@ -116,8 +123,8 @@ class RestartPolicy:
         return self._stalled
 
     def attempt_deadline(self, now: float) -> float:
-        """Return when an attempt to connect that begins now has failed, so that it cannot hide an outage."""
-        return max(self._last_healthy + self.outage_timeout + 0.001, now + SHORTEST_ATTEMPT)
+        """Return the deadline of an attempt to connect that begins now, so that a hang cannot hide an outage."""
+        return max(self._last_healthy + self.outage_timeout + _PAST_THE_LIMIT, now + SHORTEST_ATTEMPT)
 
     def attached(self) -> None:
         """Note that the current session has attached."""
@@ -144,8 +151,10 @@ class RestartPolicy:
         progressed = self._progressed
         self._attached = self._progressed = False
         self._stalled = attached and not progressed
+
         if excused:
-            self._last_healthy, self._failures = now, 1 if progressed else self._failures + 1
+            self._last_healthy = now
+            self._failures = 1 if progressed else self._failures + 1
             return Restart(backoff(self._failures, jitter))
         if progressed:
             self._last_healthy = now

@@ -23,13 +23,18 @@ _CANCELLING = "cancelling the tick of another definition"
 _READING = "reading the waiting ticks"
 _CALLING = "the scheduled call"
 _FIRST_PAUSE = 0.125
+"""The seconds within which a schedule tries again after its first failure. This doubles with each further one."""
 _LONGEST_PAUSE = 4.0
-_PATIENCE: Final = 30.0
-"""The seconds after which an attempt to publish is reported and repeated, and for which a call can overrun a tick."""
+"""The most seconds that a failing schedule waits before it tries again."""
+_ATTEMPT_TIMEOUT: Final = 30.0
+"""The seconds after which an attempt to read or write a queue's ticks is cancelled, reported and repeated."""
+_REPORT_OVERRUN_AFTER: Final = 30.0
+"""The seconds for which a scheduled call can run past the next tick before that is reported."""
 _SKIPPED: Final = {
     "overlap": "skipped %s, because an earlier one was unfinished",
     "late": "this process was too late for %s; unless another process was in time, nothing ran then",
 }
+"""The log text for each reason for which a tick is skipped."""
 
 
 class RunningSchedule:
@@ -52,7 +57,7 @@ class RunningSchedule:
         self.last_tick: tuple[datetime, str] | None = None
 
     def skip(self, reason: str, ticks: Sequence[datetime]) -> None:
-        """Log and count ticks that have passed, if there are any."""
+        """Log and count ticks that were skipped for `reason`, if there are any."""
         if not ticks:
             return
         self.skipped[reason] += len(ticks)
@@ -66,7 +71,9 @@ class RunningSchedule:
         """Note a failure, and log it unless there is a problem already."""
         expected = isinstance(error, LinkError | trio.TooSlowError)
         # The text of the application's own exception may be private, so health names only its class.
-        cause = (str(error) or "timed out") if expected else f"it raised {type(error).__name__}"
+        cause = f"it raised {type(error).__name__}"
+        if expected:
+            cause = str(error) or "timed out"
         if self.problem is None:
             message = "schedule %r: %s failed: %s; %s"
             log.error(message, self.name, operation, cause, consequence, exc_info=None if expected else error)
@@ -75,7 +82,8 @@ class RunningSchedule:
     def recovered(self) -> None:
         """Note that nothing is failing."""
         if self.problem is not None:
-            log.warning("schedule %r: %s is no longer failing", self.name, self.problem[0])
+            operation, _ = self.problem
+            log.warning("schedule %r: %s is no longer failing", self.name, operation)
             self.problem = None
 
 
@@ -84,7 +92,8 @@ def schedulers_of(schedules: Iterable[RunningSchedule]) -> list[Scheduler | Call
     queues: dict[object, Scheduler] = {}
     callers: list[Caller] = []
     for each in schedules:
-        if isinstance(target := each.schedule.target, SchedulingPublisher):
+        target = each.schedule.target
+        if isinstance(target, SchedulingPublisher):
             place = target if target.place is None else target.place
             queues.setdefault(place, Scheduler(target)).entries.append(_Entry(each, target))
         else:
@@ -101,6 +110,7 @@ class _Entry:
         self.publisher = publisher
         self.planner = TickPlanner(running.schedule)
         self.wake = -math.inf
+        """When this schedule next reads the queue, on trio's clock. Infinite while it is writing."""
         self.pause = _FIRST_PAUSE
         self._next_tick: datetime | None = None
 
@@ -120,7 +130,7 @@ class _Entry:
 class Scheduler:
     """Publishes the ticks of all schedules of one queue.
 
-    The schedules whose turn has come share one look at the queue. Each then writes in a task of its own, so that a
+    The schedules that are due for a check share one read of the queue. Each then writes in its own task, so that a
     locked key holds up no other, and so that the publisher can combine the writes.
     """
 
@@ -138,11 +148,15 @@ class Scheduler:
             now = await self._queue.current_time()
             past = now - timedelta(days=1)
             for entry in self.entries:
-                schedule, publisher = entry.schedule, entry.publisher
+                schedule = entry.schedule
+                publisher = entry.publisher
                 message = schedule.message(schedule.next_tick(now))
-                if (needs := (not message.headers, message.priority is None, schedule.overlap)) in tried:
+                # One check covers all schedules that need the same features of the queue.
+                needs = (not message.headers, message.priority is None, schedule.overlap)
+                if needs in tried:
                     continue
                 tried.add(needs)
+                # A message that is due in the past is validated, but not published.
                 await publisher.publish_ahead(schedule.unique_key(past), message, past)
                 if not schedule.overlap and await publisher.list_ticks([schedule.name]) is None:
                     raise LinkRefused(
@@ -153,7 +167,7 @@ class Scheduler:
             raise LinkRefused(f"schedule {schedule.name!r}: {error}") from error.__cause__
 
     async def run(self) -> None:
-        """Run forever.
+        """Keep the next tick of each schedule in the queue, until cancelled.
 
         Cancellation: each next tick may or may not be published, and one of another definition may still be waiting
         beside it. The next process to start puts that right.
@@ -166,19 +180,22 @@ class Scheduler:
                 await self._look([each for each in self.entries if each.wake <= clock], writes)
 
     async def _look(self, entries: list[_Entry], writes: trio.Nursery) -> None:
+        """Read the queue's ticks once, make a plan for each of these schedules, and start its writes."""
         try:
-            with trio.fail_after(_PATIENCE):
+            with trio.fail_after(_ATTEMPT_TIMEOUT):
                 keys = await self._queue.list_ticks([each.schedule.name for each in entries])
                 now = await self._queue.current_time()
         except Exception as error:  # noqa: BLE001 -- reported
             for entry in entries:
                 self._failed(entry, _READING, error)
             return
+
         ticks = ticks_by_name(keys or ())
         clock = trio.current_time()
         for entry in entries:
+            unfinished = None if keys is None else ticks.get(entry.schedule.name, ())
             try:
-                plan = entry.planner.plan(None if keys is None else ticks.get(entry.schedule.name, ()), now, clock)
+                plan = entry.planner.plan(unfinished, now, clock)
             except Exception as error:  # noqa: BLE001 -- reported; the schedule may have no further tick
                 self._failed(entry, _PUBLISHING, error)
                 continue
@@ -194,7 +211,7 @@ class Scheduler:
         publisher = entry.publisher
         operation = _PUBLISHING
         try:
-            with trio.fail_after(_PATIENCE):
+            with trio.fail_after(_ATTEMPT_TIMEOUT):
                 if tick := plan.publish:
                     written = await publisher.publish_ahead(schedule.unique_key(tick), schedule.message(tick), tick)
                     entry.planner.offered(trio.current_time(), written=written)
@@ -219,7 +236,8 @@ class Scheduler:
         entry.running.failed(
             operation, error, "it is tried again, and an unpublished tick is skipped if its time passes"
         )
-        entry.wake, entry.pause = aligned(trio.current_time(), entry.pause), min(2 * entry.pause, _LONGEST_PAUSE)
+        entry.wake = aligned(trio.current_time(), entry.pause)
+        entry.pause = min(2 * entry.pause, _LONGEST_PAUSE)
 
 
 class Caller:
@@ -230,7 +248,7 @@ class Caller:
         self._function = function
 
     async def run(self) -> None:
-        """Run forever. Cancellation: a running call is cancelled."""
+        """Call the function at each tick, until cancelled. Cancellation: a running call is cancelled."""
         schedule = self._running.schedule
         now = datetime.now(UTC)
         while True:
@@ -264,7 +282,7 @@ class Caller:
             self._running.last_tick = tick, result
 
     async def _report_overrun(self, interval: float) -> None:
-        await trio.sleep(interval + _PATIENCE)
+        await trio.sleep(interval + _REPORT_OVERRUN_AFTER)
         running = self._running
         running.problem = _CALLING, "it is still running after the next tick, and ticks are skipped until it returns"
         log.warning(

@@ -20,14 +20,16 @@ class _Checked(Hashable, Protocol):
 
 
 class StartUp:
-    """The start-up of one runtime. A participant is a subscription's name or a broker object, so the two cannot
-    clash.
+    """Tracks which links and connections of one runtime have attached or been refused during start-up.
+
+    A participant is a subscription's name or a broker object, so the two cannot clash.
     """
 
     def __init__(self, participants: Iterable[Hashable]) -> None:
         self.gate = trio.Event()
         """Set when all participants are attached. From then on a refusal counts as a transient failure."""
         self._unreported = set(participants)
+        """The participants whose first attempt has not ended yet."""
         self._unattached = set(self._unreported)
         self._refusals: dict[Hashable, LinkRefused] = {}
         self._changed = trio.Event()
@@ -47,7 +49,7 @@ class StartUp:
         self._reported(participant)
 
     def check(self, resource: _Checked, nursery: trio.Nursery) -> None:
-        """Keep the gate shut until a resource or schedule has been checked, which may have to wait for its broker."""
+        """Make start-up wait until a resource or schedule has been checked, which may have to wait for its broker."""
 
         async def check() -> None:
             try:
@@ -68,7 +70,7 @@ class StartUp:
         changed.set()
 
     async def complete(self) -> None:
-        """Wait until all are attached, then open the gate. Raises the refusal, or a group of them.
+        """Wait until all participants are attached, then set `gate`. Raises the refusal, or a group of them.
 
         Cancellation: the gate stays shut.
         """

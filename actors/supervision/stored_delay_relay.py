@@ -28,14 +28,18 @@ __all__ = ["StoredDelayRelay", "relay_subscriptions"]
 
 CONCURRENCY: Final = 8
 FIRST_DELAY: Final = 1.0
+"""The most seconds before the first retry of a row that could not be published. This doubles with each attempt."""
 MAX_DELAY: Final = 60.0
-"""The wait before a row is retried doubles from `FIRST_DELAY` to this many seconds."""
+"""The most seconds before any retry of a row that could not be published."""
 COMEBACK: Final = 15.0
-"""Seconds after that wait within which the row fails here again, unless another process has taken it."""
+"""The seconds for which a failure stays reported after its row is due again.
+
+If the row has not failed here again by then, another process has taken it.
+"""
 
 
 def _retry_later(delivery: Delivery[Any], error: Exception | None = None) -> RetryAfter:  # noqa: ARG001 -- `on_error`
-    """Retry without limit: the row is the only copy of its message."""
+    """Return a retry with backoff. There is no limit on attempts, because the row is the only copy of its message."""
     return RetryAfter(backoff(delivery.attempt, random.random(), first=FIRST_DELAY, maximum=MAX_DELAY))  # noqa: S311
 
 
@@ -56,11 +60,11 @@ class StoredDelayRelay:
         self.source = source
         self._publishers = Publishers(source.broker)
         self._stale_at: dict[str, float] = {}
-        """By failing operation, when its row should have come back."""
+        """For each failing operation, when to withdraw its report unless a row fails again."""
         self._waiting = trio.CancelScope()
 
     async def withdraw_stale_reports(self) -> NoReturn:
-        """End each report whose rows another process has taken. Cancellation: no effect."""
+        """Keep withdrawing the health reports about rows that another process has taken. Cancellation: no effect."""
         while True:
             with trio.move_on_at(min(self._stale_at.values(), default=math.inf)) as self._waiting:
                 await trio.sleep_forever()
@@ -84,7 +88,8 @@ class StoredDelayRelay:
         """
         step = self.source.forwarded(delivery)
         operation = f"forwarding to {name_of(step.to)}"
-        degraded = partial(self._degrade, operation, retry := _retry_later(delivery))
+        retry = _retry_later(delivery)
+        degraded = partial(self._degrade, operation, retry)
         broker = self.source.broker
         try:
             with trio.move_on_after(SLOW) as waiting:

@@ -33,7 +33,7 @@ class Supervisor:
     """The failure history of one connection or, given `subscription`, of one subscription's links."""
 
     history: RestartPolicy
-    """Set by `reset`."""
+    """The recent failures, from which restarts are decided. Set by `reset`."""
 
     def __init__(
         self, name: str, dispatch: EventDispatcher, limits: RestartLimits, *, subscription: str | None = None
@@ -44,7 +44,7 @@ class Supervisor:
         self._subscription = subscription
 
     def reset(self) -> None:
-        """Start a new history. Call this before the first session, and after a pause."""
+        """Forget all earlier failures. Call this before the first session, and after a pause."""
         limits = self._limits
         self.history = RestartPolicy(
             trio.current_time(), intensity=limits.max_restarts, outage_timeout=limits.outage_timeout
@@ -70,6 +70,7 @@ class Supervisor:
             if isinstance(decision, GiveUp):
                 raise LinkGaveUp(self._name, f"{decision.why}; last error: {error}") from error
             delay = decision.delay
+
         level = log.error if isinstance(error, LinkRefused) else log.warning
         when = "reattaching when the connection is back" if delay is None else f"trying again in {delay:.2f} s"
         text = str(error).removeprefix(f"{self._name}: ")
@@ -87,7 +88,8 @@ def _drop_tracebacks(error: BaseException) -> None:
     pending: list[BaseException | None] = [error]
     seen: set[int] = set()
     while pending:
-        if (each := pending.pop()) is not None and id(each) not in seen:
+        each = pending.pop()
+        if each is not None and id(each) not in seen:
             seen.add(id(each))
             each.__traceback__ = None
             pending += (each.__cause__, each.__context__)

@@ -23,12 +23,13 @@ class Throttle:
         self.stopped = False
         """Whether a pause or the breaker keeps the workers from starting a handler."""
         self.changed = trio.Event()
-        """Set and replaced when the pause switch or the breaker changes."""
+        """An event that is set and replaced when the pause switch or the breaker changes."""
         self.postpones = False
         """Whether the latest link can return messages uncounted. If not, it keeps them while the breaker is open."""
         self.needs_consumer = False
-        """See `Link.needs_consumer` of the latest link."""
+        """Whether the broker discards the queue or its messages while no link is attached, as the latest link says."""
         self.next_start = -math.inf
+        """The earliest time at which the rate limit lets another delivery start, on trio's clock."""
         self._admits = True
         self._interval = 0.0 if rate is None else 1 / rate
 
