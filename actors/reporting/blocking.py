@@ -18,15 +18,16 @@ from links.abc import log, log_fields
 __all__ = ["BlockingWatch"]
 
 WATCH_FOR: Final = 3600.0
-"""Seconds for which steps are timed after a late renewal."""
+"""The seconds for which the steps of all trio tasks are timed after a late lease renewal."""
 REPEAT_AFTER: Final = 300.0
 """Seconds before the same warning is repeated."""
 _NAMED: Final = 5
+"""The most busy subscriptions that a warning names."""
 
 
 @attrs.define
 class _Pass:
-    """The task steps between two of the event loop's looks at its timers."""
+    """The durations of the task steps in one pass of the event loop, between two checks of its timers."""
 
     total: float = 0.0
     longest: float = 0.0
@@ -34,7 +35,10 @@ class _Pass:
 
 
 class BlockingWatch(trio.abc.Instrument):
-    """The watch of one runtime. `busy_since(time)` names the subscriptions that have had deliveries since then."""
+    """Warns that a runtime's event loop was blocked, and times task steps to find the cause.
+
+    `busy_since(time)` names the subscriptions that have had deliveries since then.
+    """
 
     def __init__(
         self, subscriptions: Mapping[trio.lowlevel.Task, str], busy_since: Callable[[float], list[str]]
@@ -44,9 +48,11 @@ class BlockingWatch(trio.abc.Instrument):
         self._until: float | None = None
         """When to stop timing steps, or None if they are not timed."""
         self._step_began = 0.0
-        self._pass, self._previous_pass = _Pass(), _Pass()
-        """A timer that fires late runs in the pass after the one that delayed it."""
+        self._pass = _Pass()
+        self._previous_pass = _Pass()
+        """The event loop's previous pass. A late timer runs in the pass after the one that delayed it."""
         self._warned: dict[str, float] = {}
+        """When each recent cause of blocking was last logged."""
 
     def renewal_is_late(self, subscription: str, seconds: float) -> None:
         """Warn that a subscription's lease keeper woke this much too late."""
@@ -59,6 +65,7 @@ class BlockingWatch(trio.abc.Instrument):
             busy = self._busy_since(now - seconds)
             more = f" and {len(busy) - _NAMED} more" if len(busy) > _NAMED else ""
             cause = f"while these subscriptions were busy: {', '.join(busy[:_NAMED]) or 'none'}{more}"
+
         if now - self._warned.get(cause, -math.inf) >= REPEAT_AFTER:
             self._warned = {each: when for each, when in self._warned.items() if now - when < REPEAT_AFTER}
             self._warned[cause] = now
@@ -71,6 +78,7 @@ class BlockingWatch(trio.abc.Instrument):
                 subscription,
                 extra=log_fields(blamed or subscription),
             )
+
         if self._until is None:
             self._step_began = now
             trio.lowlevel.add_instrument(self)
@@ -79,7 +87,9 @@ class BlockingWatch(trio.abc.Instrument):
     def close(self) -> None:
         """Stop timing steps."""
         if self._until is not None:
-            self._until, self._pass, self._previous_pass = None, _Pass(), _Pass()
+            self._until = None
+            self._pass = _Pass()
+            self._previous_pass = _Pass()
             trio.lowlevel.remove_instrument(self)
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:  # noqa: ARG002 -- trio passes it
@@ -87,7 +97,7 @@ class BlockingWatch(trio.abc.Instrument):
         self._step_began = trio.current_time()
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
-        """Add the step to the current pass."""
+        """Add the duration of a task's step to the timings of the event loop's current pass."""
         duration = trio.current_time() - self._step_began
         current = self._pass
         current.total += duration
@@ -96,8 +106,9 @@ class BlockingWatch(trio.abc.Instrument):
             current.slowest = task
 
     def before_io_wait(self, timeout: float) -> None:  # noqa: ARG002 -- trio passes it
-        """Begin a new pass."""
-        self._previous_pass, self._pass = self._pass, _Pass()
+        """Begin timing a new pass of the event loop, or stop timing once `WATCH_FOR` is over."""
+        self._previous_pass = self._pass
+        self._pass = _Pass()
         if self._until is not None and trio.current_time() > self._until:
             self.close()
 

@@ -21,7 +21,10 @@ _Listener: TypeAlias = Callable[[Exception | None], None]
 
 
 class CallReport:
-    """The ending of a worker's current call. A worker reuses one report, because one for each call would be slow."""
+    """How a worker's current handler call has ended.
+
+    A worker reuses one report, because one for each call would be slow.
+    """
 
     def __init__(self, recorder: LedgerRecorder) -> None:
         self._recorder = recorder
@@ -59,7 +62,7 @@ class CallReport:
 
 
 CALL_REPORT: Final[ContextVar[CallReport]] = ContextVar("trio_settlement.call_report")
-"""In a worker and in its handler, the worker's report."""
+"""In a worker and in its handler, the report of how the worker's current handler call has ended."""
 
 
 def keep_context(context: Context | None = None) -> None:

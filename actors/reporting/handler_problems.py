@@ -13,15 +13,24 @@ from actors.reporting.recorder import LedgerRecorder
 __all__ = ["HandlerProblems"]
 
 _STEADY: Final = 3.0
-"""The seconds without a failure after which a connection shows recovery. A full server refuses only some."""
+"""The seconds without a failure after which getting a connection ends an outage.
+
+One success is not enough, because a full server refuses only some connections.
+"""
 _FORGOTTEN: Final = 60.0
 """The seconds after which an outage is over if nothing has been tried. It exceeds the time limit of connecting."""
 _IDLE: Final = 5.0
-"""The same without any delivery in flight. A message that was postponed has then gone to another consumer."""
+"""The seconds without a delivery in flight after which an outage is no longer reported.
+
+A message that was postponed has then gone to another consumer.
+"""
 
 
 class HandlerProblems:
-    """Passes reports to a subscription's recorder. The nursery times those that outlast their handler call."""
+    """Passes the problems that library code finds inside a handler to the subscription's recorder.
+
+    The nursery times the reports that outlast their handler call.
+    """
 
     def __init__(
         self,
@@ -45,7 +54,7 @@ class HandlerProblems:
         self._closed = False
 
     def linger(self, operation: str, reason: object, seconds: float) -> None:
-        """See `Problems.linger`."""
+        """Report an operation as failing for `seconds`, unless it recovers sooner. A known reason is kept."""
         if self._closed:
             return
         self.degrade(operation, self._recorder.degraded.get(operation, reason), self)
@@ -55,7 +64,7 @@ class HandlerProblems:
         self._timers[operation].deadline = trio.current_time() + seconds
 
     def unavailable(self, operation: str, reason: object) -> None:
-        """See `Problems.unavailable`."""
+        """Report that an operation has got no connection. The runtime stops if that lasts for `outage_timeout`."""
         if self._closed:
             return
         now = trio.current_time()
@@ -74,9 +83,10 @@ class HandlerProblems:
         raise LinkGaveUp(self._recorder.subscription, why)
 
     def available(self, operation: str) -> None:
-        """See `Problems.available`."""
+        """Note that an operation has got a connection, which ends its outage once failures have stopped."""
         if operation in self._outages:
-            now, (_, latest) = trio.current_time(), self._outages.pop(operation)
+            now = trio.current_time()
+            _, latest = self._outages.pop(operation)
             if now >= latest + _STEADY:
                 self.recover(operation)
             elif operation in self._timers:
@@ -84,6 +94,7 @@ class HandlerProblems:
                 self._timers[operation].deadline = latest + _STEADY
 
     async def _expire(self, operation: str) -> None:
+        """Withdraw an operation's report at its deadline or, for an outage, once the subscription is idle."""
         try:
             with self._timers[operation]:
                 while operation not in self._outages or self._was_busy_since(trio.current_time() - _IDLE):  # noqa: ASYNC110 -- until the deadline
@@ -94,7 +105,7 @@ class HandlerProblems:
             self.withdraw(operation, self)
 
     def close(self) -> None:
-        """Withdraw the reports that linger."""
+        """Withdraw every report that is waiting to expire, and start no more timers."""
         self._closed = True
         for timer in self._timers.values():
             timer.cancel()

@@ -21,12 +21,15 @@ _STANDARD_ATTRIBUTES: Final = frozenset({*vars(_BLANK_RECORD), "message", "ascti
 
 _NAMES_CALLS: Final = ContextVar("trio_settlement.names_calls", default=False)
 _CALL: Final[ContextVar[tuple[str, str | None, int | None] | None]] = ContextVar("trio_settlement.call", default=None)
-"""In a handler and in the tasks that it starts, the values of `_OWN_FIELDS`."""
+"""In a handler and in the tasks that it starts, the subscription's name, the delivery's id and its attempt."""
 
 
 @contextmanager
 def naming_calls() -> Generator[None, None, None]:
-    """Turn on `named_in_log` for the runtimes that start in this block. Others do not pay for it."""
+    """Make the JSON log name the delivery in a handler's records, for the runtimes that start in this block.
+
+    Other runtimes do not pay for `named_in_log`.
+    """
     token = _NAMES_CALLS.set(True)
     try:
         yield

@@ -12,7 +12,9 @@ from settlement.delivery import Delivery
 __all__ = ["RapidRetries"]
 
 WINDOW: Final = 1.0
+"""The seconds within which a message must use up all its attempts to cause the warning."""
 MAX_TRACKED: Final = 2000
+"""The most messages whose first failure is remembered."""
 
 
 class RapidRetries:
@@ -37,7 +39,10 @@ class RapidRetries:
         if delivery.attempt == 1:
             if len(first_failed) < MAX_TRACKED:
                 first_failed[key] = self._latest = now
-        elif delivery.attempt == max_attempts and key in first_failed and now - first_failed.pop(key) <= WINDOW:
+        elif delivery.attempt == max_attempts and key in first_failed:
+            elapsed = now - first_failed.pop(key)
+            if elapsed > WINDOW:
+                return
             self._warned = True
             first_failed.clear()
             log.warning(

@@ -33,10 +33,11 @@ from settlement.plans import AttemptCounted, DelayBeyondLease, Notice, Plan, Uns
 from settlement.policy import Answer, Ending
 
 LOGGED_AT_ONCE = 10
-"""Of the deliveries that fail together, so many are logged. The others are counted."""
+"""The most deliveries that get a log line of their own when many fail together. The others are only counted."""
 _LOGGED_CAUSES = 5
+"""The most distinct causes that a degraded operation logs within `_CAUSE_PERIOD`."""
 _CAUSE_PERIOD = 300.0
-"""A degraded operation logs at most `_LOGGED_CAUSES` distinct causes in this many seconds."""
+"""The seconds for which a logged cause of a degraded operation is not repeated, and counts towards the limit."""
 
 CONSEQUENCES = {
     FinalStatus.ACKED: "the message will be acknowledged",
@@ -66,11 +67,14 @@ class LedgerRecorder:
         self.duplicates = 0
         """How many deliveries an inbox or outbox has skipped."""
         self.failures = 0
-        """See `Statistics.failures`."""
+        """How many deliveries have failed in their handler or decoder. See `Statistics.failures`."""
         self.failed_calls = 0
-        """See `Statistics.failed_calls`."""
+        """How many handler calls have failed. A batch is one call."""
         self._latest_error: tuple[str, float, Callable[[], float]] | None = None
-        """Its class and time, and the clock, which other threads cannot look up."""
+        """The class name and time of the latest handler or decoder error, and a function that reads trio's clock.
+
+        Other threads cannot look that clock up.
+        """
         self.rapid_retries = RapidRetries(subscription)
         self.degraded: dict[str, str] = {}
         """The latest error of each failing operation."""
@@ -80,13 +84,13 @@ class LedgerRecorder:
         """When the recent causes of each failing operation were logged, oldest first."""
         self._dispatch = dispatch
         self.observed = bool(dispatch.observers)
-        """Whether anything reads the deliveries of an entry."""
+        """Whether there are observers, which need the deliveries of each ledger entry and not only their number."""
         self._warned: set[Notice] = set()
         """The notices that are logged as a warning only once."""
         self._warned_of_hold = False
 
     def latest_error(self) -> tuple[str, float] | None:
-        """Return the value of `Statistics.latest_error`. Any thread can call this."""
+        """Return the class name and the age in seconds of the latest handler or decoder error, in any thread."""
         if self._latest_error is None:
             return None
         name, when, now = self._latest_error
@@ -98,7 +102,8 @@ class LedgerRecorder:
 
     def ended(self, status: FinalStatus, received: Sequence[Received[Any]], count: int = 0) -> None:
         """Record the final status of deliveries. Unless they are `observed`, their `count` is enough."""
-        if count := count or len(received):
+        count = count or len(received)
+        if count:
             self._enter(Ended(status, count), received)
 
     def copy_pending(self) -> None:
@@ -175,6 +180,7 @@ class LedgerRecorder:
                 self._dispatch(GivenUp(self.subscription, delivery, plan.line, reason))
 
     def _level(self, plan: Plan[Any]) -> int:
+        """Return the log level for a plan. A notice about a transport's limitation is a warning only once."""
         match plan.notice:
             case DelayBeyondLease():
                 return logging.ERROR
@@ -213,7 +219,8 @@ class LedgerRecorder:
         now = trio.current_time()
         recent = {each: when for each, when in logged.items() if now - when < _CAUSE_PERIOD}
         kind = without_numbers(cause)
-        if kind == next(reversed(logged)) or kind in recent or len(recent) >= _LOGGED_CAUSES:
+        last_logged = next(reversed(logged))
+        if kind == last_logged or kind in recent or len(recent) >= _LOGGED_CAUSES:
             return
         self._logged_causes[operation] = {**recent, kind: now}
         log.warning(
@@ -226,7 +233,8 @@ class LedgerRecorder:
 
     def withdraw(self, operation: str, reporter: object) -> None:
         """Note that `reporter` no longer attempts `operation`. It stops being a problem when no report remains."""
-        if reporter in (reporters := self._reporters.get(operation, set())):
+        reporters = self._reporters.get(operation, set())
+        if reporter in reporters:
             reporters.remove(reporter)
             if not reporters:
                 self._clear(operation, abandoned=True)

@@ -1,4 +1,4 @@
-"""Waits for a state of the runtime. Every event wakes a waiter, and without one that costs nothing."""
+"""Waits for a state of the runtime. Every event wakes the waiting tasks, which costs nothing if there are none."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ __all__ = ["wait_for", "wait_until"]
 
 _COUNTS: Final = tuple(str(field.alias) for field in attrs.fields(Ledger))
 _GAUGES: Final = ("in_flight", "waiting")
+"""The ledger's counts that can fall. `wait_for` treats their targets as maximums, and all others as minimums."""
 
 
 async def wait_until(
@@ -27,7 +28,7 @@ async def wait_until(
     condition: Callable[[], object],
     describe: Callable[[], str] = lambda: "the condition was true",
 ) -> None:
-    """Implement `Runtime.wait_until`. Cancellation: no effect."""
+    """Wait until `condition()` is true, checking after each event of the runtime. Cancellation: no effect."""
     require_trio("waiting for a runtime")
     if not callable(condition):
         raise TypeError(f"condition must be a function without arguments, such as a lambda, not {condition!r}")
@@ -59,7 +60,7 @@ async def wait_for(
     counts: Mapping[str, int],
     within: Duration | None,
 ) -> Ledger:
-    """Implement `Runtime.wait_for`. Cancellation: no effect."""
+    """Wait until a ledger has reached `counts`, and return it, for `Runtime.wait_for`. Cancellation: no effect."""
     require_trio("waiting for a runtime")
     if not counts:
         raise TypeError("wait_for() needs at least one count, such as acked=1")
@@ -72,14 +73,18 @@ async def wait_for(
 
     def reached() -> bool:
         now = ledger()
-        return all(
-            getattr(now, name) <= n if name in _GAUGES else getattr(now, name) >= n for name, n in counts.items()
-        )
+        for name, target in counts.items():
+            actual = getattr(now, name)
+            is_reached = actual <= target if name in _GAUGES else actual >= target
+            if not is_reached:
+                return False
+        return True
 
     def describe() -> str:
         wanted = ", ".join(f"{name}={count}" for name, count in counts.items())
         now = ledger()
-        return f"the ledger reached {wanted}: {now.deliveries}" + (f"; {now.copies}" if now.owed else "")
+        copies = f"; {now.copies}" if now.owed else ""
+        return f"the ledger reached {wanted}: {now.deliveries}{copies}"
 
     with trio.move_on_after(limit):
         await wait_until(dispatch, finished, reached, describe)
