@@ -128,7 +128,7 @@ class AsyncioPortal(BasePortal):
 
 
 class BarePortal(AsyncioPortal):
-    """Internal. A portal that starts without a runtime, so that an application's lifespan can come in between."""
+    """Internal. A portal that starts without a runtime, so that an app's lifespan can be entered before one runs."""
 
     _may_be_empty = True
 

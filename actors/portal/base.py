@@ -62,28 +62,35 @@ class BasePortal:
         self._close_timeout = seconds("close_timeout", close_timeout, zero=False)
         self._start_timeout = math.inf if start_timeout is None else seconds("start_timeout", start_timeout, zero=False)
         self._stop_timeout = 2 * self._close_timeout
-        """How long a cancelled start-up is waited for. The thread may be stuck in a call that blocks."""
+        """The seconds for which a cancelled start-up is waited for. The thread may be stuck in a call that blocks."""
         self._limits: dict[str, Any] = {
             name: options.pop(name) for name in ("max_restarts", "outage_timeout") if name in options
         }
-        """The options that apply to `brokers` too."""
+        """The restart limits, which apply both to the runtime and to the connections of `brokers`."""
         self._runtime: Runtime | None = None
         if has_runtime:
             self._runtime = Runtime(*subscriptions, close_timeout=close_timeout, **self._limits, **options)
         elif options:
             raise TypeError(f"a portal without subscriptions has no runtime, so it cannot take {', '.join(options)}")
-        # An empty context, because the caller's may refer to its event loop.
+
+        # The thread gets an empty context, because the caller's may refer to its event loop.
         self._thread = threading.Thread(target=Context().run, args=[self._host], name="trio-settlement", daemon=True)
         self._pid: int | None = None
+        """The id of the process that started the portal, or None before that. It reveals a fork."""
         self._token: trio.lowlevel.TrioToken | None = None
         self._scope = trio.CancelScope()
         self._calls: trio.Nursery | None = None
-        self._drain_requested = self._cancel_requested = self._consuming = self._failure_raised = False
+        """The nursery for the calls of other threads, or None while the portal accepts none."""
+        self._drain_requested = False
+        self._cancel_requested = False
+        self._consuming = False
+        self._failure_raised = False
         self._failure: BaseException | None = None
         self._started = Future[bool]()
-        """Whether start-up completed."""
+        """Resolves when start-up ends: to True if it has completed, and to False if the portal has stopped first."""
         self._stopped = Future[None]()
-        self._started.set_running_or_notify_cancel()  # so that a cancelled waiter does not cancel the future
+        # A running future cannot be cancelled, so a cancelled waiter leaves these intact.
+        self._started.set_running_or_notify_cancel()
         self._stopped.set_running_or_notify_cancel()
 
     @property
@@ -186,6 +193,7 @@ class BasePortal:
     # --- in the portal's thread
 
     def _host(self) -> None:
+        """Run the portal in its thread until it stops, and keep any failure for the thread that closes it."""
         CURRENT.set(self)
         try:
             if self._uses_shared_run():
@@ -207,7 +215,10 @@ class BasePortal:
                 self._started.set_result(False)
 
     def _uses_shared_run(self) -> bool:
-        """Return whether to join the `trio.run` of the process's asyncio apps, where alone their brokers work."""
+        """Return whether to join the `trio.run` that the process's asyncio apps share.
+
+        A broker that is open there works in no other run.
+        """
         return any(SHARED_RUN.has_open(broker) for broker in self._all_brokers())
 
     async def _main(self) -> None:
@@ -226,8 +237,10 @@ class BasePortal:
                     raise_bare(alone(group))
 
     async def _serve(self, nursery: trio.Nursery) -> None:
-        self._calls = nursery  # before the runtime starts, because its first handler may publish
-        self._scope = nursery.cancel_scope  # a cancelled runtime still needs the connections, to publish retry copies
+        # Calls are accepted before the runtime starts, because its first handler may publish.
+        self._calls = nursery
+        # From now on a cancellation spares the connections, which a cancelled runtime needs to publish retry copies.
+        self._scope = nursery.cancel_scope
         try:
             if self._runtime is not None:
                 self._consuming = True
@@ -242,15 +255,20 @@ class BasePortal:
         nursery.cancel_scope.cancel()
 
     def _apply_requests(self) -> None:
+        """Carry out the drain or cancellation that another thread has asked for, if any."""
         if self._cancel_requested or (self._drain_requested and not self._consuming):
             self._scope.cancel()
         elif self._drain_requested:
             self.runtime.drain()
 
     async def _run_call(self, function: Callable[[], object], future: Future[Any]) -> None:
+        def pass_on_cancellation(_: Future[Any]) -> None:
+            if future.cancelled():
+                self._notify(scope.cancel)
+
         try:
             with trio.CancelScope() as scope:
-                future.add_done_callback(lambda _: future.cancelled() and self._notify(scope.cancel))
+                future.add_done_callback(pass_on_cancellation)
                 if future.cancelled():
                     return
                 result = function()
@@ -270,7 +288,7 @@ class BasePortal:
 async def publish_within(
     limit: Duration | None, publisher: Publisher, body: bytes, headers: Mapping[str, bytes], options: Mapping[str, Any]
 ) -> str | None:
-    """Implement a portal's `publish`. Cancellation: the message may or may not have been published."""
+    """Publish a message for a portal, within a time limit. Cancellation: it may or may not have been published."""
     if not isinstance(publisher, Publisher):
         raise TypeError(f"publisher must come from broker.publisher(...), not be a {type(publisher).__name__}")
     if not publisher.broker.is_open:

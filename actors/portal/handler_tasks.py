@@ -1,8 +1,8 @@
 """Runs handlers as asyncio tasks, for trio tasks in another thread.
 
 Waking the other thread costs more than a quick handler does, and outcomes that return one at a time are settled in
-separate round trips. So the calls of one turn of trio's loop cross over together, and so do the results of one turn of
-asyncio's loop. Nothing waits for a batch to fill.
+separate round trips. So the calls of one iteration of trio's loop cross over together, and so do the results of one
+iteration of asyncio's loop. Nothing waits for a batch to fill.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ D = TypeVar("D")
 R = TypeVar("R")
 
 _BLOCKED: Final = "the asyncio loop is blocked; move blocking calls out of async functions"
-_PATIENCE: Final = 2.0
+_REPORT_BLOCKED_AFTER: Final = 2.0
 """The seconds that a call may wait for the asyncio loop before health reports it."""
 
 
@@ -43,7 +43,10 @@ class _Call:
         self.task: asyncio.Task[Any] | None = None
         self.reported = False
         self.decided = threading.Lock()
-        """Taken for good by whichever comes first: asyncio, to begin the call, or trio, to withdraw it."""
+        """A lock that decides whether the call begins, and is never released.
+
+        Either asyncio takes it first, to begin the call, or trio does, to withdraw it.
+        """
 
 
 class HandlerTasks:
@@ -54,7 +57,7 @@ class HandlerTasks:
         self._notify = notify
         self._close_timeout = close_timeout
         self._unsent: list[_Call] = []
-        """The calls of the current turn of trio's loop. Only trio's thread uses this list."""
+        """The calls that have yet to be passed to the asyncio loop. Only trio's thread uses this list."""
         self._finished: list[_Call] = []
         """The calls whose handlers have ended since the last report. Only asyncio's thread uses this list."""
 
@@ -154,10 +157,11 @@ def _resume(calls: list[_Call]) -> None:
 async def _wait_and_report(first: _Call, batch: list[_Call]) -> None:
     """Until all calls of a batch have begun, report at intervals that the asyncio loop is blocked.
 
-    Only the first call does this, because a timer is costly. All begin in one turn of the loop, before it can be done.
+    Only the first call does this, because a timer is costly. All begin in one iteration of the loop, before the first
+    can be done.
     """
     while batch:
-        with trio.move_on_after(_PATIENCE):
+        with trio.move_on_after(_REPORT_BLOCKED_AFTER):
             await first.done.wait()
             return
         batch = [call for call in batch if not call.decided.locked()]
@@ -167,7 +171,7 @@ async def _wait_and_report(first: _Call, batch: list[_Call]) -> None:
 
 def _report_blocked_loop(call: _Call) -> None:
     if (problems := call.context.get(PROBLEMS)) is not None:
-        problems.linger("calling the handler", _BLOCKED, 2 * _PATIENCE)
+        problems.linger("calling the handler", _BLOCKED, 2 * _REPORT_BLOCKED_AFTER)
 
 
 def never_began(reason: BaseException) -> BaseExceptionGroup[BaseException]:

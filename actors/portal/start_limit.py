@@ -10,13 +10,16 @@ from types import FrameType
 from typing import Final, Self
 
 POLL_INTERVAL: Final = 0.1
-"""How often a waiting caller wakes. Python handles a signal that another thread received only then."""
+"""The seconds between the wake-ups of a caller that waits for a portal to start.
+
+Python handles a signal that another thread received only then.
+"""
 _AFTER_SIGNAL: Final = 1.0
-"""How long start-up may go on after a signal, so that a program that was about to start can shut down as usual."""
+"""The seconds that start-up may go on after a signal, so that a program that had nearly started can stop as usual."""
 
 
 class StartLimit:
-    """Expires after a timeout, or soon after SIGINT or SIGTERM.
+    """The limit on waiting for a portal to start. It expires after a timeout, or soon after SIGINT or SIGTERM.
 
     Servers such as Uvicorn and Gunicorn only note these signals, and act on them once start-up has returned. In the
     main thread, a `with` block therefore listens in on their handlers, which are still called.
@@ -26,16 +29,18 @@ class StartLimit:
         self._deadline = time.monotonic() + timeout
         self.signal: signal.Signals | None = None
         self._replaced: list[tuple[int, object, Callable[[int, FrameType | None], object]]] = []
+        """For each signal that is listened to, its number, the listener, and the program's own handler."""
 
     @property
     def expired(self) -> bool:
-        """Whether to stop waiting."""
+        """Whether the caller should stop waiting for the portal to start."""
         return time.monotonic() >= self._deadline
 
     def __enter__(self) -> Self:
         if threading.current_thread() is threading.main_thread():
             for number in (signal.SIGINT, signal.SIGTERM):
-                if callable(handler := signal.getsignal(number)) and handler is not signal.default_int_handler:
+                handler = signal.getsignal(number)
+                if callable(handler) and handler is not signal.default_int_handler:
                     self._listen(number, handler)
         return self
 
