@@ -1,4 +1,4 @@
-"""The application object."""
+"""`App`, which collects an application's handlers and schedules, runs them, and publishes its jobs."""
 
 # ruff: noqa: SLF001 -- the functions below the class are its interface to the command
 # pyright: reportPrivateUsage=false
@@ -125,13 +125,15 @@ class App(Generic[S]):
             raise TypeError(f"pauses must be the result of a SqlBroker's pauses(), not a {type(pauses).__name__}")
         if unknown := sorted(options.keys() - RuntimeOptions.__annotations__.keys()):
             raise TypeError(f"App() has no option {', '.join(unknown)}; pass those of a job to handle()")
+
         self.broker = broker
         self._lifespan = lifespan
         self._on_dead_letter = on_dead_letter
         self._loop: Loop = loop
         self._pauses = pauses
         self._options: dict[str, Any] = {**options}
-        for name in ("observers", "instruments"):  # every run reads them
+        # Every run reads these options, so an iterator would be used up by the first.
+        for name in ("observers", "instruments"):
             self._options[name] = tuple(self._options.get(name, ()))
         self.instruments: tuple[Instrument, ...] = self._options["instruments"]
         self._jobs: dict[str, Job[Any]] = {}
@@ -139,6 +141,7 @@ class App(Generic[S]):
         self._schedules: dict[str, DeclaredSchedule] = {}
         self._added: list[AnySubscription | Schedule] = []
         self._open: tuple[Service, Placement] | None = None
+        """While the app is open, its current run and the queues that carry its jobs."""
         mark_as_async(*_PUBLISHING_METHODS)
 
     def __repr__(self) -> str:
@@ -192,7 +195,8 @@ class App(Generic[S]):
         """
         self._check_job(job)
         on_dead_letter = options.pop("on_dead_letter", self._on_dead_letter)
-        if "middleware" in options:  # every run reads it
+        # Every run reads this option, so an iterator would be used up by the first.
+        if "middleware" in options:
             options["middleware"] = tuple(options["middleware"])
 
         def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -203,7 +207,8 @@ class App(Generic[S]):
             declared = DeclaredHandler(job, function, on_dead_letter, options)
             check_annotation(job, function, batches="size" in options)
             self._built(declared, Placement(self.broker))  # to raise its errors now
-            self._jobs[job.name], self._handlers[job.name] = job, declared
+            self._jobs[job.name] = job
+            self._handlers[job.name] = declared
             return function
 
         return decorate
@@ -249,7 +254,8 @@ class App(Generic[S]):
         declared.build(Placement(self.broker))  # to raise its errors now
         if declared.name in self._schedules:
             raise ValueError(f"two schedules are named {declared.name!r}: give one a different name=")
-        self._jobs[job.name], self._schedules[declared.name] = job, declared
+        self._jobs[job.name] = job
+        self._schedules[declared.name] = declared
 
     def add(self, *items: Job[Any] | AnySubscription | Schedule) -> None:
         """Add subscriptions and schedules that you have built yourself, or jobs that this app only publishes.
@@ -333,7 +339,7 @@ class App(Generic[S]):
         return subscription_without_handler(job, self._placement())
 
     def _placement(self) -> Placement:
-        """Return where the jobs are now, which differs from the app's own brokers during a test."""
+        """Return the queues that carry the jobs now. During a test, they are not on the app's own brokers."""
         opened = self._open
         if opened is None:
             return Placement(self.broker)
@@ -343,7 +349,12 @@ class App(Generic[S]):
     def _built(
         self, declared: DeclaredHandler, placement: Placement, service: Service | None = None
     ) -> AnySubscription:
-        value = None if self._lifespan is None else lambda: None if service is None else service.value
+        """Build a handler's subscription. Without `service`, the handler gets None as the value of the lifespan."""
+
+        def lifespan_value() -> object:
+            return None if service is None else service.value
+
+        value = None if self._lifespan is None else lifespan_value
         return declared.build(placement, self._loop, value)
 
     def _check_job(self, job: Job[Any]) -> None:
@@ -425,6 +436,9 @@ class App(Generic[S]):
         All are encoded before the first is sent, so divide a stream that does not fit in memory. See
         `links.abc.Publisher.publish_many` for their order, and for what is published after an error.
 
+        To publish in a database transaction of your own, use `links.sql.insert_many`. Its `key` is one string for all
+        the messages, whereas here it is a function that is called for each.
+
         Args:
             job: The job, which needs no handler in this app.
             messages: Instances of the job's model.
@@ -464,7 +478,11 @@ class App(Generic[S]):
             )
         service, placement = self._open
         publisher = placement.queue(job).publisher
-        check_message_options(job, (job.broker or self.broker) if placement.in_memory else publisher.broker, options)
+        if placement.in_memory:
+            # A test in memory must refuse the options that the job's real broker would.
+            check_message_options(job, job.broker or self.broker, options)
+        else:
+            check_message_options(job, publisher.broker, options)
         if not publisher.broker.is_open:
             remedy = "it is the job's own broker, so call app.add(job) before opening the app"
             if publisher.broker in service.brokers:
@@ -580,6 +598,7 @@ class App(Generic[S]):
     async def _opened(
         self, placement: Placement, lifespan: Lifespan[S] | None, *, consume: bool, create: bool
     ) -> AsyncGenerator[Runtime | None]:
+        """Run the app during a block, or join the run that a test has opened. Cancellation: as for `open`."""
         running = self._service_of_test()
         replaces_nothing = placement.broker is self.broker and lifespan is None
         if running is not None and replaces_nothing and (running.runtime is not None or not consume):
@@ -608,6 +627,7 @@ class App(Generic[S]):
 
     @contextmanager
     def _publishing_to(self, placement: Placement, service: Service) -> Generator[None]:
+        """Mark the app as open during a block, so that `publish` uses this run and these queues."""
         self._check_closed()
         mark_as_async(*_PUBLISHING_METHODS)
         self._open = service, placement
@@ -617,6 +637,7 @@ class App(Generic[S]):
             self._open = None
 
     def _parts(self, placement: Placement, service: Service | None) -> tuple[list[AnySubscription], list[Schedule]]:
+        """Build the app's subscriptions and schedules. A test in memory gets only the subscriptions of handlers."""
         subscriptions = [self._built(each, placement, service) for each in self._handlers.values()]
         if placement.in_memory:
             return subscriptions, []
@@ -641,6 +662,7 @@ class App(Generic[S]):
         choice: Choice = Choice(),
         **overrides: Any,
     ) -> Service:
+        """Build one run of the app, with a runtime unless it only publishes. This does no I/O."""
         options = {**self._options, **overrides}
         _check_lifespan(lifespan)
         service = Service(
@@ -693,7 +715,7 @@ def everything_of(
 
 
 def _publication(method: str, job: Job[Any], send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
-    """Return the coroutine of `send`, which is watched if the caller cannot await it itself."""
+    """Return the coroutine of a publish. If it is made outside an event loop and never awaited, that is reported."""
     if current_loop() is not None:
         coroutine = send()
         cast("Any", coroutine).__qualname__ = f"App.{method}"  # for Python's warning of a missing await
@@ -712,21 +734,27 @@ def _check_broker(broker: object) -> None:
 
 
 def _check_lifespan(lifespan: object) -> None:
-    if lifespan is not None and (
-        not callable(lifespan)
-        or isinstance(lifespan, AbstractAsyncContextManager)
-        or inspect.isasyncgenfunction(lifespan)
-        or sync_call_problem(lifespan)
-        or sync_call_problem(_undecorated(lifespan))
-    ):
+    if lifespan is not None and not _is_lifespan(lifespan):
         raise TypeError(
             "lifespan must be a function without arguments that returns an async context manager, such as "
             "httpx.AsyncClient or one decorated with @contextlib.asynccontextmanager"
         )
 
 
+def _is_lifespan(lifespan: object) -> bool:
+    """Return whether an object can be a function without arguments that returns an async context manager."""
+    if not callable(lifespan) or isinstance(lifespan, AbstractAsyncContextManager):
+        return False
+    if inspect.isasyncgenfunction(lifespan):
+        return False
+    return not sync_call_problem(lifespan) and not sync_call_problem(_undecorated(lifespan))
+
+
 def _undecorated(lifespan: Any) -> Any:
-    """Look behind `asynccontextmanager`, whose wrapper takes any arguments."""
+    """Return the generator function behind `asynccontextmanager`, or else `lifespan` itself.
+
+    The wrapper takes any arguments, so its own signature shows nothing.
+    """
     inner = getattr(lifespan, "__wrapped__", None)
     return inner if inspect.isasyncgenfunction(inner) else lifespan
 

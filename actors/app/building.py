@@ -52,16 +52,18 @@ class DeclaredHandler:
     options: Mapping[str, Any]
 
     def build(self, placement: Placement, loop: Loop, value: Callable[[], object] | None) -> AnySubscription:
-        """Make the subscription. `value` returns that of the lifespan. Raises `ValueError` and `TypeError`."""
+        """Make the subscription. `value` returns the lifespan's value. Raises `ValueError` and `TypeError`."""
         job = self.job
         queue = placement.queue(job)
         self._check_option_names()
         options = dict(self.options)
-        options = {**_chosen(options.pop("policy", Policy())), **options}
+        of_policy = _chosen(options.pop("policy", Policy()))
+        options = {**of_policy, **options}
         if placement.in_memory:
             options = {name: each for name, each in options.items() if name not in _REAL_WORLD}
             if job.options.get("ordered"):
                 options["concurrency"] = 1
+
         safe: dict[str, Any] = {
             "max_attempts": _MAX_ATTEMPTS,
             "on_error": Backoff(),
@@ -70,6 +72,7 @@ class DeclaredHandler:
         }
         chosen = {name: options.pop(name) for name in _POLICY_OPTIONS if name in options}
         policy = _placed_policy(Policy(**{**safe, **chosen}), job.name, placement)
+
         if self.on_dead_letter is not None:
             options["on_dead_letter"] = adapted(self.on_dead_letter, loop, value, is_handler=False)
         # An inbox that a test cannot reach fails when it is used, so that the app's other jobs can still be tested.
@@ -137,10 +140,11 @@ def _placed_policy(policy: Policy, name: str, placement: Placement) -> Policy:
 
 
 def _chosen(policy: Policy) -> dict[str, Any]:
-    """Return the options of a policy that differ from the defaults of the lower level."""
+    """Return the options of a policy that differ from those of a plain `Policy()`."""
     if not isinstance(policy, Policy):
         raise TypeError(f"policy must be a Policy, not {policy!r}")
-    return {name: value for name in _POLICY_OPTIONS if (value := getattr(policy, name)) != getattr(Policy(), name)}
+    default = Policy()
+    return {name: getattr(policy, name) for name in _POLICY_OPTIONS if getattr(policy, name) != getattr(default, name)}
 
 
 @attrs.frozen
@@ -166,7 +170,10 @@ class DeclaredSchedule:
         job = self.job
         message = self.message
         publisher = placement.queue(self.job).publisher
-        check_message_options(job, publisher.broker, ["unique_key", *(["priority"] * ("priority" in self.options))])
+        needed = ["unique_key"]
+        if "priority" in self.options:
+            needed.append("priority")
+        check_message_options(job, publisher.broker, needed)
 
         def body(tick: datetime) -> bytes:
             return job.encode(message(tick))

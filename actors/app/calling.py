@@ -30,7 +30,10 @@ AsyncFunction: TypeAlias = Callable[..., Awaitable[Any]]
 
 
 def trio_caller(function: Callable[..., Any], loop: Loop, *, is_handler: bool) -> AsyncFunction:
-    """Return a trio function that calls `function` where it belongs, with the same positional arguments."""
+    """Return a trio function that calls `function` on the app's loop if it is async, and otherwise in a thread.
+
+    It takes the same positional arguments.
+    """
     if is_trio_function(function):
         loop = "trio"
     if not is_async(function, follow_wrapped=False):
@@ -42,6 +45,7 @@ def trio_caller(function: Callable[..., Any], loop: Loop, *, is_handler: bool) -
 
 
 def _on_loop(function: AsyncFunction, loop: Loop) -> AsyncFunction:
+    """Return a trio function that awaits `function` on `loop`, and turns an exit from it into an ordinary error."""
     if loop == "asyncio":
         return _on_asyncio(function)
 

@@ -71,14 +71,14 @@ def check_annotation(job: Job[Any], handler: Callable[..., object], *, batches: 
     with contextlib.suppress(Exception):  # such as a name that only a type checker imports
         declared = typing.get_type_hints(handler).get(_parameters(handler)[0].name, Any)
     name = getattr(job.model, "__qualname__", repr(job.model))
-    if (wrong := _misfit(declared, job.model, batches=batches)) is not None:
-        raise TypeError(
-            f"the handler of job {job.name!r} gets a {f'list[Delivery[{name}]]' if batches else f'Delivery[{name}]'}, "
-            f"but its parameter is annotated {wrong}"
-        )
+    wrong = _misfit(declared, job.model, batches=batches)
+    if wrong is not None:
+        given = f"list[Delivery[{name}]]" if batches else f"Delivery[{name}]"
+        raise TypeError(f"the handler of job {job.name!r} gets a {given}, but its parameter is annotated {wrong}")
 
 
 def _misfit(declared: Any, model: object, *, batches: bool) -> str | None:
+    """Describe how a handler's annotation contradicts the job's model, for an error. Return None if it may fit."""
     origin = typing.get_origin(declared) or declared
     item: Any = next(iter(typing.get_args(declared)), object)
     if declared == model and declared not in (Any, object):

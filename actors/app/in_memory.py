@@ -15,7 +15,7 @@ from settlement.outcomes import Duration, seconds
 T = TypeVar("T")
 
 _BATCH_CHECK_INTERVAL: Final = 0.02
-"""The seconds between looks for a batch that is waiting to fill. No event tells of one."""
+"""The seconds between checks for a batch that is waiting to fill, which no event reports."""
 
 
 class AppTest:

@@ -47,7 +47,7 @@ class Inventory:
 
     @property
     def subscriptions(self) -> list[AnySubscription]:
-        """The consumed subscriptions, and then those of the other jobs."""
+        """The subscriptions that the app runs, followed by those that describe its jobs without handlers."""
         return [*self.consumed, *(job.subscription for job in self.unhandled.values())]
 
 

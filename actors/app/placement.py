@@ -49,7 +49,7 @@ class Placement:
         return False
 
     def moved(self, queue: Q, role: str) -> Q:
-        """Return a source or publisher of a replaced broker on the test's broker, and anything else unchanged.
+        """Move a source or publisher from a replaced broker to the test's broker. Return anything else unchanged.
 
         Raises `ValueError`, which begins with `role`, if the test's broker has no equivalent.
         """
@@ -87,7 +87,7 @@ class PlacementForTest(Placement):
         self._unreported: RuntimeError | None = None
 
     def replaces(self, broker: Broker) -> bool:
-        """See `Placement.replaces`."""
+        """Return whether the test has replaced this broker."""
         return self._replacement.covers(broker)
 
     def pauses(self, table: PauseTable | None) -> PauseTable | None:
@@ -100,7 +100,7 @@ class PlacementForTest(Placement):
 
     @contextmanager
     def enforced(self) -> Generator[None, None, None]:
-        """See `Placement.enforced`. The end of the block calls `raise_refusal`."""
+        """Keep the app's code from any replaced broker during a block, and raise at its end if a handler tried one."""
         with self._replacement.applied():
             yield
         self.raise_refusal()

@@ -30,6 +30,7 @@ R = TypeVar("R")
 _CONNECTION_OPTIONS = ("close_timeout", "max_restarts", "outage_timeout")
 """The options of a runtime that also apply to a broker that is only connected."""
 _SLOW_EXIT = 5.0
+"""The seconds after which a warning says that the lifespan has not exited."""
 _STILL_EXITING = (
     "the handlers have ended, but the lifespan has not exited after %g s; if it has background tasks, cancel them "
     "after its `yield`, as with asyncio's task.cancel() or trio's nursery.cancel_scope.cancel()"
@@ -37,7 +38,9 @@ _STILL_EXITING = (
 
 
 class Service:
-    """One run of an application. Creating it does no I/O. `while_open` encloses `open`.
+    """One run of an application. Creating it does no I/O.
+
+    `while_open` returns a context manager, which `open` enters first and leaves last.
 
     Attributes:
         runtime: The runtime, or None if the application only publishes.
@@ -66,7 +69,7 @@ class Service:
 
     @asynccontextmanager
     async def open(self) -> AsyncGenerator[None, None]:
-        """Run during a block, under trio or asyncio. Cancellation: as for `open_runtime`."""
+        """Run the application during a block, under trio or asyncio. Cancellation: as for `open_runtime`."""
         loop = current_loop()
         if self.runtime is not None and loop != self.loop:
             raise RuntimeError(
@@ -87,8 +90,10 @@ class Service:
                 self._portal = BarePortal(brokers=self.brokers, **options)
                 run = self._portal.running_during_block
                 await stack.enter_async_context(self._portal)
+
             if self.runtime is not None:
-                slow = threading.Timer(_SLOW_EXIT, log.warning, [_STILL_EXITING, _SLOW_EXIT])  # it suits both loops
+                # A timer in a thread works under both event loops.
+                slow = threading.Timer(_SLOW_EXIT, log.warning, [_STILL_EXITING, _SLOW_EXIT])
                 stack.callback(slow.cancel)
                 try:
                     self.value = await stack.enter_async_context(self._lifespan())
@@ -96,6 +101,8 @@ class Service:
                     name_remedy(error)
                     raise
                 if self._lifespan is not nullcontext:
+                    # The stack unwinds in reverse, so the timer starts after the runtime has stopped, just before the
+                    # lifespan exits.
                     stack.callback(slow.start)
                 self.consuming = True
                 await stack.enter_async_context(run(self.runtime))

@@ -21,7 +21,10 @@ B = TypeVar("B", bound=_Many | Awaitable[_Many])
 
 
 class Decorator(Protocol[D, S]):
-    """Accepts a handler of `D`, which may take an `S` too, and returns it."""
+    """The decorator that `App.handle` returns for a handler of one delivery `D`.
+
+    The handler may also take the lifespan's value `S`, and is returned unchanged.
+    """
 
     @overload
     def __call__(self, handler: Callable[[D, S], R], /) -> Callable[[D, S], R]: ...
@@ -30,7 +33,7 @@ class Decorator(Protocol[D, S]):
 
 
 class BatchDecorator(Protocol[D, S]):
-    """The same for a handler that may return an outcome for each delivery."""
+    """The decorator that `App.handle` returns for a batch handler, which may return an outcome for each delivery."""
 
     @overload
     def __call__(self, handler: Callable[[D, S], B], /) -> Callable[[D, S], B]: ...

@@ -54,7 +54,7 @@ def must_be_awaited(function: Callable[[], Awaitable[R]], mistake: str) -> Corou
 
 
 def is_called_by_def_handler() -> bool:
-    """Return whether the caller is inside `call_checking_awaits`, or in a task that was started from there."""
+    """Return whether the caller runs in an app's plain `def` function, or in a task that was started from one."""
     return _MISTAKES.get() is not None
 
 
