@@ -24,9 +24,15 @@ _NICKNAMES: Final = {
 }
 _WEEKDAYS: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT", "SUN")
 _WEEKDAY_NUMBER: Final = re.compile(r"(?<![#/\d])[0-7](?!\d)")
+"""Matches a day of the week that is written as a number, but not the number after `#` or `/`."""
 _UNTIL_SUNDAY: Final = re.compile(r"\b(MON|TUE|WED|THU|FRI|SAT|[1-6])-(SUN|0)\b")
-_PLAIN, _WITH_SECONDS, _WITH_YEAR = 5, 6, 7
-"""Numbers of fields."""
+"""Matches a range of weekdays that ends with Sunday, written as `SUN` or 0."""
+_PLAIN = 5
+"""The number of fields in an ordinary cron expression."""
+_WITH_SECONDS = 6
+"""The number of fields in a cron expression that begins with the seconds."""
+_WITH_YEAR = 7
+"""The number of fields in a cron expression that has both the seconds and a year."""
 _DAY = timedelta(days=1)
 _MINUTE = timedelta(minutes=1)
 
@@ -50,20 +56,30 @@ class Cron:
                 f"is invalid: {str(error).lower()}; write the minute, hour, day of the month, month and day of the "
                 "week, as in '0 3 * * *', and split a range that wraps around, as in '22-23,0-2' or 'FRI-SUN,MON'"
             ) from None
-        self._fixed = not any(field.startswith("*") for field in fields[-5:-3])
+        minute_and_hour = fields[-5:-3]
+        self._fixed = not any(field.startswith("*") for field in minute_and_hour)
+        """Whether the expression names fixed times of day, each of which occurs once even if the clock changes."""
 
     def next_time(self, after: datetime) -> datetime | None:
-        """Return the first time after one in UTC, or None if there is none."""
+        """Return the first matching time after `after`, or None if there is none. Both times are in UTC."""
         offset = self._offset(after)
         found = self._search(after, offset)
+        if found is None:
+            return None
         # If the clock is set back meanwhile, a time that the wall clock has passed can come again.
-        if found is not None and (later := self._offset(min(found, after + _DAY))) < offset:
-            return min(found, self._search(after, later) or found)
+        later_offset = self._offset(min(found, after + _DAY))
+        if later_offset < offset:
+            return min(found, self._search(after, later_offset) or found)
         return found
 
     def _search(self, after: datetime, offset: timedelta) -> datetime | None:
+        """Return the first match after `after`, searching from the wall-clock time that it has at this UTC offset."""
         walls = self._matches(self._expression, (after + offset).replace(tzinfo=None))
-        return next((time for wall in walls for time in self._times(wall.replace(tzinfo=UTC)) if time > after), None)
+        for wall in walls:
+            for time in self._times(wall.replace(tzinfo=UTC)):
+                if time > after:
+                    return time
+        return None
 
     def _times(self, wall: datetime) -> Iterator[datetime]:
         """Yield the times that a matching wall-clock time stands for. For a fixed time, there is always one."""
@@ -75,7 +91,7 @@ class Cron:
         yield times[0]
 
     def _showing(self, wall: datetime) -> list[datetime]:
-        """Return the times at which the wall clock shows this, in order."""
+        """Return the UTC times at which the zone's clocks show `wall`, in order. There can be none, one or two."""
         offsets = {self._offset(wall - _DAY), self._offset(wall + _DAY)}
         return sorted(wall - offset for offset in offsets if self._offset(wall - offset) == offset)
 
@@ -90,7 +106,8 @@ def _fields(expression: str) -> list[str]:
         raise ValueError(f"is unknown; write one of {', '.join(_NICKNAMES).lower()}, or pass an interval in seconds")
     fields = _NICKNAMES.get(typed, typed).split()
     # Amazon's EventBridge has a year and no seconds, which shows in the place of its question mark.
-    if len(fields) == _WITH_YEAR or (len(fields) == _WITH_SECONDS and "?" in (fields[2], fields[4])):
+    is_eventbridge = len(fields) == _WITH_SECONDS and "?" in (fields[2], fields[4])
+    if len(fields) == _WITH_YEAR or is_eventbridge:
         if fields[-1] != "*":
             raise ValueError("ends with a year, which is not supported; publish a single message with due= instead")
         raise ValueError(f"ends with a year, which is not supported; write {_with_names(fields[:-1], sunday=1)!r}")
@@ -100,7 +117,9 @@ def _fields(expression: str) -> list[str]:
             f"{_with_names(fields, sunday=0)!r} if 1 is Monday, as in cron and Spring"
         )
     if len(fields) in (_PLAIN, _WITH_SECONDS):
-        fields[-3], fields[-1] = ("*" if field == "?" else field for field in (fields[-3], fields[-1]))
+        for day_field in (-3, -1):  # These are the day of the month and the day of the week.
+            if fields[day_field] == "?":
+                fields[day_field] = "*"
         fields[-1] = _UNTIL_SUNDAY.sub(r"\1-7", fields[-1])
     return fields
 

@@ -27,7 +27,7 @@ _BESIDE_ASYNCIO: Final = (
     "thread. Move the code into an async handler, or into a decorator around one. The handler of a Subscription must "
     "also be wrapped in actors.portal.in_asyncio."
 )
-"""The remedy for a program that has an asyncio loop already."""
+"""The note for an error from asyncio code that ran outside the loop, in a program that has an asyncio loop."""
 _WITHOUT_TRIO: Final = (
     "This code needs trio, but ran under asyncio or in a thread. Use an async handler without loop='asyncio' or "
     "in_asyncio, or call it from a thread with trio.from_thread.run."
@@ -39,7 +39,10 @@ _SIGNS_OF_MISSING_ASYNCIO: Final = (
 )
 _SIGNS_OF_MISSING_TRIO: Final = ("must be called from async context", "Task got bad yield")
 _OWN_SIGN_OF_MISSING_TRIO: Final = "requires trio, but was called outside a trio task"
-"""The words of this library's own errors, which name their remedies themselves."""
+"""The text by which this library's own errors about a missing trio task are recognized.
+
+They need no note, because they name their remedies themselves.
+"""
 
 
 class NeverBegan(Unavailable):
@@ -47,14 +50,16 @@ class NeverBegan(Unavailable):
 
 
 def needing_asyncio(handler: F) -> F:
-    """Mark a handler for `needs_asyncio`."""
+    """Mark a handler as one that needs an asyncio loop, and return it."""
     setattr(handler, _MARK, True)
     return handler
 
 
 def needs_asyncio(handler: object) -> bool:
-    """Return whether a handler is marked. `functools.partial` and `functools.wraps` preserve the mark."""
-    return needs_asyncio(cast("Any", handler).func) if isinstance(handler, partial) else _MARK in dir(handler)
+    """Return whether a handler is marked as needing asyncio. `functools.partial` and `wraps` preserve the mark."""
+    if isinstance(handler, partial):
+        return needs_asyncio(cast("Any", handler).func)
+    return _MARK in dir(handler)
 
 
 def lacks_asyncio(error: Exception) -> bool:

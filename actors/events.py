@@ -223,7 +223,7 @@ class EventDispatcher:
         self.failure: ObserverFailed | None = None
         """The first failure of any observer."""
         self.waiters: set[trio.CancelScope] = set()
-        """The scopes that the next event cancels."""
+        """The cancel scopes of the tasks in `Runtime.wait_until`. The next event cancels them, to wake those tasks."""
         self._failed = trio.Event()
 
     def __bool__(self) -> bool:

@@ -31,6 +31,7 @@ def raise_as_error(raised: BaseException, cancellation: type[BaseException]) -> 
 
 
 def _without_exits(raised: BaseException, cancellation: type[BaseException]) -> BaseException:
+    """Return an exception or group in which each exit, such as `SystemExit`, is replaced by a `RuntimeError`."""
     if not any(_is_exit(each, cancellation) for each in leaves(raised)):
         return raised
     if isinstance(raised, BaseExceptionGroup):

@@ -17,7 +17,10 @@ __all__ = ["with_middleware"]
 
 
 def with_middleware(subscription: AnySubscription) -> AnyHandler:
-    """Return the function that the runtime calls. Without middleware, most sources leave the handler as it is."""
+    """Return a subscription's handler, wrapped in its middleware.
+
+    Without middleware, most sources leave the handler as it is.
+    """
     source = subscription.source
     batches = isinstance(subscription, BatchSubscription)
     handler: AnyHandler = guarded(source, subscription.handler)
@@ -29,7 +32,9 @@ def with_middleware(subscription: AnySubscription) -> AnyHandler:
 
 
 async def _call_for_batch(middleware: Middleware, handler: AnyHandler, batch: Any) -> object:
-    """Keep `UNDONE` as the outcome of a delivery, unless the middleware has certainly had it handled again.
+    """Call one middleware with a batch, without letting it acknowledge a delivery whose writes were rolled back.
+
+    Such a delivery keeps the outcome `UNDONE`, unless the middleware has certainly had it handled again.
 
     Ids need not be unique. If the middleware passes on a copy, that may stand for any of the deliveries with its id.
     """
@@ -53,12 +58,16 @@ async def _call_for_batch(middleware: Middleware, handler: AnyHandler, batch: An
     result = await middleware(call_next, batch)
     if not undone:
         return result
+    # The padding retries the deliveries for which the middleware has returned no outcome.
     outcomes = [*per_delivery(result, len(given)), *[Retry()] * len(given)]
     return [UNDONE if n in undone else outcomes[n] for n in range(len(given))]
 
 
 def _items(batch: Any) -> Sequence[object]:
-    """Middleware may pass on something other than a list of deliveries, and may change a list that it was given."""
+    """Return a copy of a batch's items, or nothing if it is not a list or tuple.
+
+    Middleware may pass on something other than a list of deliveries, and may change a list that it was given.
+    """
     return [*cast("Sequence[object]", batch)] if isinstance(batch, list | tuple) else ()
 
 

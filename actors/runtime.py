@@ -130,6 +130,7 @@ class Runtime:
         self._schedulers = schedulers_of(self._schedules.values())
         if not subscriptions and not self._schedulers:
             raise ValueError("a runtime needs at least one subscription")
+
         self._cleanup = CleanupLimit()
         self._drain = Drain(grace, close_timeout)
         self._relays: list[StoredDelayRelay] = []
@@ -139,6 +140,7 @@ class Runtime:
         for instrument in self._instruments:
             if not isinstance(instrument, Instrument):
                 raise TypeError(f"instruments must be Instrument objects, such as Metrics(), not {instrument!r}")
+
         self._subscriptions: dict[str, RunningSubscription] = {}
         self._unconsumed: list[AnySubscription] = []
         self._paused_by_program: set[str] = set()
@@ -148,7 +150,7 @@ class Runtime:
         self._from_asyncio: Callable[..., Awaitable[Any]] | None = None
         """Calls an async function in the runtime's thread, if an asyncio program has opened the runtime."""
         self._tasks: dict[trio.lowlevel.Task, str] = {}
-        """The name for each subscription's own task."""
+        """The subscription's name for each task that runs one, so that a blocked event loop can be traced to it."""
         self._blocking = BlockingWatch(self._tasks, self._busy_since)
         for subscription in subscriptions:
             if isinstance(cast("object", subscription), Schedule):
@@ -160,6 +162,7 @@ class Runtime:
             self._add(subscription)
         for relay in relay_subscriptions(subscriptions):
             self._add(relay)
+
         self._ran = self._started = False
         self._connections: dict[Broker, Connection] = {}
         self._trio_token: trio.lowlevel.TrioToken | None = None
@@ -199,6 +202,7 @@ class Runtime:
         self._call_in_trio(self._begin_drain, idempotent=True)
 
     def _call_in_trio(self, function: Callable[[], None], *, idempotent: bool = False) -> None:
+        """Call a function in the runtime's thread: at once from there or before `run`, and otherwise soon."""
         if self._trio_token is None or _runs_in(self._trio_token):
             function()
         else:
@@ -259,7 +263,8 @@ class Runtime:
                 self._paused_by_program.discard(name)
             self._update_pause(name)
 
-        for each in self._subscriptions if name is None else [name]:
+        names = self._subscriptions if name is None else [name]
+        for each in names:
             self._named(each)  # to raise its error in the caller's thread
             self._call_in_trio(partial(request, each))
 
@@ -281,19 +286,30 @@ class Runtime:
         """
         if self._finished.is_set():
             return Health("stopped", ready=False)
-        problems = tuple(
+        problems = self._list_problems()
+        if self.draining:
+            return Health("draining", ready=False, problems=problems)
+        if not self._started:
+            return Health("starting", ready=False, problems=problems)
+        ready = all(running.ready for running in self._subscriptions.values())
+        return Health("running", ready, problems)
+
+    def _list_problems(self) -> tuple[Problem, ...]:
+        """List what is failing in the connections, subscriptions and schedules. Any thread may call this."""
+        problems = [
             Problem(broker.name, "the connection", "not connected")
             for broker in self.brokers
             if connection_of(broker).state is ConnectionState.DOWN
-        ) + tuple(
-            Problem(name, operation, cause)
-            for name, running in self._subscriptions.items()
-            for operation, cause in running.recorder.degraded.copy().items()
-        )
-        problems += tuple(Problem(name, *found) for name, each in self._schedules.items() if (found := each.problem))
-        if self.draining or not self._started:
-            return Health("draining" if self.draining else "starting", ready=False, problems=problems)
-        return Health("running", all(running.ready for running in self._subscriptions.values()), problems)
+        ]
+        for name, running in self._subscriptions.items():
+            degraded = running.recorder.degraded.copy()
+            problems += [Problem(name, operation, cause) for operation, cause in degraded.items()]
+        for name, schedule in self._schedules.items():
+            problem = schedule.problem  # It is read once, because the runtime's thread may clear it.
+            if problem is not None:
+                operation, cause = problem
+                problems.append(Problem(name, operation, cause))
+        return tuple(problems)
 
     @property
     def brokers(self) -> tuple[Broker, ...]:
@@ -304,6 +320,7 @@ class Runtime:
         return tuple(dict.fromkeys([*declared, *self._connections.copy()]))
 
     def _brokers_of_messages(self) -> list[Broker]:
+        """Return the brokers that the subscriptions and schedules declare, without one that only holds pauses."""
         brokers = [broker for running in self._subscriptions.values() for broker in running.brokers]
         return brokers + [each.broker for each in self._schedulers if isinstance(each, Scheduler)]
 
@@ -314,7 +331,7 @@ class Runtime:
 
     @property
     def schedules(self) -> tuple[Schedule, ...]:
-        """The schedules."""
+        """The schedules that this runtime runs."""
         return tuple(each.schedule for each in self._schedules.values())
 
     @property
@@ -331,6 +348,7 @@ class Runtime:
         await self._wait("Runtime.finished()", self._finished.wait)
 
     async def _wait(self, what: str, function: Callable[[], Awaitable[R]]) -> R:
+        """Await a trio function for the public method `what`, also if an asyncio program has called that."""
         if self._from_asyncio is not None and current_loop() != "trio":
             return cast("R", await self._from_asyncio(function))
         require_trio(what)
@@ -455,7 +473,10 @@ class Runtime:
         async with trio.open_nursery() as nursery:
 
             def connect(broker: Broker) -> None:
-                """A handler may call this, even from a task that outlives the runtime, or from another `trio.run`."""
+                """Keep a broker connected until the runtime stops, unless that is being done already.
+
+                A handler may call this, even from a task that outlives the runtime, or from another `trio.run`.
+                """
                 if not stopped.is_set() and broker not in self._connections and _runs_in(trio_token):
                     connection = self._new_connection(broker, dependents.get(broker))
                     context.run(connection.start, nursery, startup)
@@ -506,6 +527,7 @@ class Runtime:
                     watchers.start_soon(self._follower.run, startup)
                 with starting:
                     await startup.complete()
+
                 self._started = True
                 self._update_states()
                 self._dispatch.wake_waiters()
@@ -535,10 +557,14 @@ class Runtime:
         return [name for name, running in self._subscriptions.items() if running.was_busy_since(time)]
 
     def _hurry(self) -> None:
-        """Keep the shutdown within its limit, although several cancelled statements may follow one another."""
+        """Shorten the time that each cancelled operation, such as a SQL statement, gets to clean up.
+
+        Several may follow one another, and the shutdown must still stay within its limit.
+        """
         self._cleanup.lower(self._drain.close_timeout / 4)
 
     async def _watch_drain(self, startup: StartUp, starting: trio.CancelScope) -> None:
+        """Wait for a drain, and time its grace period and close timeout. A drain during start-up cancels that."""
         drain = self._drain
         try:
             await drain.requested.wait()
@@ -704,7 +730,7 @@ async def open_runtime(
 
 @contextlib.asynccontextmanager
 async def run_during_block(runtime: Runtime) -> AsyncGenerator[None, None]:
-    """Internal. Do what `open_runtime` does, for a runtime that exists. Cancellation: the same."""
+    """Internal. Run an existing runtime in the background of a block. Cancellation: as for `open_runtime`."""
     try:
         async with trio.open_nursery() as nursery:
             await nursery.start(runtime.run)

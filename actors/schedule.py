@@ -20,7 +20,9 @@ __all__ = ["Schedule"]
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MAX_NAME: Final = 200
 _SHORTEST = 0.001
+"""The shortest interval of a schedule, in seconds."""
 _LONGEST = 366 * 86_400
+"""The longest interval of a schedule, in seconds."""
 
 
 class Schedule:
@@ -85,6 +87,7 @@ class Schedule:
             raise ValueError(f"schedule {name!r} calls a function, so it takes no body, headers or priority")
         self._times = _cron(name, when, self._zone) if isinstance(when, str) else _interval(when)
         self._when = when if isinstance(when, str) else self._times
+        # This raises now if the cron expression never matches.
         self.next_tick(datetime.now(UTC))
 
     def __repr__(self) -> str:
@@ -107,7 +110,8 @@ class Schedule:
         """
         after = after.astimezone(UTC)
         if isinstance(self._times, timedelta):
-            return _EPOCH + ((after - _EPOCH) // self._times + 1) * self._times
+            intervals_passed = (after - _EPOCH) // self._times
+            return _EPOCH + (intervals_passed + 1) * self._times
         if (tick := self._times.next_time(after)) is None:
             raise ValueError(f"the cron expression {self._when!r} of schedule {self.name!r} never matches")
         return tick
@@ -146,8 +150,11 @@ def ticks_by_name(keys: Iterable[str]) -> dict[str, list[datetime]]:
     found: dict[str, list[datetime]] = {}
     for key in keys:
         name, _, time = key.rpartition("@")
+        if not name:
+            continue
         with suppress(ValueError, OverflowError):
-            if name and tick_key(name, tick := datetime.fromisoformat(time)) == key:
+            tick = datetime.fromisoformat(time)
+            if tick_key(name, tick) == key:
                 found.setdefault(name, []).append(tick)
     return found
 
@@ -177,7 +184,8 @@ def _checked(name: str, target: object) -> SchedulingPublisher | Callable[[], Aw
 
 
 def _interval(when: Duration) -> timedelta:
-    if not _SHORTEST <= (interval := seconds("when", when, zero=False)) <= _LONGEST:
+    interval = seconds("when", when, zero=False)
+    if not _SHORTEST <= interval <= _LONGEST:
         raise ValueError(f"the interval of a schedule must be between a millisecond and a year, not {interval:g} s")
     return timedelta(seconds=interval)
 

@@ -104,7 +104,8 @@ TRANSITIONS: Final[Mapping[Cause, tuple[tuple[SubscriptionState, ...], Subscript
 
 def state_after(cause: Cause) -> SubscriptionState:
     """Return the state to which a cause leads."""
-    return TRANSITIONS[cause][1]
+    _, state = TRANSITIONS[cause]
+    return state
 
 
 def is_attached(cause: Cause) -> bool:
@@ -240,8 +241,14 @@ def decide(previous: Cause, facts: Facts) -> Decision:
         return Decision(Cause.FAILED)
     if facts.draining:
         return Decision(previous, interrupt=True)
-    suspension = Cause.PAUSED if facts.paused else Cause.TRIPPED if _is_tripped(facts) else None
-    if suspension is not None and facts.started and not facts.needs_consumer:  # start-up must attach every link once
+
+    suspension = None
+    if facts.paused:
+        suspension = Cause.PAUSED
+    elif _is_tripped(facts):
+        suspension = Cause.TRIPPED
+    # Start-up must attach every link once, even that of a paused subscription.
+    if suspension is not None and facts.started and not facts.needs_consumer:
         return Decision(suspension, interrupt=suspension is not previous)
     if is_suspended(previous):
         return Decision(Cause.RESUMED if previous is Cause.PAUSED else Cause.DETACHED, interrupt=True)
@@ -249,18 +256,29 @@ def decide(previous: Cause, facts: Facts) -> Decision:
 
 
 def _is_tripped(facts: Facts) -> bool:
+    """Return whether the breaker is open, and the subscription can wait for it without a link."""
     return facts.phase is Phase.OPEN and facts.postpones
 
 
 def _with_link(facts: Facts, session: SessionFacts) -> Decision:
+    """Decide the next state of a subscription that has a link, and whether its session must end."""
     if facts.draining:
-        return Decision(Cause.DRAINING, end_now=None if session.end is SessionEnd.DRAINED else SessionEnd.DRAINED)
+        if session.end is SessionEnd.DRAINED:
+            return Decision(Cause.DRAINING)
+        return Decision(Cause.DRAINING, end_now=SessionEnd.DRAINED)
+
     now = None
     if session.for_probe and session.end is None and facts.phase is not Phase.PROBING:
         now = SessionEnd.TRIPPED if facts.phase is Phase.OPEN else SessionEnd.PROBED
-    detaches = facts.paused and session.can_detach
-    later = SessionEnd.PAUSED if detaches else SessionEnd.TRIPPED if _is_tripped(facts) else None
-    return Decision(_cause(facts, session.activity, later or now or session.end), False, now, later)
+
+    later = None
+    if facts.paused and session.can_detach:
+        later = SessionEnd.PAUSED
+    elif _is_tripped(facts):
+        later = SessionEnd.TRIPPED
+
+    cause = _cause(facts, session.activity, later or now or session.end)
+    return Decision(cause, end_now=now, end_when_finished=later)
 
 
 def _cause(facts: Facts, activity: Activity, end: SessionEnd | None) -> Cause:

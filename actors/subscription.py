@@ -162,10 +162,10 @@ class Subscription(Generic[T]):
             decode,
             policy,
             positive("concurrency", concurrency),
-            None if within is None else seconds("within", within, zero=False),
+            _time_limit("within", within),
             _check_rate(rate),
             _check_middleware(source.name, middleware),
-            None if stuck_after is None else seconds("stuck_after", stuck_after, zero=False),
+            _time_limit("stuck_after", stuck_after),
             _check_breaker(source.name, breaker),
             _check_serial_by(source, serial_by),
             _check_on_dead_letter(source.name, on_dead_letter),
@@ -293,10 +293,10 @@ class BatchSubscription(Generic[T]):
             decode,
             policy,
             positive("concurrency", concurrency),
-            None if within is None else seconds("within", within, zero=False),
+            _time_limit("within", within),
             _check_rate(rate),
             _check_middleware(source.name, middleware),
-            None if stuck_after is None else seconds("stuck_after", stuck_after, zero=False),
+            _time_limit("stuck_after", stuck_after),
             _check_breaker(source.name, breaker),
             isolate_failures,
             _check_on_dead_letter(source.name, on_dead_letter),
@@ -345,10 +345,11 @@ def takes_headers(decode: Callable[..., object] | None) -> bool:
     if argument_problem(decode, "message"):
         return True
     with contextlib.suppress(TypeError, ValueError):  # many built-in functions have no signature
-        second = [*signature_of(decode).parameters.values()][1:2]
-        return any(
-            each.name == "headers" and each.default is each.empty and each.kind < each.VAR_POSITIONAL for each in second
-        )
+        parameters = [*signature_of(decode).parameters.values()]
+        if len(parameters) > 1:
+            second = parameters[1]
+            is_positional = second.kind < second.VAR_POSITIONAL
+            return second.name == "headers" and second.default is second.empty and is_positional
     return False
 
 
@@ -368,8 +369,16 @@ def check_handler(name: str, handler: object) -> None:
         raise TypeError(f"{name}: handler must accept one argument (a delivery, or a batch of them), but {problem}")
 
 
+def _time_limit(option: str, limit: Duration | None) -> float | None:
+    """Convert an optional time limit to seconds, and check that it is greater than 0."""
+    return None if limit is None else seconds(option, limit, zero=False)
+
+
 def _check_rate(rate: float | None) -> float | None:
-    if rate is not None and (isinstance(rate, bool) or not isinstance(rate, int | float) or not 0 < rate < math.inf):
+    if rate is None:
+        return None
+    is_number = isinstance(rate, int | float) and not isinstance(rate, bool)
+    if not is_number or not 0 < rate < math.inf:
         raise ValueError(f"rate must be a number of deliveries per second greater than 0, or None, not {rate!r}")
     return rate
 
@@ -383,7 +392,8 @@ def _check_breaker(name: str, breaker: Breaker | None) -> Breaker | None:
 def _check_serial_by(source: Source[Any], serial_by: Callable[..., Hashable] | None) -> Callable[..., Hashable] | None:
     if serial_by is None:
         return None
-    if problem := sync_call_problem(serial_by, "delivery") if callable(serial_by) else f"it is {serial_by!r}":
+    problem = sync_call_problem(serial_by, "delivery") if callable(serial_by) else f"it is {serial_by!r}"
+    if problem:
         raise TypeError(f"{source.name}: serial_by must be a synchronous function of a delivery, but {problem}")
     if source.settles is SettlementMode.ALONE:
         raise ValueError(
@@ -394,9 +404,9 @@ def _check_serial_by(source: Source[Any], serial_by: Callable[..., Hashable] | N
 
 
 def _check_on_dead_letter(name: str, function: OnDeadLetter[Any] | None) -> OnDeadLetter[Any] | None:
-    if function is None or (
-        callable(function) and is_async(function) and not argument_problem(function, "delivery", "cause")
-    ):
+    if function is None:
+        return None
+    if callable(function) and is_async(function) and not argument_problem(function, "delivery", "cause"):
         return function
     raise TypeError(f"{name}: on_dead_letter {_name_of(function)} must be an async function of (delivery, cause)")
 
@@ -453,18 +463,19 @@ def _name_of(handler: object) -> str:
 
 
 def _validate(source: Source[Any], handler: object, decode: object, name: str | None, policy: Policy) -> str:
+    """Check the arguments that both kinds of subscription share, and return the subscription's name."""
     if not isinstance(source, Source):
         raise TypeError(f"source must come from a broker, such as broker.queue(...), not {source!r}")
     check_handler(source.name, handler)
     if decode is not None and not callable(decode):
         raise TypeError(f"{source.name}: decode must be a function, not {decode!r}")
-    if decode is not None and (
-        problem := sync_call_problem(decode, "message") and sync_call_problem(decode, "message", "headers")
-    ):
-        raise TypeError(
-            f"{source.name}: decode must be a synchronous function of one argument, or of the message and its "
-            f"headers, but {problem}"
-        )
+    if decode is not None and sync_call_problem(decode, "message"):
+        problem = sync_call_problem(decode, "message", "headers")
+        if problem:
+            raise TypeError(
+                f"{source.name}: decode must be a synchronous function of one argument, or of the message and its "
+                f"headers, but {problem}"
+            )
     if not isinstance(policy, Policy):
         raise TypeError(f"{source.name}: policy must be a Policy, not {policy!r}")
     named = source.name if name is None else name
