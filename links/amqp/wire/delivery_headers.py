@@ -13,13 +13,14 @@ from links.amqp.wire.values import Undecodable, is_utf8, text
 __all__ = ["DeliveryHeaders"]
 
 _FIELDS: Final = {"subject": 3, "content-encoding": 7, "creation-time": 9}
+"""The fields of the properties section that a delivery shows as read-only headers, with their indexes."""
 
 
 class DeliveryHeaders(Headers):
-    """Adds annotations, the priority and more properties. An application property of the same name takes precedence.
+    """A delivery's headers, with additions: its `x-` annotations, priority, subject, encoding and creation time.
 
-    Iteration skips additions that are not UTF-8, so that they cannot break a handler that decodes or forwards every
-    header. They can still be read by name.
+    An application property of the same name takes precedence. Iteration skips additions that are not UTF-8, so that
+    they cannot break a handler that decodes or forwards every header. They can still be read by name.
     """
 
     __slots__ = ("_combined", "_publishable")
@@ -28,7 +29,7 @@ class DeliveryHeaders(Headers):
 
     @property
     def publishable(self) -> Headers:
-        """The headers without these additions, which `OutgoingMessage` uses instead. Always the same object."""
+        """The headers to republish, without annotations and other read-only additions. Always the same object."""
         if not hasattr(self, "_publishable"):  # not set by `__init__`, which runs for every message
             self._publishable = Headers(self._raw, self._properties, self._app_properties)
         return self._publishable

@@ -18,7 +18,7 @@ _NULL: Final = bytes((NULL,))
 _EXPIRY_FIELD: Final = 8
 _EXPIRY: Final = "absolute-expiry-time"
 _ROUTE: Final = frozenset((b"x-exchange", b"x-routing-key"))
-"""RabbitMQ overwrites these with the route of the copy."""
+"""The annotations with a message's exchange and routing key, which RabbitMQ overwrites with the route of a copy."""
 _ROUTING_TYPE: Final = b"x-opt-routing-type"
 _ANNOTATIONS: Final = frozenset(
     (
@@ -47,7 +47,10 @@ _PROPERTIES: Final = frozenset(
 
 
 def without_directives(raw: bytes) -> bytes:
-    """Return a message with its broker directives renamed. A malformed section is left unchanged."""
+    """Rename the values by which a broker would route, schedule, expire or deduplicate a copy like its original.
+
+    A malformed section is left unchanged.
+    """
     for edit in (_edit_annotations, _edit_properties):
         with suppress(Undecodable):
             raw = edit(raw)
@@ -59,19 +62,22 @@ def without_routing_type(raw: bytes) -> bytes:
     if _ROUTING_TYPE in raw:
         with suppress(Undecodable):
             before = entries(raw, MESSAGE_ANNOTATIONS)
-            if (pairs := _renamed(before, frozenset((_ROUTING_TYPE,)), SYMBOL)) != before:
+            pairs = _renamed(before, frozenset((_ROUTING_TYPE,)), SYMBOL)
+            if pairs != before:
                 return with_map(raw, MESSAGE_ANNOTATIONS, pairs)
     return raw
 
 
 def _edit_annotations(raw: bytes) -> bytes:
     before = entries(raw, MESSAGE_ANNOTATIONS)
-    pairs = [pair for pair in before if pair[1] != _NULL]  # RabbitMQ accepts a null annotation, but cannot deliver it
+    # RabbitMQ accepts a null annotation, but cannot deliver it.
+    pairs = [(key, value) for key, value in before if value != _NULL]
     if (expiry := _expiry(raw)) != _NULL:
         raw = with_fields(raw, PROPERTIES, {_EXPIRY_FIELD: _NULL})
         pairs.append((symbol(_EXPIRY), expiry))
-    routed = any(text(key, 0) == b"x-exchange" and text(value, 0) for key, value in pairs)
-    pairs = _renamed(pairs, _ANNOTATIONS | _ROUTE if routed else _ANNOTATIONS, SYMBOL)
+    from_named_exchange = any(text(key, 0) == b"x-exchange" and text(value, 0) for key, value in pairs)
+    directives = _ANNOTATIONS | _ROUTE if from_named_exchange else _ANNOTATIONS
+    pairs = _renamed(pairs, directives, SYMBOL)
     return raw if pairs == before else with_map(raw, MESSAGE_ANNOTATIONS, pairs)
 
 
@@ -82,21 +88,28 @@ def _edit_properties(raw: bytes) -> bytes:
 
 
 def _expiry(raw: bytes) -> bytes:
+    """Return a message's encoded absolute-expiry-time, which is an encoded null if it has none."""
     for code, _, at, end in walk(raw):
-        if code == PROPERTIES and len(fields := elements(raw, at)) > _EXPIRY_FIELD:
+        if code != PROPERTIES:
+            continue
+        fields = elements(raw, at)
+        if len(fields) > _EXPIRY_FIELD:
             field = fields[_EXPIRY_FIELD]
             return raw[field : skip(raw, field, end)]
     return _NULL
 
 
 def _renamed(pairs: list[tuple[bytes, bytes]], names: frozenset[bytes], key_type: int) -> list[tuple[bytes, bytes]]:
+    """Rename the map entries in `names` to `x-original-<name>`. Drop an entry if its new name is already taken."""
     present = {text(key, 0) for key, _ in pairs}
     result: list[tuple[bytes, bytes]] = []
     for key, value in pairs:
         name = text(key, 0) or b""
         if name not in names:
             result.append((key, value))
-        elif (renamed := b"x-original-" + name.removeprefix(b"x-")) not in present:
+            continue
+        renamed = b"x-original-" + name.removeprefix(b"x-")
+        if renamed not in present:
             present.add(renamed)
             result.append((variable(key_type, renamed), value))
     return result

@@ -54,14 +54,18 @@ def with_entries(raw: bytes, section: int, updates: Mapping[bytes, bytes]) -> by
     if not updates:
         return raw
     names = {text(key, 0) for key in updates}
-    kept = [pair for pair in entries(raw, section) if text(pair[0], 0) not in names]
+    kept = [(key, value) for key, value in entries(raw, section) if text(key, 0) not in names]
     return with_map(raw, section, [*kept, *updates.items()])
 
 
 def without_entries(raw: bytes, section: int, removes: Callable[[str], bool]) -> bytes:
     """Remove the entries of a map section whose names `removes` accepts."""
     pairs = entries(raw, section)
-    kept = [pair for pair in pairs if not removes((text(pair[0], 0) or b"").decode(errors="replace"))]
+    kept: list[tuple[bytes, bytes]] = []
+    for key, value in pairs:
+        name = text(key, 0) or b""
+        if not removes(name.decode(errors="replace")):
+            kept.append((key, value))
     return raw if kept == pairs else with_map(raw, section, kept)
 
 
@@ -71,7 +75,8 @@ def with_fields(raw: bytes, section: int, updates: Mapping[int, bytes]) -> bytes
         return raw
     start, at, end = _locate(raw, section)
     offsets = elements(raw, at) if at else []
-    fields = {index: raw[field : skip(raw, field, end)] for index, field in enumerate(offsets)} | dict(updates)
+    fields = {index: raw[field : skip(raw, field, end)] for index, field in enumerate(offsets)}
+    fields.update(updates)
     count = max(fields) + 1
     value = compound(LIST, count, b"".join(fields.get(index, bytes((NULL,))) for index in range(count)))
     return raw[:start] + described(section, value) + raw[end:]

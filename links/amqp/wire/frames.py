@@ -45,17 +45,30 @@ _NULL = b"\x40"
 _TRUE = b"\x41"
 _LONG_TRUE = b"\x56\x01"
 _HEADER = 8
+"""The size in bytes of a frame header, and also of a protocol header."""
+_HEADER_WORDS = 2
+"""The data offset of a frame without an extended header, in words of four bytes."""
 _SMALLEST = 11
 """The bytes needed to identify a performative. A trailing heartbeat is shorter and is kept until more data arrives."""
 _PERFORMATIVE: Final = struct.Struct(">IBBHBBB").unpack_from
 """Unpacks a frame header and the usual, short form of the performative's descriptor."""
 _SHORT: Final = 0x53
+"""The AMQP type code smallulong, with which the short form of a descriptor is encoded."""
 _AMQP: Final = int.from_bytes(b"AMQP", "big")
+"""The first four bytes of a protocol header, read as if they were a frame's size."""
 _WATCHED: Final = frozenset({BEGIN, ATTACH, FLOW})
-_HANDLE, _DELIVERY_COUNT, _CREDIT, _DRAIN, _ECHO = 4, 5, 6, 8, 9
-"""Field indexes of a flow frame (AMQP 1.0 §2.7.4)."""
+
+# These are the indexes of a flow frame's fields (AMQP 1.0 §2.7.4).
+_HANDLE = 4
+_DELIVERY_COUNT = 5
+_CREDIT = 6
+_DRAIN = 8
+_ECHO = 9
+
 _SERIAL = 0xFFFFFFFF
+"""The mask that wraps a serial number, such as a link's delivery-count, at 32 bits."""
 _HALF = 1 << 31
+"""Half the range of a 32-bit serial number. A difference of at least this much counts as negative."""
 
 
 class WireError(ValueError):
@@ -63,7 +76,7 @@ class WireError(ValueError):
 
 
 class Frame(NamedTuple):
-    """A whole frame."""
+    """A complete AMQP frame, given by its offsets in a buffer that may also hold other frames."""
 
     channel: int
     code: int
@@ -133,17 +146,24 @@ class FramePicker:
             length, offset, _, channel, constructor, descriptor, code = _PERFORMATIVE(data, at)
             if length == _AMQP:  # a protocol header
                 length = _HEADER
-            elif code in _WATCHED and length >= _SMALLEST and offset == 2:  # noqa: PLR2004 -- words, 8 bytes
+            elif code in _WATCHED and length >= _SMALLEST and offset == _HEADER_WORDS:
                 if size - at < length:
                     break
                 if not constructor and descriptor == _SHORT:
                     found.append(Frame(channel, code, data, at, at + _HEADER, at + length))
             at += max(length, _HEADER)
-        self._skip, self._buffered = (at - size, b"") if at >= size else (0, data[at:])
+
+        if at >= size:
+            self._skip = at - size
+            self._buffered = b""
+        else:
+            self._skip = 0
+            self._buffered = data[at:]
         return found
 
 
 def _code(data: bytes, begin: int, end: int) -> int:
+    """Return the descriptor code of the performative at `begin`, or 0 if it is missing or not a number."""
     if begin + 2 >= end:
         return 0
     if data.startswith(b"\x00\x53", begin):
@@ -169,7 +189,7 @@ def uint(value: int) -> bytes:
 def packed(code: int, fields: Sequence[bytes], channel: int = 0, kind: int = 0) -> bytes:
     """Encode a frame with one performative. `kind` is 0 for AMQP and 1 for SASL."""
     body = b"\x00\x53%c%b" % (code, compound(LIST, len(fields), b"".join(fields)))
-    return struct.pack(">IBBH", _HEADER + len(body), 2, kind, channel) + body
+    return struct.pack(">IBBH", _HEADER + len(body), _HEADER_WORDS, kind, channel) + body
 
 
 def flow_frame(
@@ -186,7 +206,9 @@ def flow_frame(
     """Encode a flow frame that reports a sender's link state."""
     session = [uint(incoming), uint(window), uint(outgoing), uint(window)]
     link = [handle, uint(delivery_count), uint(credit)]
-    return packed(FLOW, [*session, *link, *([_NULL, _TRUE] if drain else [])], channel)
+    if drain:
+        link += [_NULL, _TRUE]  # The field `available` precedes `drain`.
+    return packed(FLOW, [*session, *link], channel)
 
 
 class LinkState(NamedTuple):
@@ -194,7 +216,7 @@ class LinkState(NamedTuple):
 
     handle: int
     limit: int
-    """delivery-count + link-credit. Transfers do not change this sum."""
+    """The sum of the link's delivery-count and link-credit, which transfers do not change."""
     drain: bool
 
 
@@ -210,7 +232,8 @@ def link_state(frame: Frame) -> LinkState | None:
 
 def incoming_window(frame: Frame) -> int:
     """Return how many more transfers the sender of a begin or flow frame will take in its session."""
-    return _number(fields_of(frame)[2 if frame.code == BEGIN else 1])
+    window_index = 2 if frame.code == BEGIN else 1
+    return _number(fields_of(frame)[window_index])
 
 
 def reaches(limit: int, required: int) -> bool:

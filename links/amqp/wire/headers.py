@@ -42,13 +42,13 @@ def identity(raw: bytes, properties: int) -> tuple[str | None, str | None]:
         count, first, _ = open_compound(raw, properties, LIST)
     name = key = None
     if count:
+        # This runs for every message, so the case of a short string in `text` is inlined.
         name = raw[first + 2 : first + 2 + raw[first + 1]] if raw[first] == STRING else text(raw, first)
         if count > GROUP_ID:
             key = field(raw, properties, GROUP_ID)
-    return (
-        None if name is None else name.decode(errors="backslashreplace"),
-        None if key is None else key.decode(errors="backslashreplace"),
-    )
+    message_id = None if name is None else name.decode(errors="backslashreplace")
+    group_id = None if key is None else key.decode(errors="backslashreplace")
+    return message_id, group_id
 
 
 def copies(raw: bytes, app_properties: int, retry_header: str) -> int:
@@ -76,11 +76,16 @@ class Headers(Mapping[str, bytes]):
 
     def __getitem__(self, name: str) -> bytes:
         raw = self._raw
-        if name in WELL_KNOWN and (value := field(raw, self._properties, WELL_KNOWN[name])) is not None:
-            return value
-        at = (self._offsets or self._index()).get(name)
-        if at is not None and (value := text(raw, at)) is not None:
-            return value
+        if name in WELL_KNOWN:
+            value = field(raw, self._properties, WELL_KNOWN[name])
+            if value is not None:
+                return value
+        offsets = self._offsets or self._index()
+        at = offsets.get(name)
+        if at is not None:
+            value = text(raw, at)
+            if value is not None:
+                return value
         return self._missing(name)
 
     def __iter__(self) -> Iterator[str]:
@@ -93,9 +98,11 @@ class Headers(Mapping[str, bytes]):
         return repr(self._all())
 
     def _missing(self, name: str) -> bytes:
+        """Raise `KeyError` for a header that was not found. A subclass may look for it elsewhere in the message."""
         raise KeyError(name)
 
     def _index(self) -> dict[str, int]:
+        """Find, cache and return the offset of each application property's value."""
         self._offsets = items(self._raw, self._app_properties) if self._app_properties else {}
         return self._offsets
 

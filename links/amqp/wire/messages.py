@@ -49,12 +49,16 @@ _NULL = bytes((NULL,))
 _TRUE = b"\x41"
 _FALSE = b"\x42"
 _DATA = b"\x00\x53\x75"
+"""The descriptor that starts a data section."""
 _DURABLE_HEADER = b"\x00\x53\x70" + compound(LIST, 1, _TRUE)
 _CONTENT_TYPE = WELL_KNOWN["content-type"]
 _GROUP_ID = WELL_KNOWN["partition-key"]
 _PRIORITY = 1
+"""The index of the priority in a message's header section."""
 _TTL = 2
+"""The index of the time to live in a message's header section."""
 _USER_ID = 1
+"""The index of the user-id in a message's properties section."""
 
 
 # --- new messages
@@ -73,11 +77,14 @@ def encode(message: OutgoingMessage, *, durable: bool) -> bytes:
     for name, value in message.headers.items():
         field = WELL_KNOWN.get(name)
         if field is None:
-            app_properties += string(_name(name)), string(value) if is_utf8(value) else variable(BINARY, value)
+            key = string(_name(name))
+            encoded = string(value) if is_utf8(value) else variable(BINARY, value)
+            app_properties += key, encoded
         else:
             fields[field] = _well_known(name, field, value)
     if message.key is not None:
         fields[_GROUP_ID] = string(_name(message.key))
+
     sections = [_DURABLE_HEADER] if durable else []
     if fields:
         last = max(fields)
@@ -96,6 +103,7 @@ def _name(name: str) -> bytes:
 
 
 def _well_known(name: str, field: int, value: bytes) -> bytes:
+    """Encode a header that belongs in the properties section, or raise `ValueError`."""
     if field == _CONTENT_TYPE:
         if not value.isascii():
             raise ValueError(f"header {name!r} must be ASCII text, because AMQP encodes it as a symbol")
@@ -129,32 +137,31 @@ def copy(
     count: _Entry | None = None
     if retry_header is not None and attempt is not None:
         count = _Entry(retry_header, string(_name(retry_header)), string(b"%d" % attempt))
+    if strip_ttl is None:
+        strip_ttl = count is None
     try:
-        return _copy(
-            without_directives(raw),
-            count,
-            user,
-            strip_ttl=count is None if strip_ttl is None else strip_ttl,
-            durable=durable,
-        )
+        return _copy(without_directives(raw), count, user, strip_ttl=strip_ttl, durable=durable)
     except Undecodable:
         return raw
 
 
 @attrs.frozen
 class _Entry:
-    """A map entry to set."""
+    """An annotation or application property to set. `key` and `value` are encoded, with their constructors."""
 
     name: str
     key: bytes
     value: bytes
-    """Like `key`, encoded with its constructor."""
 
 
 def _copy(raw: bytes, count: _Entry | None, user: bytes | None, *, strip_ttl: bool, durable: bool) -> bytes:
+    """Splice a copy from the sections of `raw`, with the retry `count`, if any, among its application properties."""
     sections = walk(raw)
-    parts = [_DURABLE_HEADER] if durable and all(code != HEADER for code, *_ in sections) else []
+    parts: list[bytes] = []
+    if durable and all(code != HEADER for code, *_ in sections):
+        parts.append(_DURABLE_HEADER)
     for code, start, at, end in sections:
+        # Sections are ordered by their codes, so missing application properties are inserted before the body.
         if count is not None and code >= APPLICATION_PROPERTIES:
             existing = at if code == APPLICATION_PROPERTIES else None
             parts.append(_with_entry(raw, existing, APPLICATION_PROPERTIES, count))
@@ -215,9 +222,8 @@ def _with_entry(raw: bytes, at: int | None, section: int, entry: _Entry) -> byte
     existing = items(raw, at).get(entry.name)
     if existing is None:
         return described(section, compound(MAP, count + 2, raw[first:end] + entry.key + entry.value))
-    return described(
-        section, compound(MAP, count, raw[first:existing] + entry.value + raw[skip(raw, existing, end) : end])
-    )
+    after = skip(raw, existing, end)
+    return described(section, compound(MAP, count, raw[first:existing] + entry.value + raw[after:end]))
 
 
 def _header(raw: bytes, at: int, *, strip_ttl: bool, durable: bool) -> bytes:
@@ -242,6 +248,5 @@ def _filter_user_id(raw: bytes, start: int, at: int, end: int, user: bytes | Non
     if user is not None and text(raw, claimed) == user:
         return raw[start:end]
     count, first, last = open_compound(raw, at, LIST)
-    return described(
-        PROPERTIES, compound(LIST, count, raw[first:claimed] + _NULL + raw[skip(raw, claimed, last) : last])
-    )
+    after = skip(raw, claimed, last)
+    return described(PROPERTIES, compound(LIST, count, raw[first:claimed] + _NULL + raw[after:last]))

@@ -53,8 +53,16 @@ __all__ = [
     "was_acquired",
 ]
 
-HEADER, DELIVERY_ANNOTATIONS, MESSAGE_ANNOTATIONS, PROPERTIES, APPLICATION_PROPERTIES = range(0x70, 0x75)
-DATA, SEQUENCE, VALUE, FOOTER = range(0x75, 0x79)
+# These are the descriptor codes of the sections, in the order in which a message must have them.
+HEADER = 0x70
+DELIVERY_ANNOTATIONS = 0x71
+MESSAGE_ANNOTATIONS = 0x72
+PROPERTIES = 0x73
+APPLICATION_PROPERTIES = 0x74
+DATA = 0x75
+SEQUENCE = 0x76
+VALUE = 0x77
+FOOTER = 0x78
 
 _SYMBOLIC = {
     b"amqp:header:list": HEADER,
@@ -73,7 +81,13 @@ Part: TypeAlias = tuple[int, int, int, int]
 
 _SMALL_UINT = 0x52
 _UINT_0 = 0x43
-_DURABLE, _PRIORITY, _TTL, _FIRST_ACQUIRER, _DELIVERY_COUNT = range(5)
+
+# These are the indexes of the header section's fields.
+_DURABLE = 0
+_PRIORITY = 1
+_TTL = 2
+_FIRST_ACQUIRER = 3
+_DELIVERY_COUNT = 4
 
 
 def walk(raw: bytes) -> list[Part]:
@@ -89,7 +103,8 @@ def walk(raw: bytes) -> list[Part]:
             at = at + 3
         else:
             code, at = _descriptor(raw, at, end)
-        if code <= last or code > FOOTER or DATA <= last < code < FOOTER:
+        mixes_body_kinds = DATA <= last < code < FOOTER
+        if code <= last or code > FOOTER or mixes_body_kinds:
             _check_order(last, code, start)
         value = at
         at = skip(raw, at, end)
@@ -108,11 +123,13 @@ def annotation_offsets(raw: bytes) -> dict[str, int]:
 
 
 def was_acquired(raw: bytes) -> bool:
-    """Return whether a message's header allows that it has been delivered before, which is the default."""
+    """Return whether a message may have been delivered before, which is so unless its header sets first-acquirer."""
     with suppress(Undecodable):
         for code, _, at, _ in walk(raw):
-            if code == HEADER and (field := element(raw, at, _FIRST_ACQUIRER)) is not None:
-                return scalar(raw, field) is not True
+            if code == HEADER:
+                field = element(raw, at, _FIRST_ACQUIRER)
+                if field is not None:
+                    return scalar(raw, field) is not True
     return True
 
 
@@ -132,6 +149,7 @@ def _descriptor(raw: bytes, at: int, end: int) -> tuple[int, int]:
 
 
 def _check_order(last: int, code: int, at: int) -> None:
+    """Raise `Undecodable` for an unknown or misplaced section, unless it is a body section that may be repeated."""
     if code == last and code in (DATA, SEQUENCE):
         return
     if not HEADER <= code <= FOOTER:
@@ -204,25 +222,32 @@ def quick(raw: bytes) -> tuple[int | None, int, int, int] | None:
     end = len(raw)
     try:
         while not raw[at] and raw[at + 1] == _SHORT:
-            code, at = raw[at + 2], at + 3
+            code = raw[at + 2]
+            at += 3
             if code <= last:
                 return None
             last = code
             if code == DATA:
-                body_end = at + (2 + raw[at + 1] if raw[at] == BINARY else 5 + _UINT32(raw, at + 1)[0])
-                return (
-                    (count, properties, app_properties, at)
-                    if body_end == end and raw[at] in (BINARY, LONG_BINARY)
-                    else None
-                )
+                if raw[at] == BINARY:
+                    body_end = at + 2 + raw[at + 1]
+                elif raw[at] == LONG_BINARY:
+                    body_end = at + 5 + _UINT32(raw, at + 1)[0]
+                else:
+                    return None
+                if body_end != end:
+                    return None
+                return count, properties, app_properties, at
             if code == APPLICATION_PROPERTIES:
-                app_properties, at = at, check(raw, at, MAP)
+                app_properties = at
+                at = check(raw, at, MAP)
             elif code == PROPERTIES:
-                properties, at = at, check(raw, at, LIST)
+                properties = at
+                at = check(raw, at, LIST)
             elif code != HEADER:
                 at = skip(raw, at, end)
             elif raw[at] == LIST:
-                header, at = at, at + 2 + raw[at + 1]
+                header = at
+                at += 2 + raw[at + 1]
                 count = _cached_count(raw[header:at])
             else:
                 return None
@@ -296,8 +321,11 @@ class Sections:
     _kind: int = 0
     """The code of the first body section."""
     _at: int = 0
+    """The offset of the first body section's value."""
     _end: int = 0
+    """The offset at which the first body section ends."""
     _bodies: int = 0
+    """The number of body sections in the message."""
 
     @property
     def durable(self) -> bool:
@@ -324,11 +352,9 @@ class Sections:
     @property
     def application_properties(self) -> dict[str, Value]:
         """The decoded application properties."""
-        return (
-            {name: scalar(self.raw, at) for name, at in items(self.raw, self.app_properties_at).items()}
-            if self.app_properties_at
-            else {}
-        )
+        if not self.app_properties_at:
+            return {}
+        return {name: scalar(self.raw, at) for name, at in items(self.raw, self.app_properties_at).items()}
 
     @property
     def headers(self) -> Headers:
@@ -337,8 +363,9 @@ class Sections:
 
     @property
     def key(self) -> str | None:
-        """The group-id."""
-        return identity(self.raw, self.properties_at)[1]
+        """The message's group-id, which becomes the delivery's key, or None if it is not set."""
+        _, group_id = identity(self.raw, self.properties_at)
+        return group_id
 
     @property
     def body(self) -> bytes:
@@ -379,6 +406,7 @@ class Sections:
         raise Undecodable(f"a data section must contain a binary, not a value of type {NAMES[code]}")
 
     def _field(self, field: int) -> Value:
+        """Decode the field of the header section that has this index, or return None if it is absent."""
         at = element(self.raw, self._header, field) if self._header else None
         return None if at is None else scalar(self.raw, at)
 

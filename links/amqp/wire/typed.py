@@ -31,9 +31,15 @@ from links.amqp.wire.values import (
 __all__ = ["decode_value", "encode_value"]
 
 _MAX_DEPTH: Final = 16
+"""How deeply lists, maps and arrays may be nested in a value that is encoded or decoded."""
 _SHORT_ARRAY: Final = 0xE0
 _MAX_ARRAY: Final = 256
-"""Longer arrays stay encoded. Elements can have no width, so the input does not bound their number."""
+"""The most elements of an array that is decoded. Elements can have no width, so the input does not bound them."""
+_TRUE: Final = b"\x41"
+_FALSE: Final = b"\x42"
+_LONG: Final = b"\x81"
+_DOUBLE: Final = b"\x82"
+_UUID: Final = b"\x98"
 
 
 def decode_value(raw: bytes, at: int, depth: int = 0) -> Any:
@@ -52,8 +58,10 @@ def decode_value(raw: bytes, at: int, depth: int = 0) -> Any:
 
 
 def _array_elements(raw: bytes) -> list[bytes]:
-    """Return each element with the constructor that they share."""
-    count_at, at = (2, 3) if raw[0] == _SHORT_ARRAY else (5, 9)
+    """Split an encoded array into its elements, and prefix each with the constructor that they share."""
+    width = 1 if raw[0] == _SHORT_ARRAY else 4  # The size and the count each take this many bytes.
+    count_at = 1 + width
+    at = count_at + width
     count = int.from_bytes(raw[count_at:at])
     constructor = raw[at : at + 1]
     rest = raw[at + 1 :]
@@ -73,9 +81,10 @@ def encode_value(value: object, depth: int = 0) -> bytes:
     if depth > _MAX_DEPTH:
         raise ValueError(f"a value is nested more than {_MAX_DEPTH} levels deep")
     if isinstance(value, Mapping):
-        parts = [
-            encode_value(each, depth + 1) for pair in cast("Mapping[object, object]", value).items() for each in pair
-        ]
+        parts: list[bytes] = []
+        for key, item in cast("Mapping[object, object]", value).items():
+            parts.append(encode_value(key, depth + 1))
+            parts.append(encode_value(item, depth + 1))
         return compound(MAP, len(parts), b"".join(parts))
     if isinstance(value, list | tuple):
         parts = [encode_value(each, depth + 1) for each in cast("Sequence[object]", value)]
@@ -88,18 +97,18 @@ def _encode_scalar(value: object) -> bytes:
         case None:
             return bytes((NULL,))
         case bool():
-            return b"\x41" if value else b"\x42"
+            return _TRUE if value else _FALSE
         case int():
             is_long = not isinstance(value, Timestamp) and value < 2**63
-            return b"\x81" + value.to_bytes(8, signed=True) if is_long else unsigned(value)
+            return _LONG + value.to_bytes(8, signed=True) if is_long else unsigned(value)
         case float():
-            return b"\x82" + struct.pack(">d", value)
+            return _DOUBLE + struct.pack(">d", value)
         case str():
             return symbol(value) if isinstance(value, Symbol) else string(value.encode())
         case bytes():
             return variable(BINARY, value)
         case UUID():
-            return b"\x98" + value.bytes
+            return _UUID + value.bytes
         case _:
             raise ValueError(
                 f"a value of type {type(value).__name__} cannot be encoded as AMQP; convert it to str or bytes"

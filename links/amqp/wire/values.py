@@ -1,8 +1,12 @@
 """Skipping, decoding and encoding of individual AMQP 1.0 values.
 
-The upper four bits of a constructor determine how to find a value's length (AMQP 1.0 §1.2), so any value can be skipped
-without decoding it, however deeply it is nested. Stack depth is constant, and every loop is bounded by the input
-length.
+Each value starts with a *constructor*, a byte that gives its type. Its upper four bits determine how to find the
+value's length (AMQP 1.0 §1.2), so any value can be skipped without decoding it, however deeply it is nested. Stack
+depth is constant, and every loop is bounded by the input length.
+
+A value of variable width continues with its size, in one byte or four, so its content starts at offset 2 or 5. A list
+or map has a count of the same width after its size, so its first element is at offset 3 or 9. For example, `a1 02 68
+69` is the string "hi", and `c0 06 02 40 a1 02 68 69` is a list of size 6 with 2 elements: null and "hi".
 
 Invalid UTF-8 does not make a message undecodable: a header keeps its bytes, and a `str` gets backslash escapes.
 """
@@ -76,13 +80,23 @@ Value: TypeAlias = bool | int | float | str | bytes | UUID | Decimal | Other | N
 """A decoded value. A char is a one-character `str`; symbols and timestamps are `Symbol` and `Timestamp` instances."""
 
 NULL = 0x40
-BINARY, STRING, SYMBOL = 0xA0, 0xA1, 0xA3
-"""Constructors with a one-byte size."""
-LONG_BINARY, LONG_STRING, LONG_SYMBOL = 0xB0, 0xB1, 0xB3
-"""Constructors with a four-byte size."""
-LIST, MAP = 0xC0, 0xC1
-"""Constructors with a one-byte size. Add `_LARGER` for a four-byte size."""
+UBYTE = 0x50
+UINT = 0x70
+
+# These constructors are followed by a one-byte size.
+BINARY = 0xA0
+STRING = 0xA1
+SYMBOL = 0xA3
+LIST = 0xC0
+MAP = 0xC1
+
+# These constructors are followed by a four-byte size.
+LONG_BINARY = 0xB0
+LONG_STRING = 0xB1
+LONG_SYMBOL = 0xB3
+
 _LARGER = 0x10
+"""What to add to a constructor with a one-byte size to get that of the same type with a four-byte size."""
 _LIST_0 = 0x45
 _DESCRIBED = 0x00
 _ONE_BYTE = 256
@@ -102,6 +116,10 @@ NAMES = {
 """The type name of every constructor (AMQP 1.0 §1.6)."""
 
 _FIXED = {0x4: 1, 0x5: 2, 0x6: 3, 0x7: 5, 0x8: 9, 0x9: 17}
+"""The total length in bytes of a fixed-width value, by the upper four bits of its constructor."""
+
+# These markers take the place of a length in `_WIDTHS`. They stand for a one-byte size, a four-byte size, an unknown
+# constructor, and a described value, which consists of several values.
 _SIZED = 0
 _SIZED_BY_FOUR = -1
 _ILLEGAL = -2
@@ -113,7 +131,10 @@ def _width(code: int) -> int:
         return _ILLEGAL
     if code == _DESCRIBED:
         return _SEVERAL
-    return _FIXED.get(code >> 4, _SIZED_BY_FOUR if code >> 4 in (0xB, 0xD, 0xF) else _SIZED)
+    category = code >> 4
+    if category in _FIXED:
+        return _FIXED[category]
+    return _SIZED_BY_FOUR if category in (0xB, 0xD, 0xF) else _SIZED
 
 
 _WIDTHS = tuple(map(_width, range(256)))
@@ -187,7 +208,9 @@ def open_compound(raw: bytes, at: int, code: int) -> tuple[int, int, int]:
 def check(raw: bytes, at: int, code: int) -> int:
     """Validate the element count of the list or map at `at`. Return its end offset, or raise `Undecodable`."""
     if raw[at] == code and (size := raw[at + 1]):  # inlines the common case of `open_compound`
-        count, at, end = raw[at + 2], at + 3, at + 2 + size
+        count = raw[at + 2]
+        end = at + 2 + size
+        at += 3
     else:
         count, at, end = open_compound(raw, at, code)
     left = count
@@ -246,7 +269,8 @@ def items(raw: bytes, at: int) -> dict[str, int]:
     found: dict[str, int] = {}
     try:
         for _ in range((count + 1) // 2):
-            key, code = at, raw[at]
+            key = at
+            code = raw[at]
             if code == STRING:
                 at += 2 + raw[at + 1]
                 found[raw[key + 2 : at].decode(errors="backslashreplace")] = at
@@ -344,6 +368,7 @@ def _double(payload: bytes) -> float:
 
 
 _EXPONENT_BITS = {4: 8, 8: 10, 16: 14}
+"""The number of bits in the exponent of an IEEE 754 decimal, by its size in bytes."""
 
 
 def _decimal(payload: bytes) -> Decimal:
@@ -379,6 +404,7 @@ _READERS: dict[int, Callable[[bytes], Any]] = {
     **dict.fromkeys((STRING, LONG_STRING), _str),
     **dict.fromkeys((SYMBOL, LONG_SYMBOL), _symbol),
 }  # fmt: skip
+"""For each constructor of a scalar type, the function that decodes the value's content."""
 
 
 # --- writing
