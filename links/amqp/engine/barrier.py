@@ -17,14 +17,16 @@ __all__ = ["SessionBarrier"]
 
 
 class SessionBarrier:
-    """Makes one round trip at a time, on behalf of all receivers of a connection."""
+    """Confirms that the peer has read earlier frames, with one round trip at a time for all of a connection's links."""
 
     def __init__(self, driver: Driver, begin: Callable[[], Awaitable[Session]]) -> None:
         self._driver = driver
         self._begin = begin
         self._lock = trio.Lock()
         self._begun = 0
+        """How many sessions this barrier has begun."""
         self._answered = 0
+        """The number of this barrier's latest session that the peer has answered, counting from 1."""
 
     async def wait(self) -> None:
         """Wait until the peer has read all output so far.
@@ -39,6 +41,7 @@ class SessionBarrier:
         await self._driver.written()  # within one write, proton puts a begin before dispositions
         earlier = self._begun
         async with self._lock:
+            # A round trip that another task began after `earlier` was read confirms this task's output too.
             if self._answered <= earlier:
                 session = await self._begin()
                 self._begun += 1

@@ -43,7 +43,7 @@ _proton: Any = proton
 _cproton: Any = cproton
 
 _SUPPORTED: Final = ">=0.40,<0.41"
-"""The releases known to work. Any other release that passes the check is accepted too."""
+"""The proton releases known to work. Any other is accepted too, if it has every name that the engine uses."""
 _IN_CPROTON: Final = """
     ffi lib pn_condition_set_description pn_condition_set_name pn_record_def_py pn_record_set_py
     pn_transport_set_pytracer

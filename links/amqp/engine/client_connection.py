@@ -58,6 +58,7 @@ CHANNEL_REUSE_DELAY: Final = 0.1
 SESSION_END_TIMEOUT: Final = 5.0
 """Seconds to wait for the peer to answer an end frame before beginning another session."""
 _REPLIES: Final = frozenset({SessionOpened, LinkAttached, DispositionOf, EchoConfirmed})
+"""The events by which a peer shows that it reads the connection, and does not just send heartbeats."""
 
 
 class ClientConnection(Driver):
@@ -136,8 +137,12 @@ class ClientConnection(Driver):
         return session
 
     def _channel_reusable_at(self) -> float:
-        ending = [session.ended_at for session in self._sessions.values() if session.ended_at is not None]
-        return max(self._session_ended_at + CHANNEL_REUSE_DELAY, *[at + SESSION_END_TIMEOUT for at in ending], 0.0)
+        """Return when the next session may begin, on trio's clock, given the sessions that are ending or have ended."""
+        reusable_at = max(self._session_ended_at + CHANNEL_REUSE_DELAY, 0.0)
+        for session in self._sessions.values():
+            if session.ended_at is not None:
+                reusable_at = max(reusable_at, session.ended_at + SESSION_END_TIMEOUT)
+        return reusable_at
 
     def attach_receiver(
         self,
@@ -188,7 +193,8 @@ class ClientConnection(Driver):
     # --- events
 
     def _handle_event(self, event: Event) -> None:
-        if self.close_reason is not None:  # input can arrive in the same scheduler tick as a failure
+        # Input can arrive in the same pass of the scheduler as a failure.
+        if self.close_reason is not None:
             return
         kind = type(event)
         if kind in _REPLIES:

@@ -1,4 +1,4 @@
-"""Which of a peer's errors are refusals, which end a start-up, and which are transient.
+"""Classifies a peer's errors as refusals, which end a start-up, or as transient failures.
 
 The names are those of AMQP 1.0 §2.8.15 to §2.8.18, and the SASL codes those of §5.3.3.6.
 """
@@ -19,8 +19,12 @@ TRANSIENT_SASL_CODES: Final = {2: "sys", 4: "sys-temp"}
 _CONNECTION_REFUSALS: Final = frozenset(
     {"amqp:unauthorized-access", "amqp:not-found", "amqp:not-allowed", "amqp:not-implemented"}
 )
-"""`amqp:invalid-field` is absent because it also means that a half-open connection still has this container id."""
+"""The error conditions with which a peer refuses a connection, as opposed to failing transiently.
+
+`amqp:invalid-field` is absent because it also means that a half-open connection still has this container id.
+"""
 _LINK_FAILURES: Final = frozenset({"amqp:internal-error", "amqp:link:detach-forced", "amqp:connection:forced"})
+"""The error conditions with which a peer blames itself for a failed attach, which is therefore retried."""
 
 
 def refuses_connection(condition: Condition | None) -> bool:

@@ -7,13 +7,15 @@ from links.amqp.engine.settings import Settings
 
 __all__ = ["configure"]
 
+_MAX_IDLE_MILLISECONDS = 0xFFFFFFFF
+
 
 def configure(transport: Pointer, connection: Pointer, settings: Settings, *, accepting: bool) -> None:
     """Apply `settings` to proton's transport and connection, and bind the two."""
     if accepting:
         lib.pn_transport_set_server(transport)
     lib.pn_transport_set_max_frame(transport, settings.max_frame)
-    lib.pn_transport_set_idle_timeout(transport, min(int(settings.idle_timeout * 1000), 0xFFFFFFFF))
+    lib.pn_transport_set_idle_timeout(transport, min(int(settings.idle_timeout * 1000), _MAX_IDLE_MILLISECONDS))
     if settings.login is not None:
         # Binding copies the credentials, so set them first. proton cannot see trio's TLS layer, so PLAIN works only if
         # insecure mechanisms are allowed.

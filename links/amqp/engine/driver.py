@@ -50,9 +50,12 @@ class Driver:
         self._opened = False
         self._write_pending = False
         self._urgent = False
+        """Whether the pending write must start at once, without waiting `linger` seconds for more output."""
         self._write_requested = trio.Event()
         self._written = trio.Event()
+        """The event that is set when the next write, which has not started yet, is complete."""
         self._writing: trio.Event | None = None
+        """The event that is set when the write in progress is complete, or None if there is no such write."""
         self._unsent = b""
         """Output that `try_write` has taken from the engine, but that the socket did not accept."""
         self._socket = None
@@ -82,7 +85,8 @@ class Driver:
         This saves the three passes of the scheduler that the writer task needs. It works only without TLS, because
         trio's streams have no synchronous way to send.
         """
-        if self._socket is None or self._writing is not None or self._unsent or self.close_reason is not None:
+        writer_is_busy = self._writing is not None or self._unsent
+        if self._socket is None or writer_is_busy or self.close_reason is not None:
             self.write_now()
             return False
         if data := self.engine.data_to_send():
@@ -145,7 +149,7 @@ class Driver:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._read)
                     nursery.start_soon(self._write)
-                    nursery.start_soon(self._tick)
+                    nursery.start_soon(self._run_timers)
         except BaseExceptionGroup as group:
             raise_bare(alone(group))
         finally:
@@ -193,8 +197,10 @@ class Driver:
                 self._write_requested = trio.Event()
                 with trio.move_on_after(self.linger):
                     await self._write_requested.wait()
+
             self._write_pending = self._urgent = False
-            self._writing, self._written = self._written, trio.Event()
+            self._writing = self._written
+            self._written = trio.Event()
             data = self._unsent + engine.data_to_send()
             self._unsent = b""
             self.pulls += 1
@@ -202,13 +208,15 @@ class Driver:
             if data:
                 try:
                     for at in range(0, len(data), _CHUNK):
-                        await stream.send_all(chunk := data[at : at + _CHUNK])
+                        chunk = data[at : at + _CHUNK]
+                        await stream.send_all(chunk)
                         self.bytes_written += len(chunk)
                 except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
                     if self.close_reason is None:
                         self.abort("the connection was lost", error)
                     self._scope.cancel()
                     return
+
             self._writing.set()
             self._writing = None
             self.on_written()
@@ -216,7 +224,8 @@ class Driver:
                 self._scope.cancel()
                 return
 
-    async def _tick(self) -> None:
+    async def _run_timers(self) -> None:
+        """Let the engine send heartbeats and check the idle timeout, whenever its next deadline comes."""
         while True:
             deadline = self.engine.tick(trio.current_time())
             self._dispatch_events()
@@ -228,6 +237,7 @@ class Driver:
     # --- events
 
     def _dispatch_events(self) -> None:
+        """Pass the engine's events to the callback, and start shutting down if the connection has ended."""
         engine = self.engine
         for event in engine.events():
             if not isinstance(event, _QUIET):
@@ -236,11 +246,15 @@ class Driver:
                     self._opened = not event.properties.get(ESTABLISHMENT_FAILED)
                     self._timer_reset.set()
             self._on_event(event)
+
         ended = engine.ended
         if ended is not None and self.close_reason is None:
-            refused = not self._opened and (
-                refuses_connection(ended.condition) if isinstance(ended, Closed) else ended.refused
-            )
+            if self._opened:
+                refused = False
+            elif isinstance(ended, Closed):
+                refused = refuses_connection(ended.condition)
+            else:
+                refused = ended.refused
             reason = "the peer closed the connection" if ended.condition is None else str(ended.condition)
             self._finish(LinkRefused(reason) if refused else ConnectionBroken(reason), None)
             self._scope.deadline = trio.current_time() + FINAL_WRITE_TIMEOUT

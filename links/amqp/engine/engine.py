@@ -48,6 +48,8 @@ _MODIFIED = int(State.MODIFIED)
 _REJECTED = int(State.REJECTED)
 _SETTLED = lib.PN_SND_SETTLED
 _UNSETTLED = lib.PN_SND_UNSETTLED
+_IDLE_TIMEOUT_FACTOR = 1.5
+"""After how many idle timeouts without input the engine fails a connection, if proton has not done so."""
 
 
 class Engine:
@@ -60,7 +62,8 @@ class Engine:
         """The number of frames received."""
         self.window_closed = False
         """Whether the peer's latest begin or flow frame, in whichever session, allowed no transfers."""
-        self._names = self._numbers = 0
+        self._link_count = 0
+        self._sent_count = 0
         self._flow_echo = FlowEcho(self._pull)
         self._picker = FramePicker()
         self._grants: dict[LinkHandle, int] = {}
@@ -70,6 +73,7 @@ class Engine:
         ahead of one that is being requeued.
         """
         self._received = False
+        """Whether the peer has sent data since the idle timeout was last checked."""
         self._received_at: float | None = None
         self._released = self._was_logged_in = False
         self._reader = EventReader(accepting=accepting, max_message=settings.max_message)
@@ -121,15 +125,20 @@ class Engine:
                 break
             at += count
         self.frames_received = lib.pn_transport_get_frames_input(transport)
+
         reader = self._reader
         reader.read()
         frames: list[Frame] = []
         if not self.accepting:
             frames = self._picker.feed(bytes(data))
             reader.events += self._flow_echo.confirmations(frames)
-            if frames and (latest := [frame for frame in frames if frame.code != ATTACH]):
+            window_frame = None
+            for frame in frames:
+                if frame.code != ATTACH:  # The others are begin and flow frames, which state a session's window.
+                    window_frame = frame
+            if window_frame is not None:
                 with suppress(ValueError, IndexError):  # proton reports the malformed frame
-                    self.window_closed = not incoming_window(latest[-1])
+                    self.window_closed = not incoming_window(window_frame)
         if reader.begun:
             record_link_limits(reader.begun, frames)
         if lib.pn_transport_capacity(transport) < 0:
@@ -163,6 +172,7 @@ class Engine:
         return data
 
     def _pull(self) -> bytes:
+        """Take all pending output from proton."""
         transport = self._transport
         chunks = list[bytes]()
         while (size := lib.pn_transport_pending(transport)) > 0:
@@ -180,7 +190,7 @@ class Engine:
             if self._received or self._received_at is None:
                 self._received = False
                 self._received_at = now
-            idle_deadline = self._received_at + self.settings.idle_timeout * 1.5
+            idle_deadline = self._received_at + self.settings.idle_timeout * _IDLE_TIMEOUT_FACTOR
             if now >= idle_deadline:
                 reason = f"no data received for {now - self._received_at:g} s"
                 self._reader.fail(Condition("amqp:resource-limit-exceeded", reason))
@@ -190,7 +200,7 @@ class Engine:
 
     @property
     def has_events(self) -> bool:
-        """Whether `events` would return any."""
+        """Whether there are events that `events` has not returned yet."""
         return bool(self._reader.events)
 
     def events(self) -> list[Event]:
@@ -281,16 +291,21 @@ class Engine:
         if not session.alive or session.ended:
             return None
         check_links(session)
-        self._names += 1
-        name = name or f"{self.settings.container}-{'sender' if is_sender else 'receiver'}-{self._names}"
+
+        source, target = ends
+        self._link_count += 1
+        if not name:
+            role = "sender" if is_sender else "receiver"
+            name = f"{self.settings.container}-{role}-{self._link_count}"
         make = lib.pn_sender if is_sender else lib.pn_receiver
         pointer = make(session.pointer, name.encode())
         link = self._reader.add_link(pointer, session, name, is_sender=is_sender, presettled=presettled)
-        if not is_sender and "queue" not in ends[0].capabilities:
+        if not is_sender and "queue" not in source.capabilities:
             link.subscriber = uuid.uuid4().hex
         self._flow_echo.attaching(link)
-        put_terminus(lib.pn_link_source(pointer), ends[0])
-        put_terminus(lib.pn_link_target(pointer), ends[1])
+
+        put_terminus(lib.pn_link_source(pointer), source)
+        put_terminus(lib.pn_link_target(pointer), target)
         put_map(lib.pn_link_properties(pointer), properties or {})
         if presettled or is_sender:
             lib.pn_link_set_snd_settle_mode(pointer, _SETTLED if presettled else _UNSETTLED)
@@ -303,12 +318,10 @@ class Engine:
         """Accept a `LinkRequested` with the given source and target."""
         if link.alive:
             pointer = link.pointer
-            for terminus, value in (
-                (lib.pn_link_source(pointer), source),
-                (lib.pn_link_target(pointer), target),
-            ):
-                if value is not None:
-                    put_terminus(terminus, value)
+            if source is not None:
+                put_terminus(lib.pn_link_source(pointer), source)
+            if target is not None:
+                put_terminus(lib.pn_link_target(pointer), target)
             lib.pn_link_set_snd_settle_mode(pointer, lib.pn_link_remote_snd_settle_mode(pointer))
             if not link.is_sender and self.settings.max_message is not None:
                 lib.pn_link_set_max_message_size(pointer, self.settings.max_message)
@@ -342,6 +355,7 @@ class Engine:
         grants = self._grants
         self._grants = {}
         chunks: list[bytes] = []
+        # A flow that needs the echo flag is pulled alone, because `add_echo_flag` cannot tell the links apart.
         for link, credit in grants.items():
             if link.alive and link.echo_pending:
                 lib.pn_link_flow(link.pointer, credit)
@@ -402,7 +416,10 @@ class Engine:
             lib.pn_delivery_settle(pointer)
 
     def echo(self, link: LinkHandle) -> int:
-        """Request an echo after all output so far. `EchoConfirmed` carries the returned number or a later one."""
+        """Ask the peer to confirm that it has read all output so far, and return the number of this echo request.
+
+        The `EchoConfirmed` event carries that number or a later one.
+        """
         return self._flow_echo.request(link)
 
     # --- outgoing messages
@@ -414,8 +431,8 @@ class Engine:
         """
         if not link.alive:
             return 0
-        self._numbers += 1
-        number = self._numbers
+        self._sent_count += 1
+        number = self._sent_count
         tag = struct.pack(">I", number & 0xFFFFFFFF)
         delivery = lib.pn_delivery(link.pointer, (len(tag), ffi.from_buffer(tag)))
         lib.pn_link_send(link.pointer, ffi.from_buffer(raw), len(raw))
@@ -429,7 +446,9 @@ class Engine:
 
     def credit(self, link: LinkHandle) -> int:
         """Return the remaining credit of a sender or receiver."""
-        return int(lib.pn_link_credit(link.pointer)) + self._grants.get(link, 0) if link.alive else 0
+        if not link.alive:
+            return 0
+        return int(lib.pn_link_credit(link.pointer)) + self._grants.get(link, 0)
 
     def unsettled(self, link: LinkHandle) -> int:
         """Return the number of a link's deliveries that this end has not settled."""
@@ -442,9 +461,9 @@ class Engine:
     @property
     def blocked(self) -> bool:
         """Whether output may be pending without an event, having waited for a session window or a drain."""
-        return self._flow_echo.ready or any(
-            link.is_sender and self.queued(link) for link in self._reader.links.values()
-        )
+        if self._flow_echo.ready:
+            return True
+        return any(link.is_sender and self.queued(link) for link in self._reader.links.values())
 
     def drained(self, link: LinkHandle) -> None:
         """Complete a drain by consuming the remaining credit."""

@@ -39,6 +39,7 @@ UNEXPECTED_EOF = Condition("", "the peer disconnected without an AMQP close fram
 
 _DELIVERY = lib.PN_DELIVERY
 _CHUNK = 65536
+"""The initial size in bytes of the buffer through which data is copied out of proton."""
 _STATES = frozenset(int(state) for state in State)
 _LOCAL_CLOSED = lib.PN_LOCAL_CLOSED
 
@@ -71,6 +72,7 @@ class EventReader:
         self._remotely_settled: dict[LinkHandle, set[Pointer]] = {}
         """Incoming deliveries that their sender has since settled or given an outcome."""
         self._readable: dict[LinkHandle, None] = {}
+        """The receiving links that have unread data, as an ordered set."""
         self._ended_links: list[LinkHandle] = []
         self._ended_sessions: list[SessionHandle] = []
         self._buffer: Pointer = ffi.new("char[]", _CHUNK)
@@ -196,6 +198,7 @@ class EventReader:
         self._end(Closed(condition_of(lib.pn_connection_remote_condition(self.connection))))
 
     def _on_error(self, _event: Pointer) -> None:
+        """Fail the connection with proton's error, as a refusal if the login failed or the protocol is not AMQP 1.0."""
         condition = condition_of(lib.pn_transport_condition(self.transport))
         condition = condition or Condition("amqp:internal-error", "the transport failed")
         outcome = lib.pn_sasl_outcome(lib.pn_sasl(self.transport))
@@ -298,6 +301,7 @@ class EventReader:
     # --- deliveries
 
     def _read_all(self) -> None:
+        """Emit the events for all unread deliveries, and then for those that their sender has settled."""
         for link in self._readable:
             if link.alive:
                 self._read_link(link)
@@ -335,7 +339,9 @@ class EventReader:
             while size == self._size:  # there may be more
                 more = max(lib.pn_delivery_pending(delivery), 1)
                 size = receive(pointer, self.buffer(more), more)
-                raw += self._view[:size] if size > 0 else b""
+                if size > 0:
+                    raw += self._view[:size]
+
             size = len(raw)
             partial = is_partial(delivery)
             if partial or link.partial is not None:
@@ -351,11 +357,13 @@ class EventReader:
                 return
             if partial:
                 break
+
             if link.partial is not None:
                 raw = bytes(link.partial)
                 link.partial = None
             advance(pointer)
-            if settled := bool(presettled(delivery)):
+            settled = bool(presettled(delivery))
+            if settled:
                 self._forget_remote_state(link, delivery)
                 lib.pn_delivery_settle(delivery)  # frees the delivery without sending a frame
             arrivals.append(Arrival(link, None if settled else delivery, raw, settled))
@@ -364,6 +372,7 @@ class EventReader:
         self._end_drain(link)
 
     def _discard(self, link: LinkHandle, delivery: Pointer, before: list[Arrival]) -> None:
+        """Drop an aborted or oversized delivery. Emit `Aborted`, after the deliveries that arrived `before` it."""
         if before:
             self.events.append(Arrived(link, before))
         link.partial = None
@@ -393,8 +402,7 @@ class EventReader:
         A link with unsettled deliveries is freed with its session. proton settles the deliveries that it frees, and an
         open session would send those dispositions.
         """
-        while event := lib.pn_collector_peek(self.collector):
-            del event
+        while lib.pn_collector_peek(self.collector):
             self.read()
         for link in self._ended_links:
             link.session.handles -= 1

@@ -106,7 +106,7 @@ ACCEPTED = Disposition(State.ACCEPTED)
 REJECTED = Disposition(State.REJECTED)
 RELEASED = Disposition(State.RELEASED)
 FAILED = Disposition(State.MODIFIED, failed=True)
-"""*modified* with delivery-failed."""
+"""The disposition that requeues a message and counts a failed delivery: *modified* with delivery-failed."""
 
 
 @attrs.frozen

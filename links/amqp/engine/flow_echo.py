@@ -10,6 +10,10 @@ Every flow on a link therefore sets the flag while an echo is pending.
 If there is no new credit, proton is made to emit a flow by raising the credit and lowering it again. The first of the
 two flows is discarded, which is safe because flows are not numbered. A drain does not change the limit, so no echo is
 requested until the drain has been answered.
+
+For example, a link has received 10 messages and has 2 credits left, so its limit is 12. It settles 3 messages, grants 3
+credits and requests an echo, in a flow with the limit 15. A flow from the peer with the limit 12 confirms nothing. A
+flow with delivery-count 13 and link-credit 2 has the limit 15, so the peer has read the 3 dispositions.
 """
 
 from __future__ import annotations
@@ -30,8 +34,9 @@ class FlowEcho:
 
     def __init__(self, pull: Callable[[], bytes]) -> None:
         self._pull = pull
-        """Returns proton's pending output as whole frames."""
+        """A function that takes proton's pending output, as whole frames."""
         self._pending: dict[LinkHandle, None] = {}
+        """The links whose echo request has not been written yet, as an ordered set."""
         self._attaching: dict[str, LinkHandle] = {}
         self._by_remote_handle: dict[tuple[int, int], LinkHandle] = {}
         """Local receivers, by the peer's channel and handle."""
@@ -53,24 +58,31 @@ class FlowEcho:
         frames: list[bytes] = []
         for frame in Frames().feed(data):
             state = link_state(frame) if frame.code == FLOW else None
-            frames.append(frame.raw if state is None else with_echo(frame))
-            if state is not None and link.echo_requested != link.echo_written and self._may_write(link):
-                link.echo_written, link.echo_limit = link.echo_requested, state.limit
+            if state is None:
+                frames.append(frame.raw)
+                continue
+            frames.append(with_echo(frame))
+            if link.echo_requested != link.echo_written and self._may_write(link):
+                link.echo_written = link.echo_requested
+                link.echo_limit = state.limit
                 self._pending.pop(link, None)
         return b"".join(frames)
 
     def _may_write(self, link: LinkHandle) -> bool:
-        """Allow one outstanding request, and none while a drain reply could be mistaken for its reply."""
+        """Return whether a link's echo request may be written now.
+
+        Only one request may be outstanding, and none while the reply to a drain could be mistaken for its reply.
+        """
         draining = link.draining or link.drain_unanswered
         return link.attached and not draining and link.echo_confirmed == link.echo_written
 
     @property
     def ready(self) -> bool:
-        """Whether a request can be written now. The drain reply that unblocks one may not produce an event."""
+        """Whether an echo request can be written now. The drain reply that unblocks one may not produce an event."""
         return any(link.alive and self._may_write(link) for link in self._pending)
 
     def data_to_send(self) -> bytes:
-        """Return the requests that can be written now. proton must have no other output pending."""
+        """Return flows for the echo requests that can be written now. proton must have no other output pending."""
         due: list[bytes] = []
         for link in tuple(self._pending):
             if not link.alive:
@@ -91,22 +103,26 @@ class FlowEcho:
             self._attaching[link.name] = link
 
     def confirmations(self, frames: Iterable[Frame]) -> list[EchoConfirmed]:
-        """Return the confirmations contained in the peer's frames."""
+        """Return an event for each echo request that the peer's frames answer."""
         events: list[EchoConfirmed] = []
         for frame in frames:
             try:
                 if frame.code == ATTACH:
                     self._on_attach(frame)
-                elif frame.code == FLOW and (event := self._on_flow(frame)) is not None:
-                    events.append(event)
+                elif frame.code == FLOW:
+                    event = self._on_flow(frame)
+                    if event is not None:
+                        events.append(event)
             except (ValueError, IndexError):
                 pass  # proton reports the malformed frame
         return events
 
     def _on_flow(self, frame: Frame) -> EchoConfirmed | None:
         state = link_state(frame)
-        link = None if state is None else self._by_remote_handle.get((frame.channel, state.handle))
-        if state is None or link is None or not link.alive:
+        if state is None:
+            return None
+        link = self._by_remote_handle.get((frame.channel, state.handle))
+        if link is None or not link.alive:
             return None
         if state.drain:
             link.drain_unanswered = False
@@ -116,10 +132,13 @@ class FlowEcho:
         return EchoConfirmed(link, link.echo_confirmed)
 
     def _on_attach(self, frame: Frame) -> None:
+        """Record the channel and handle by which the peer's frames will refer to a local receiver."""
         name, handle, is_receiver = fields_of(frame)[:3]
         link_name = text(name, 0)
         if link_name is not None and scalar(is_receiver, 0) is False:
             link = self._attaching.pop(link_name.decode(errors="replace"), None)
             if link is not None:
                 number = scalar(handle, 0)
-                self._by_remote_handle[frame.channel, number if isinstance(number, int) else 0] = link
+                if not isinstance(number, int):
+                    number = 0
+                self._by_remote_handle[frame.channel, number] = link

@@ -11,7 +11,7 @@ __all__ = ["Arrival", "LinkHandle", "SessionHandle"]
 
 
 class SessionHandle:
-    """A session."""
+    """The engine's record of an AMQP session: proton's pointer, the session's state, and its links."""
 
     __slots__ = ("alive", "allowed", "ended", "handles", "links", "opened", "pointer")
 
@@ -34,7 +34,7 @@ class SessionHandle:
 
 
 class LinkHandle:
-    """The local end of a link."""
+    """The engine's record of the local end of a link: proton's pointer, and the state that proton does not track."""
 
     __slots__ = (
         "alive",
@@ -73,11 +73,12 @@ class LinkHandle:
         """The bytes received so far of the current multi-frame delivery."""
         self.delivery_count = 0
         """A sender's delivery-count: messages sent plus credit drained."""
+        # Echo requests are numbered from 1. These are the latest numbers that have reached each stage.
         self.echo_requested = 0
         self.echo_written = 0
         self.echo_confirmed = 0
         self.echo_limit = 0
-        """The lowest limit with which an incoming flow confirms the outstanding echo."""
+        """The lowest sum of delivery-count and link-credit with which a flow answers the pending echo request."""
 
     @property
     def echo_pending(self) -> bool:

@@ -14,8 +14,10 @@ from links.errors import LinkRefused
 
 __all__ = ["check_links", "check_sessions", "record_link_limits"]
 
-_HANDLE_MAX, _DEFAULT_HANDLE_MAX = 4, 0xFFFFFFFF
-"""The index of handle-max in a begin frame, and its default (AMQP 1.0 §2.7.2)."""
+_HANDLE_MAX = 4
+"""The index of the field handle-max in a begin frame (AMQP 1.0 §2.7.2)."""
+_DEFAULT_HANDLE_MAX = 0xFFFFFFFF
+"""The highest link handle that a session allows if its begin frame sets no handle-max."""
 
 
 def check_sessions(used: int, allowed: int | None) -> None:

@@ -56,11 +56,13 @@ class LinkEnd(Endpoint):
 
     def on_attached(self, event: LinkAttached) -> None:
         """Record the peer's attach."""
-        self.remote, self.properties, self.max_message = event.remote, event.properties, event.max_message
+        self.remote = event.remote
+        self.properties = event.properties
+        self.max_message = event.max_message
         self._changed.unpark_all()
 
     def on_detached(self, condition: Condition | None, description: str) -> None:
-        """End the link, as refused if the peer ended it before it was attached, and not for a fault of its own."""
+        """Mark the link as ended, with `LinkRefused` if the peer has refused its attach, or else with `LinkBroken`."""
         reason = f"{self.address}: {with_condition(description, condition)}"
         refused = self.remote is None and not self._detaching and refuses_link(condition)
         self.break_(LinkRefused(reason) if refused else LinkBroken(reason))

@@ -31,7 +31,7 @@ class Receiver(LinkEnd):
         self.arrived: deque[Arrival] = deque()
         """Deliveries that `receive` has not returned yet. The granted credit bounds their number."""
         self.buffered_bytes = 0
-        """The size of the messages in `arrived`."""
+        """The total size in bytes of the buffered messages, which are in `arrived`."""
         self.observer: Callable[[Sequence[Arrival]], None] = _ignore
         """Called with deliveries as they join the buffer."""
         self.superseded: Callable[[frozenset[object]], None] = _ignore
@@ -39,10 +39,14 @@ class Receiver(LinkEnd):
 
         The callback must call `settle_as_remote` for those that it has received.
         """
-        self._window = 1
+        self._largest_grant = 1
+        """The largest credit that one call of `grant` has added."""
         self._unwritten = 0
+        """The credit that has been granted since the driver last took output from the engine."""
         self._pulls = -1
+        """The value of `Driver.pulls` at the latest grant. Once that changes, the grant has left the engine."""
         self._confirmed = 0
+        """The number of the latest echo request that the peer has answered."""
         self._barrier = barrier
         self._credit_revoked = self._draining = False
         self._withholds = False
@@ -74,8 +78,8 @@ class Receiver(LinkEnd):
             self._pulls = self.driver.pulls
             self._unwritten = 0
         self._unwritten += credit
-        self._window = max(self._window, credit)
-        if self._unwritten * 2 >= self._window:
+        self._largest_grant = max(self._largest_grant, credit)
+        if self._unwritten * 2 >= self._largest_grant:
             self.driver.write_now()
         else:
             self.driver.write_soon()
@@ -144,7 +148,9 @@ class Receiver(LinkEnd):
         if not self._credit_revoked:
             self._credit_revoked = True
             self._further_credit = further_credit
-            draining = self._start_drain() or self._drain_further()
+            draining = self._start_drain()
+            if not draining:
+                draining = self._drain_further()
             self._withholds = draining and withhold
 
     def _drain_further(self) -> bool:
@@ -165,7 +171,10 @@ class Receiver(LinkEnd):
 
     def _start_drain(self) -> bool:
         """Ask the peer to use or forfeit its credit. Return False if it has none."""
-        if started := self._handle is not None and self.driver.engine.drain(self._handle):
+        if self._handle is None:
+            return False
+        started = self.driver.engine.drain(self._handle)
+        if started:
             self.driver.write_now()
         return started
 
@@ -178,7 +187,8 @@ class Receiver(LinkEnd):
         if self._handle is not None and self._start_drain():
             self._draining = True
             try:
-                await self._echo(self._handle)  # which is requested only once the drain has been answered
+                # The echo request is written only once the drain has been answered, so its reply confirms both.
+                await self._echo(self._handle)
             finally:
                 self._draining = False
 
@@ -225,6 +235,7 @@ class Receiver(LinkEnd):
         return echoed
 
     async def _echo(self, handle: LinkHandle) -> None:
+        """Request an echo after all output so far, and wait for the peer's reply."""
         number = self.driver.engine.echo(handle)
         self.driver.write_now()
         await self._until(lambda: self._confirmed >= number)

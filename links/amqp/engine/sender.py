@@ -123,7 +123,9 @@ class Sender(LinkEnd):
         Raises:
             LinkRefused: If the message exceeds the peer's size limit.
         """
-        if self._handle is None or self.broken is not None or self._detaching or self.waiting or self.credit <= 0:
+        if self._handle is None or self.broken is not None or self._detaching:
+            return None
+        if self.waiting or self.credit <= 0:
             return None
         self._check(raw)
         return self._send(self._handle, raw)

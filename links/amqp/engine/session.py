@@ -31,7 +31,8 @@ class Session(Endpoint):
 
     def end(self) -> None:
         """Start ending the session and its links."""
-        self.ended_at = self.ended_at or trio.current_time()
+        if not self.ended_at:
+            self.ended_at = trio.current_time()
         self.driver.engine.end(self.handle)
         self.driver.write_now()
 
