@@ -33,8 +33,11 @@ _NOT_AUTHORIZED: Final = ("not authorized", "does not have permission")
 """Artemis's words for a missing permission, where it reports one as an internal error or a failed operation."""
 _NOT_FOUND: Final = "amqp:not-found"
 _RESPONSE_WAIT: Final = REQUEST_TIMEOUT / 2
+"""Seconds to wait for a response before testing whether the management address is an ordinary topic."""
 _ECHO_WAIT: Final = REQUEST_TIMEOUT / 4
+"""Seconds allowed for testing whether the management address is an ordinary topic."""
 _FIGURES: Final = ("messageCount", "deliveringCount", "scheduledCount", "messagesAdded", "consumerCount", "ringSize")
+"""Artemis's names for the integer fields of `ArtemisQueue`, in the order of those fields."""
 
 
 class _CannotAsk(LinkRefused):
@@ -56,7 +59,7 @@ class ArtemisQueue:
     Attributes:
         name: The queue's name, which is unique on the broker.
         address: The address that it is bound to.
-        messages: How many messages it holds, including the next two.
+        messages: How many messages it holds, including `delivering` and `scheduled` ones.
         delivering: How many are with consumers.
         scheduled: How many are not due yet.
         added: How many it has received since the broker started.
@@ -82,7 +85,7 @@ class ArtemisQueue:
 
 @asynccontextmanager
 async def artemis_management(connection: _Connection) -> AsyncGenerator[ArtemisManagement, None]:
-    """Open a client on a session of its own, for a few requests.
+    """Open an Artemis management client on a session of its own, for a few requests.
 
     Raises:
         LinkRefused: If the user lacks a permission, or the management address has another name.
@@ -144,7 +147,7 @@ def _hides_denial(condition: Condition) -> bool:
 
 
 class ArtemisManagement:
-    """A client that sends one request at a time. After a cancelled request it must not be used again."""
+    """An Artemis management client that sends one request at a time. It is unusable after a cancelled request."""
 
     def __init__(self, connection: _Connection, session: Session) -> None:
         self._connection = connection
@@ -156,7 +159,7 @@ class ArtemisManagement:
         self._sender = client.attach_sender(session, Terminus(_ADDRESS, ("topic",)), name=name("sender"))
 
     async def call(self, resource: str, operation: str, *arguments: object) -> Any:
-        """Return the result of an operation."""
+        """Call a management operation on a resource, such as `broker`, and return its decoded result."""
         await self._attached()
         self._receiver.grant(1)
         await self._send(_request(resource, operation, *arguments))
@@ -176,21 +179,27 @@ class ArtemisManagement:
             raise
 
     async def _send(self, request: bytes) -> None:
-        reply_to = encode_value(self._receiver.remote and self._receiver.remote.address)
+        reply_queue = self._receiver.remote
+        reply_to = encode_value(None if reply_queue is None else reply_queue.address)
         sent = await self._sender.send(with_fields(request, PROPERTIES, {WELL_KNOWN["reply-to"]: reply_to}))
-        if (outcome := await sent.answered()) is None or outcome.state is not State.ACCEPTED:
+        outcome = await sent.answered()
+        if outcome is None or outcome.state is not State.ACCEPTED:
             raise _rejection(outcome)
 
     async def _response(self) -> bytes:
-        """Wait for the response. Silence proves nothing, because a full broker can delay or discard a response."""
+        """Wait for the response to a management request, and return it as an encoded message."""
         with trio.move_on_after(_RESPONSE_WAIT):
             return (await self._receiver.receive(1))[0].raw
+        # Silence alone proves nothing, because a full broker can delay or discard a response.
         if await self._is_ordinary_topic():
             raise _CannotAsk(f"{_ADDRESS}: this is an ordinary topic, so the management address has another name")
         return (await self._receiver.receive(1))[0].raw
 
     async def _is_ordinary_topic(self) -> bool:
-        """Return whether a subscriber of the address receives a request, which on the management address none does."""
+        """Return whether `activemq.management` is an ordinary topic on this broker, by subscribing to it.
+
+        A subscriber of the real management address never receives a request.
+        """
         with trio.move_on_after(_ECHO_WAIT), suppress(LinkBroken, LinkRefused):
             name = self._connection.link_name("receiver")
             topic = Terminus(_ADDRESS, ("topic",))
@@ -206,6 +215,7 @@ class ArtemisManagement:
         """Return the queue with this name or `address::queue` name, or else the only queue of this address."""
         for field, value in (("name", name.rpartition("::")[2]), ("address", name)):
             condition = json.dumps({"field": field, "operation": "EQUALS", "value": value})
+            # The first page, with two rows, is enough to tell whether exactly one queue matches.
             rows = json.loads(await self.call("broker", "listQueues", condition, 1, 2))["data"]
             if len(rows) == 1 and rows[0][field] == value:
                 row = rows[0]
@@ -224,19 +234,23 @@ class ArtemisManagement:
     async def describe(self, name: str) -> tuple[ArtemisQueue, dict[str, Any]]:
         """Return a queue, or the one that the first message will create, and the settings of its address."""
         queue = await self.queue(name)
-        settings = await self.settings(queue.address if queue else name.partition("::")[0])
-        return queue or ArtemisQueue(
-            name,
-            name,
-            0,
-            0,
-            0,
-            0,
-            0,
-            settings.get("defaultRingSize", -1),
+        if queue is not None:
+            return queue, await self.settings(queue.address)
+
+        settings = await self.settings(name.partition("::")[0])
+        future_queue = ArtemisQueue(
+            name=name,
+            address=name,
+            messages=0,
+            delivering=0,
+            scheduled=0,
+            added=0,
+            consumers=0,
+            ring_size=settings.get("defaultRingSize", -1),
             last_value=bool(settings.get("defaultLastValueQueue") or settings.get("defaultLastValueKey")),
             purged=bool(settings.get("defaultPurgeOnNoConsumers")),
-        ), settings
+        )
+        return future_queue, settings
 
     async def settings(self, address: str) -> dict[str, Any]:
         """Return the address settings that differ from the defaults."""

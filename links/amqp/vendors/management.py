@@ -48,7 +48,7 @@ _LONG = b"\x81"
 _BINARY = b"\xb0"
 _LONGS = range(-(2**63), 2**63)
 _MAPS = (MAP, 0xD1)
-"""The map8 and map32 constructors."""
+"""The AMQP type codes that start an encoded map: map8 and map32."""
 _SUCCESS = range(200, 300)
 _INVALID_NAMES = ("", ".", "..")
 _TIMEOUT_HINT: Final = "the broker may be overloaded"
@@ -140,7 +140,10 @@ class Management:
         """
         started = trio.current_time()
         info = queue_info(await self._get(name))
-        return info if info.ready or trio.current_time() - started < _COUNT_TIMEOUT else attrs.evolve(info, ready=None)
+        if info.ready or trio.current_time() - started < _COUNT_TIMEOUT:
+            return info
+        # A slow count of 0 may only mean that the queue did not answer RabbitMQ in time.
+        return attrs.evolve(info, ready=None)
 
     async def count(self, name: str) -> int:
         """Count the messages that are ready for delivery.
@@ -244,6 +247,7 @@ class Management:
     async def _request(
         self, context: str, method: str, path: str, fields: Mapping[str, object] | bytes | None = None, *, hint: str
     ) -> Mapping[str, object]:
+        """Send a management request and return the response's body. `context` and `hint` are texts for errors."""
         number = str(next(self._numbers))
         raw = request(number, method, path, fields)
         async with self._lock:
@@ -258,6 +262,7 @@ class Management:
         return response.fields
 
     async def _round_trip(self, number: str, raw: bytes) -> Response | None:
+        """Send an encoded request and wait for the response with its `number`. Return None after a timeout."""
         with trio.move_on_after(REQUEST_TIMEOUT):
             self._receiver.grant(1)
             await self._connection.written()  # in a single write, the credit would follow the request
@@ -308,6 +313,7 @@ class Response:
 
 def request(number: str, method: str, path: str, fields: Mapping[str, object] | bytes | None) -> bytes:
     """Encode a request. Raise `ValueError` for a value that is not a bool, 64-bit int, str or mapping."""
+    # The fields are message-id, user-id, to, subject and reply-to.
     values = string(number.encode()), _NULL, string(path.encode()), string(method.encode()), string(b"$me")
     properties = compound(LIST, len(values), b"".join(values))
     if isinstance(fields, bytes):
@@ -343,7 +349,10 @@ def _value_of(raw: bytes, at: int) -> object:
 
 
 def _map(fields: Mapping[str, object]) -> bytes:
-    parts = [part for name, value in fields.items() for part in (string(name.encode()), _encoded(name, value))]
+    parts: list[bytes] = []
+    for name, value in fields.items():
+        parts.append(string(name.encode()))
+        parts.append(_encoded(name, value))
     return compound(MAP, len(parts), b"".join(parts))
 
 

@@ -17,6 +17,7 @@ __all__ = ["LOCK_MARGIN", "LockLosses", "locked_until"]
 LOCK_MARGIN: Final = 0.5
 """Seconds that must remain of a lock for a disposition to be sent and confirmed."""
 _REPEATED: Final = 3
+"""How many expired locks make a subscription degraded, and how many timely settlements in a row end that."""
 
 
 class LockLosses:
@@ -26,9 +27,13 @@ class LockLosses:
         self._lost = self._in_time = 0
 
     def note(self, degraded: Callable[[str, str | None], None], *, lost: bool) -> None:
-        """Count a settlement, and tell `Link.degraded` of a change."""
-        self._lost += lost
-        self._in_time = 0 if lost else self._in_time + 1
+        """Count a settlement whose lock was `lost` or still valid, and tell `Link.degraded` of a change."""
+        if lost:
+            self._lost += 1
+            self._in_time = 0
+        else:
+            self._in_time += 1
+
         if lost and self._lost >= _REPEATED:
             degraded(
                 "settling in time",
@@ -42,6 +47,8 @@ class LockLosses:
 
 def locked_until(raw: bytes) -> float:
     """Return the Unix time at which a message's lock expires, or infinity if it has none."""
-    at = annotation_offsets(raw).get("x-opt-locked-until") if b"x-opt-locked-until" in raw else None
+    if b"x-opt-locked-until" not in raw:
+        return math.inf
+    at = annotation_offsets(raw).get("x-opt-locked-until")
     value = None if at is None else scalar(raw, at)
     return value / 1000 if isinstance(value, int) else math.inf

@@ -38,6 +38,8 @@ _EMBEDDED: Final = "trio-settlement embedded"
 """The product name that `EmbeddedBroker` reports."""
 _NO_ARGUMENTS: Final[Mapping[str, object]] = MappingProxyType({})
 _NUMBERS = re.compile(r"[0-9]{1,9}(?:\.[0-9]{1,9})*")
+_UNKNOWN_VERSION: Final = ()
+"""The `Peer.version` of a broker that reports none. It sorts before every real version."""
 _FIRST_WITH_MODIFIED: Final = (4,)
 _FIRST_RENEWING_TOKENS: Final = (4, 1)
 _FIRST_TRANSIENT_BY_DEFAULT: Final = (4, 2)
@@ -114,7 +116,7 @@ class Peer:
     @property
     def too_old(self) -> bool:
         """Whether the broker is known to be RabbitMQ before 4.0, which ends the session on any *modified*."""
-        return self.is_rabbitmq and () < self.version < _FIRST_WITH_MODIFIED
+        return self.is_rabbitmq and _UNKNOWN_VERSION < self.version < _FIRST_WITH_MODIFIED
 
 
 @attrs.frozen
@@ -150,15 +152,20 @@ def queue_info(response: Mapping[str, object]) -> QueueInfo:
     kind = response.get("type")
     arguments = response.get("arguments")
     queue_arguments = cast("Mapping[str, object]", arguments) if isinstance(arguments, Mapping) else _NO_ARGUMENTS
-    found = kind if isinstance(kind, str) else ""
-    limit = _delivery_limit(found, queue_arguments)
-    dead_letter = _dead_letter(queue_arguments)
-    auto_delete = response.get("auto_delete") is True
+    if not isinstance(kind, str):
+        kind = ""
     ready = response.get("message_count")
     consumers = response.get("consumer_count")
-    counted = ready if isinstance(ready, int) else None, consumers if isinstance(consumers, int) else 0
-    name = name if isinstance(name, str) else ""
-    return QueueInfo(name, found, queue_arguments, limit, dead_letter, auto_delete, *counted)
+    return QueueInfo(
+        name=name if isinstance(name, str) else "",
+        kind=kind,
+        arguments=queue_arguments,
+        delivery_limit=_delivery_limit(kind, queue_arguments),
+        dead_letter=_dead_letter(queue_arguments),
+        auto_delete=response.get("auto_delete") is True,
+        ready=ready if isinstance(ready, int) else None,
+        consumers=consumers if isinstance(consumers, int) else 0,
+    )
 
 
 def _delivery_limit(kind: str, arguments: Mapping[str, object]) -> int | None:
@@ -171,6 +178,7 @@ def _delivery_limit(kind: str, arguments: Mapping[str, object]) -> int | None:
 
 
 def _dead_letter(arguments: Mapping[str, object]) -> str | None:
+    """Describe where a queue with these arguments sends its dead letters, or return None if it discards them."""
     exchange = arguments.get("x-dead-letter-exchange")
     key = arguments.get("x-dead-letter-routing-key")
     if not isinstance(exchange, str):
@@ -209,7 +217,11 @@ def persists_by_default(peer: Peer, kind: str | None) -> bool:
 
     Quorum queues and streams persist everything. RabbitMQ 4.0 and 4.1 treat such a message as durable in any queue.
     """
-    return peer.is_rabbitmq and (kind in ("quorum", "stream") or () < peer.version < _FIRST_TRANSIENT_BY_DEFAULT)
+    if not peer.is_rabbitmq:
+        return False
+    if kind in ("quorum", "stream"):
+        return True
+    return _UNKNOWN_VERSION < peer.version < _FIRST_TRANSIENT_BY_DEFAULT
 
 
 def delivery_limit_warning(info: QueueInfo, *, max_attempts: int | None, has_dead_letter: bool) -> str | None:
