@@ -103,6 +103,7 @@ class Exchange:
         self._refusals: dict[str, Condition] = {}
         self._consumers: dict[StoredQueue, deque[Consumer]] = {}
         self._due = trio.Event()
+        """Set when a message is delayed, so that `keep_time` computes its next deadline again."""
 
     async def keep_time(self) -> None:
         """Dispatch delayed messages as they become due, until cancelled. `run` calls this method.
@@ -112,7 +113,7 @@ class Exchange:
         """
         while True:
             self._due = trio.Event()
-            times = [queue.delayed[0][0] for queue in self._queues() if queue.delayed]
+            times = [queue.delayed[0].due for queue in self._queues() if queue.delayed]
             with trio.move_on_at(min(times, default=float("inf"))):
                 await self._due.wait()
                 continue
@@ -122,7 +123,11 @@ class Exchange:
             self.dispatch(ready)
 
     def _queues(self) -> list[StoredQueue]:
-        return [*self.store.queues.values(), *(queue for topic in self.store.topics.values() for queue in topic)]
+        """Return all queues, including the private queues of topic subscribers."""
+        queues = list(self.store.queues.values())
+        for subscribers in self.store.topics.values():
+            queues.extend(subscribers)
+        return queues
 
     def publish(self, address: str, raw: bytes) -> None:
         """Publish a message directly, without a client.

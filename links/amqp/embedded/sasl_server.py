@@ -16,12 +16,16 @@ from links.amqp.wire.values import Undecodable, symbol, text
 __all__ = ["SaslServer"]
 
 _HEADER: Final = b"AMQP\x03\x01\x00\x00"
+# These are the descriptor codes of the SASL frames.
 _MECHANISMS = 0x40
 _INIT = 0x41
 _OUTCOME = 0x44
 _OK = b"\x50\x00"
+"""The encoded SASL outcome for a successful login."""
 _AUTH = b"\x50\x01"
+"""The encoded SASL outcome for rejected credentials."""
 _SASL = 1
+"""The frame type that distinguishes SASL frames from AMQP frames."""
 _MAX_FRAME = 512
 """The maximum size of a SASL frame (AMQP 1.0 §5.3.1)."""
 
@@ -40,6 +44,7 @@ class SaslServer:
         """Whether authentication failed. Further input is ignored."""
         self._frames = Frames(_MAX_FRAME)
         self._head = b""
+        """The bytes of the client's protocol header that have arrived so far."""
         self._out = b""
 
     def receive(self, data: bytes) -> bytes:
@@ -48,7 +53,8 @@ class SaslServer:
             return b""
         if len(self._head) < len(_HEADER):
             missing = len(_HEADER) - len(self._head)
-            self._head, data = self._head + data[:missing], data[missing:]
+            self._head += data[:missing]
+            data = data[missing:]
             if len(self._head) < len(_HEADER):
                 return b""
             if self._head != _HEADER:
@@ -57,6 +63,7 @@ class SaslServer:
                 self._out = _HEADER if self.refused else b""  # AMQP 1.0 §2.2: reply with a supported header
                 return self._head + data if self.done else b""
             self._out = _HEADER + packed(_MECHANISMS, [self._mechanisms()], kind=_SASL)
+
         try:
             for frame in self._frames.feed(data):
                 rest = frame.data[frame.end :]
@@ -73,17 +80,26 @@ class SaslServer:
         return out
 
     def _mechanisms(self) -> bytes:
-        names = [*(["PLAIN"] if self.users else []), *(["ANONYMOUS"] if self.anonymous else [])]
+        """Encode the offered SASL mechanisms as an array of symbols."""
+        names: list[str] = []
+        if self.users:
+            names.append("PLAIN")
+        if self.anonymous:
+            names.append("ANONYMOUS")
+        # An array (0xe0) has a size, a count, and one constructor (0xa3) instead of one for each symbol.
         values = b"".join(symbol(name)[1:] for name in names)
         return b"\xe0%c%c\xa3%b" % (len(values) + 2, len(names), values)
 
     def _send_outcome(self, frame: Frame) -> None:
         ok = frame.code == _INIT and self._authenticate(frame)
-        self.done, self.refused = ok, not ok
+        self.done = ok
+        self.refused = not ok
         self._out += packed(_OUTCOME, [_OK if ok else _AUTH], kind=_SASL)
 
     def _authenticate(self, frame: Frame) -> bool:
-        mechanism, response = (*(text(field, 0) for field in fields_of(frame)), None, None)[:2]
+        fields = [text(field, 0) for field in fields_of(frame)]
+        fields += [None, None]  # Trailing null fields may be absent.
+        mechanism, response = fields[:2]
         if mechanism == b"ANONYMOUS":
             return self.anonymous
         if mechanism != b"PLAIN" or response is None:

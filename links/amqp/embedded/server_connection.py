@@ -148,8 +148,8 @@ class ServerConnection(Driver):
                 self.write_soon()
             case DispositionOf(link, number, disposition):
                 consumer = self.consumers.get(link)
-                message = None if consumer is None else consumer.unsettled.pop(number, None)
-                if consumer is not None and message is not None:
+                if consumer is not None and number in consumer.unsettled:
+                    message = consumer.unsettled.pop(number)
                     self.broker.settle(consumer, message, disposition)
             case CreditGranted(link, _, drain):
                 self.write_soon()  # the flow may request an echo
@@ -199,7 +199,8 @@ class ServerConnection(Driver):
         end = source if link.is_sender else target
         address = None if end is None else end.address
         refusal = self.broker.refusal(address)
-        if end is None or refusal is not None or (address is None and (link.is_sender or end.dynamic)):
+        needs_address = link.is_sender or (end is not None and end.dynamic)
+        if end is None or refusal is not None or (needs_address and address is None):
             condition = refusal or Condition(
                 "amqp:not-implemented", "an address is required; dynamic nodes are not supported"
             )
@@ -208,6 +209,7 @@ class ServerConnection(Driver):
             else:
                 self.engine.refuse(link, condition)
             return
+
         self.engine.accept(link, source, target)
         if link.is_sender and address is not None:
             subscribes = self.broker.is_topic(end)
@@ -219,6 +221,7 @@ class ServerConnection(Driver):
             self.engine.grant(link, _CREDIT)
 
     def _gone(self, link: LinkHandle, *, failed: bool) -> None:
+        """Forget a link that has ended, and requeue its unsettled messages."""
         self.producers.pop(link, None)
         consumer = self.consumers.pop(link, None)
         if consumer is not None:

@@ -34,6 +34,7 @@ from links.amqp.wire.values import scalar, text
 __all__ = ["ServerEngine"]
 
 _WINDOW = 2**31 - 1
+"""The session window, in transfers, that the embedded broker's replies to echo and drain requests announce."""
 _MAX_RANGE = 1 << 24
 """The maximum number of deliveries that one disposition may cover."""
 
@@ -48,6 +49,7 @@ class _Channel:
     number: int | None = None
     """The local channel number."""
     outgoing: int = 0
+    """The id of the next outgoing transfer."""
 
 
 class ServerEngine(Engine):
@@ -80,6 +82,7 @@ class ServerEngine(Engine):
             self.fail(Condition("amqp:decode-error", f"the client sent invalid AMQP data: {error}"))
 
     def _receive(self, data: bytes) -> None:
+        """Pass input to proton, stopping after each begin, drain or echo request to match it with its event."""
         buffered = len(self._frames_in.buffered)
         consumed = 0
         for frame in self._frames_in.feed(data):
@@ -100,7 +103,8 @@ class ServerEngine(Engine):
         for event in reversed(self._reader.events):
             match event:
                 case SessionOpened(session) if frame.code == BEGIN:
-                    self._remote_channels[frame.channel] = _Channel(session, _int(fields_of(frame)[1]))
+                    next_transfer_id = _int(fields_of(frame)[1])
+                    self._remote_channels[frame.channel] = _Channel(session, next_transfer_id)
                     return
                 case CreditGranted(link) if frame.code == FLOW:
                     if drains(frame):
@@ -125,6 +129,7 @@ class ServerEngine(Engine):
         data = super().data_to_send()
         if self.ended is not None:  # only the close remains, and the tracked state may be incomplete
             return sasl_output + data
+
         for frame in self._frames_out.feed(data):
             if frame.code == TRANSFER:
                 self._local_channels[frame.channel].outgoing += 1
@@ -132,6 +137,8 @@ class ServerEngine(Engine):
                 self._track_begin(frame)
             elif frame.code == ATTACH:
                 self._track_attach(frame)
+
+        # Each link gets one reply. The value says whether that reply has the drain flag.
         replies = dict.fromkeys(self._echo_requests, False)
         self._echo_requests = []
         for link in [link for link in self._draining if not self.credit(link) and not self.queued(link)]:
@@ -141,10 +148,10 @@ class ServerEngine(Engine):
 
     def _track_begin(self, frame: Frame) -> None:
         remote, outgoing = fields_of(frame)[:2]
-        channel = self._local_channels[frame.channel] = self._remote_channels[
-            _int(remote)
-        ]  # recorded on receipt of the begin
-        channel.number, channel.outgoing = frame.channel, _int(outgoing)
+        channel = self._remote_channels[_int(remote)]  # `_track` recorded it when the client's begin arrived.
+        self._local_channels[frame.channel] = channel
+        channel.number = frame.channel
+        channel.outgoing = _int(outgoing)
 
     def _track_attach(self, frame: Frame) -> None:
         name, handle, is_receiver = fields_of(frame)[:3]
@@ -153,6 +160,7 @@ class ServerEngine(Engine):
                 self._handles[link] = handle
 
     def _flow_reply(self, link: LinkHandle, *, drain: bool) -> bytes:
+        """Encode the flow frame that answers an echo or drain request, or return no bytes if the link is gone."""
         channel = next((each for each in self._local_channels.values() if each.session is link.session), None)
         handle = self._handles.get(link)
         if not link.alive or handle is None or channel is None or channel.number is None:
@@ -171,10 +179,18 @@ class ServerEngine(Engine):
 
 
 def _check_range(frame: Frame) -> None:
-    """Reject huge ranges. proton iterates over each id, so 2**31 of them would block all clients for a minute."""
-    first, last = (*(scalar(field, 0) for field in fields_of(frame)[1:3]), None, None)[:2]
-    if isinstance(first, int) and isinstance(last, int) and (last - first) & 0xFFFFFFFF > _MAX_RANGE:
-        raise WireError(f"a disposition covers {(last - first) & 0xFFFFFFFF} deliveries; the limit is {_MAX_RANGE}")
+    """Raise `WireError` if a disposition frame covers more than `_MAX_RANGE` deliveries.
+
+    proton iterates over each id, so 2**31 of them would block all clients for a minute.
+    """
+    ids = [scalar(field, 0) for field in fields_of(frame)[1:3]]
+    match ids:
+        case [int(first), int(last)]:
+            covered = (last - first) & 0xFFFFFFFF  # Delivery ids wrap around at 32 bits.
+            if covered > _MAX_RANGE:
+                raise WireError(f"a disposition covers {covered} deliveries; the limit is {_MAX_RANGE}")
+        case _:
+            pass
 
 
 def _int(field: bytes) -> int:

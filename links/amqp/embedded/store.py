@@ -10,6 +10,7 @@ import heapq
 from collections import deque
 from collections.abc import Iterator
 from itertools import count
+from typing import NamedTuple
 
 import attrs
 
@@ -22,6 +23,8 @@ __all__ = ["Message", "QueuePolicy", "Store", "StoredQueue", "decode_message", "
 
 _NULL = b"\x40"
 _FALSE = b"\x42"
+_UINT = b"\x70"
+_HEADER_DESCRIPTOR = b"\x00\x53\x70"
 _PRESERVED_FIELDS = 3
 """The number of leading header fields that a redelivery keeps: durable, priority and ttl."""
 
@@ -80,12 +83,23 @@ def with_delivery_count(raw: bytes, delivery_count: int) -> bytes:
     begin = 0
     rest = 0
     fields: list[bytes] = []
-    if parts and parts[0][0] == HEADER:
-        _, begin, value, rest = parts[0]
-        fields = [raw[at : skip(raw, at, rest)] for at in elements(raw, value)][:_PRESERVED_FIELDS]
+    if parts:
+        code, start, value, end = parts[0]
+        if code == HEADER:
+            begin = start
+            rest = end
+            fields = [raw[at : skip(raw, at, end)] for at in elements(raw, value)][:_PRESERVED_FIELDS]
     fields += [_NULL] * (_PRESERVED_FIELDS - len(fields))
-    fields += [_FALSE, b"\x70" + delivery_count.to_bytes(4, "big")]
-    return raw[:begin] + b"\x00\x53\x70" + compound(LIST, len(fields), b"".join(fields)) + raw[rest:]
+    fields += [_FALSE, _UINT + delivery_count.to_bytes(4, "big")]
+    return raw[:begin] + _HEADER_DESCRIPTOR + compound(LIST, len(fields), b"".join(fields)) + raw[rest:]
+
+
+class _Delayed(NamedTuple):
+    """A requeued message that is not delivered again before the time `due`."""
+
+    due: float
+    position: int
+    message: Message
 
 
 class StoredQueue:
@@ -95,10 +109,11 @@ class StoredQueue:
         self.name = name
         self.policy = policy
         self.unsettled = 0
-        self.delayed: list[tuple[float, int, Message]] = []
-        """A heap of (due time, position, message)."""
+        self.delayed: list[_Delayed] = []
+        """A heap of the messages whose redelivery is delayed, with the earliest first."""
         self._fresh: deque[Message] = deque()
         self._returned: list[tuple[int, Message]] = []
+        """A heap of (position, message) for the requeued messages that are ready for delivery."""
         self._positions = count()
 
     def __len__(self) -> int:
@@ -114,8 +129,11 @@ class StoredQueue:
     def take(self) -> Message:
         """Remove the first ready message and count it as unsettled."""
         self.unsettled += 1
-        if self._returned and (not self._fresh or self._returned[0][0] < self._fresh[0].position):
-            return heapq.heappop(self._returned)[1]
+        if self._returned:
+            position, message = self._returned[0]
+            if not self._fresh or position < self._fresh[0].position:
+                heapq.heappop(self._returned)
+                return message
         return self._fresh.popleft()
 
     def put_back(self, message: Message, due: float | None = None) -> None:
@@ -125,11 +143,11 @@ class StoredQueue:
         if due is None:
             heapq.heappush(self._returned, (message.position, message))
         else:
-            heapq.heappush(self.delayed, (due, message.position, message))
+            heapq.heappush(self.delayed, _Delayed(due, message.position, message))
 
     def wake(self, now: float) -> None:
         """Make delayed messages ready if they are due."""
-        while self.delayed and self.delayed[0][0] <= now:
+        while self.delayed and self.delayed[0].due <= now:
             _, position, message = heapq.heappop(self.delayed)
             heapq.heappush(self._returned, (position, message))
 
@@ -180,14 +198,18 @@ class Store:
         if state is State.RELEASED or disposition is None:
             queue.put_back(message)
             return [queue]
+
         if state is State.REJECTED or disposition.failed:
             message.count += 1
         limit = queue.policy.delivery_limit
-        if state is State.REJECTED or disposition.undeliverable or (limit is not None and message.count > limit):
+        over_limit = limit is not None and message.count > limit
+        if state is State.REJECTED or disposition.undeliverable or over_limit:
             return self._dead_letter(queue, message)
+
         at = (disposition.annotations or {}).get(DELIVERY_TIME)
         delay = at / 1000 - wall if isinstance(at, Timestamp | int) else 0.0
-        queue.put_back(message, now + delay if delay > 0 else None)
+        due = now + delay if delay > 0 else None
+        queue.put_back(message, due)
         return [queue]
 
     def requeue(self, queue: StoredQueue, message: Message, *, failed: bool) -> list[StoredQueue]:
