@@ -75,32 +75,36 @@ class BaseBroker(Broker):
                 raise ValueError(f"{argument} must be a non-empty str")
             if not is_text(name):
                 raise ValueError(f"{argument} must be Unicode text without NUL, not {name!r}")
+
         self._targets = [parse(each) for each in urls]
         self._logins = [login(each, sasl=sasl, password=password, plain_text=plain_text) for each in self._targets]
         for target in self._targets:
             check_context(target, ssl_context)
+
         super().__init__(", ".join(target.name for target in self._targets))
         self.durable = durable
         self.durability_check = DurabilityCheck(self.name)
         self.identity = identity
         self.retry_header = retry_header
         self.user: bytes | None = None
-        """The most recently used SASL user name. A republished message keeps its user-id only if it matches."""
+        """For the runtime: the latest SASL user name. A republished message keeps its user-id only if it matches."""
         self.connection: AmqpConnection
-        """The current or most recent connection. It is not set until `until_up` has returned."""
+        """For the runtime: the current or most recent connection. It is not set until `until_up` has returned."""
         self._send_queues: WeakValueDictionary[Address, SendQueue] = WeakValueDictionary()
         self._password = PasswordFunction(password) if callable(password) else None
         self._ssl_context = ssl_context
         self._connect = connect
         self._settings = Settings(container_id, idle_timeout=seconds("heartbeat", heartbeat, zero=False))
         self._next_index = 0
+        """The index of the URL that the next connection attempt starts with."""
         self._speaking_amqp: set[Target] = set()
+        """The URLs at which a peer has ever sent an AMQP frame, so that their errors need no hint about TLS."""
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name}: {self.state.value}>"
 
     def shares_queues_with(self, other: BaseBroker) -> bool:
-        """Check, without I/O, whether two broker objects connect to the same virtual host.
+        """For the runtime: check, without I/O, whether two broker objects connect to the same virtual host.
 
         Args:
             other: The broker to compare with.
@@ -115,11 +119,11 @@ class BaseBroker(Broker):
         return self.connects_to_any(other._targets)
 
     def connects_to_any(self, targets: Sequence[Target]) -> bool:
-        """Return whether one of this broker's URLs has the host, port and virtual host of one of `targets`."""
+        """For the runtime: return whether a URL of this broker has the host, port and virtual host of any target."""
         return bool({each.location for each in self._targets} & {each.location for each in targets})
 
     def send_queue(self, address: Address) -> SendQueue:
-        """Return the send queue that all publishers to an address share.
+        """For the runtime: return the send queue that all publishers to an address share.
 
         Args:
             address: The destination.
@@ -134,7 +138,7 @@ class BaseBroker(Broker):
     async def run(
         self, close_timeout: Duration = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Connect to the first URL that works, and keep the connection open until it fails or is cancelled.
+        """For the runtime: connect to the first URL that works, and stay connected until a failure or a cancellation.
 
         `open_runtime` and `actors.connected` call this method, and call it again to reconnect. Each URL is tried once,
         starting after the one that was used last.
@@ -179,20 +183,21 @@ class BaseBroker(Broker):
         credentials = await self._login(index)
         self.user = credentials.user.encode() or None
         stream = await self._open_stream(target)
+
         container = self._settings.container
         if container == DEFAULT_CONTAINER_ID:  # ActiveMQ Classic refuses an id in use, even by a half-open connection
             container += f"-{secrets.token_hex(8)}"
         settings = attrs.evolve(self._settings, container=container, hostname=target.hostname, login=credentials)
         client = ClientConnection(stream, Engine(settings))
+
         io_scope = trio.CancelScope(shield=True)
         dialled_at = trio.current_time()
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(partial(_run_io, client, io_scope))
                 try:
-                    self.connection = AmqpConnection(
-                        client, await self._identify_peer(client), self.connection_count + 1
-                    )
+                    peer = await self._identify_peer(client)
+                    self.connection = AmqpConnection(client, peer, self.connection_count + 1)
                     nursery.start_soon(watch, client, settings.idle_timeout)
                     if self._password is not None:
                         nursery.start_soon(

@@ -80,11 +80,12 @@ class AmqpConnection:
         self._lookup_error: LinkBroken | None = None
         self._lookup_failed_at = -math.inf
         self._refusal: LinkRefused | None = None
+        """The error with which Artemis last refused a management request, if it has."""
         self._refused_at = -math.inf
         self._token_problem: str | None = None
         self._token_problem_changed = trio.lowlevel.ParkingLot()
         self._warned_bare_name = False
-        self._token = secrets.token_hex(4)
+        self._link_name_prefix = secrets.token_hex(4)
         self._link_numbers = count(1)
         self._sessions: list[Session] = []
         self._session_lock = trio.Lock()
@@ -99,7 +100,7 @@ class AmqpConnection:
 
     def link_name(self, role: str) -> str:
         """Return a link name that is unique even among processes with the same container id."""
-        return f"{self._token}-{next(self._link_numbers)}-{role}"
+        return f"{self._link_name_prefix}-{next(self._link_numbers)}-{role}"
 
     async def queue(self, name: str) -> QueueInfo:
         """Look up a RabbitMQ queue.
@@ -118,22 +119,25 @@ class AmqpConnection:
             try:
                 return await self._lookup(name)
             except LinkBroken as error:
-                if not lacks_permission(error):  # which says nothing about other queues
-                    self._lookup_error, self._lookup_failed_at = error, trio.current_time()
+                if not lacks_permission(error):  # A missing permission says nothing about other queues.
+                    self._lookup_error = error
+                    self._lookup_failed_at = trio.current_time()
                 raise
 
     def _repeat_recent_failure(self) -> None:
+        """Raise `LinkBroken` if a queue lookup has failed within the last `LOOKUP_RETRY_INTERVAL`."""
         if self._lookup_error is not None and trio.current_time() < self._lookup_failed_at + LOOKUP_RETRY_INTERVAL:
             raise LinkBroken(str(self._lookup_error)) from self._lookup_error
 
     async def _lookup(self, name: str) -> QueueInfo:
-        manager = await self._management()  # first, because only a session learns of an alarm
+        # The management session is begun first, because only a session learns of an alarm.
+        manager = await self._management()
         if self.has_alarm:
             raise LinkBroken(ALARM)
         return await manager.queue(name)
 
     async def artemis_queue(self, name: str) -> tuple[ArtemisQueue, dict[str, Any]] | None:
-        """Return `ArtemisManagement.describe`, or None if this user cannot ask the broker.
+        """Return an Artemis queue and the settings of its address, or None if this user cannot ask the broker.
 
         Raises:
             LinkBroken: If the lookup fails for another reason. As for `queue`, further lookups then fail for a while.
@@ -149,9 +153,11 @@ class AmqpConnection:
                     async with artemis_management(self) as client:
                         return await client.describe(name)
                 except LinkRefused as error:
-                    self._refusal, self._refused_at = error, trio.current_time()
+                    self._refusal = error
+                    self._refused_at = trio.current_time()
                 except LinkBroken as error:
-                    self._lookup_error, self._lookup_failed_at = error, trio.current_time()
+                    self._lookup_error = error
+                    self._lookup_failed_at = trio.current_time()
                     raise
             return None
 
@@ -162,10 +168,11 @@ class AmqpConnection:
             The token may or may not be replaced.
         """
         async with self._lookup_lock:
-            await (await self._management()).renew_token(token)
+            manager = await self._management()
+            await manager.renew_token(token)
 
     def set_token_problem(self, problem: str | None) -> None:
-        """Record why the token is not being renewed, or None once it has been."""
+        """Record why the OAuth 2 token is not being renewed, or None once it has been."""
         self._token_problem = problem
         self._token_problem_changed.unpark_all()
 
@@ -182,7 +189,9 @@ class AmqpConnection:
             await self._token_problem_changed.park()
 
     async def _management(self) -> ConnectionManagement:
-        if self._manager is None or self._manager.is_broken:  # reused after a timeout: its session may never end
+        """Return the connection's RabbitMQ management client, opening a new one if there is none or it has broken."""
+        # A client is reused after a timeout, because its session may never end.
+        if self._manager is None or self._manager.is_broken:
             session = await self.client.begin()
             manager = ConnectionManagement(self.client, session)
             try:
@@ -230,6 +239,7 @@ class AmqpConnection:
             raise
 
     async def _attach(self, address: Address) -> Sender:
+        """Attach a sender link in a shared session, to the target by which this broker knows `address`."""
         target = address.on(self.peer)
         if self.peer.is_rabbitmq:
             try:
@@ -252,8 +262,11 @@ class AmqpConnection:
 
     async def _qualified_name(self, address: Address) -> str | None:
         """Return the `address::queue` by which Artemis must be told of this destination, if it needs one."""
-        if is_qualified(address) or isinstance(address, Topic):
-            return address.name if is_qualified(address) else None
+        if is_qualified(address):
+            return address.name
+        if isinstance(address, Topic):
+            return None
+
         try:
             found = await self.artemis_queue(address.name)
         except LinkBroken as error:
@@ -262,8 +275,11 @@ class AmqpConnection:
                 "which needs no lookup"
             ) from error
         if found is not None:
-            queue = found[0]
-            return f"{queue.address}::{queue.name}" if address.name == queue.name != queue.address else None
+            queue, _ = found
+            if queue.name == address.name and queue.name != queue.address:
+                return f"{queue.address}::{queue.name}"
+            return None
+
         if not self._warned_bare_name:
             self._warned_bare_name = True
             log.warning(
@@ -293,14 +309,16 @@ class AmqpConnection:
         """Warn, once per connection, about an address in the syntax that RabbitMQ accepted before 4.3."""
         if not self._warned_bare_name:
             self._warned_bare_name = True
+            if isinstance(address, Topic):
+                detail = "because there is no exchange of that name that this user can publish to"
+            else:
+                detail = "and creates a transient one if it is missing"
             log.warning(
                 "RabbitMQ treats %s(%r) as a queue, %s; use Queue(name) for a queue, or Topic(name) for an exchange "
                 "that exists",
                 type(address).__name__,
                 address.name,
-                "because there is no exchange of that name that this user can publish to"
-                if isinstance(address, Topic)
-                else "and creates a transient one if it is missing",
+                detail,
             )
 
     async def _available_session(self) -> Session:
@@ -330,14 +348,11 @@ class AmqpConnection:
     async def _evict_idle_link(self, min_idle: float) -> bool:
         """Detach the least recently used link that has been idle for `min_idle` seconds. Return False if none has."""
         cutoff = trio.current_time() - min_idle
-        idle = [
-            (entry.last_used, address)
-            for address, entry in self._senders.items()
-            if entry.last_used <= cutoff and entry.idle
-        ]
+        idle = [address for address, entry in self._senders.items() if entry.last_used <= cutoff and entry.idle]
         if not idle:
             return False
-        sender = self._senders.pop(min(idle, key=lambda each: each[0])[1]).sender
+        oldest = min(idle, key=lambda address: self._senders[address].last_used)
+        sender = self._senders.pop(oldest).sender
         assert sender is not None  # noqa: S101 -- an idle entry has a sender
         sender.detach()
         with trio.move_on_after(ATTACH_TIMEOUT):
@@ -354,7 +369,8 @@ class AmqpConnection:
                 trial = self._trial_session = await self.client.begin()
             sender = self.client.attach_sender(trial, target, name=self.link_name("sender"))
             try:
-                (await self._wait_attached(sender)).detach()
+                await self._wait_attached(sender)
+                sender.detach()
             finally:
                 if sender.remote is None and sender.broken is None:
                     # A late refusal could end this session during the next trial, so do not reuse it.
@@ -362,6 +378,7 @@ class AmqpConnection:
                     trial.end()
 
     async def _wait_attached(self, sender: Sender) -> Sender:
+        """Return `sender` once the broker has attached it. Detach it after a failure, a timeout or a cancellation."""
         try:
             with trio.move_on_after(ATTACH_TIMEOUT):
                 await sender.attached()

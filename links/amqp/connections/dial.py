@@ -21,7 +21,7 @@ from settlement.groups import leaves
 __all__ = ["check_context", "combined", "dial", "explain"]
 
 _HOST_MISMATCH: Final = frozenset({62, 64})
-"""OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH."""
+"""OpenSSL's codes for another host's certificate: X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH."""
 _NOT_TLS: Final = frozenset(
     {
         "HTTPS_PROXY_REQUEST",
@@ -36,7 +36,10 @@ _NOT_TLS: Final = frozenset(
 _TLS_CUTS: Final = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)
 _TLS_EOF: Final = "UNEXPECTED_EOF_WHILE_READING"
 _SILENT_REFUSAL_DELAY: Final = 2.5
-"""RabbitMQ refuses a virtual host by waiting 3 s and disconnecting. A disconnect sooner than this is a cut."""
+"""Seconds from which a disconnect during the handshake counts as a refusal, and not as a lost connection.
+
+RabbitMQ refuses a virtual host by waiting 3 s and disconnecting.
+"""
 
 _OTHER_PROTOCOLS: Final = {
     b"\x15\x03": "TLS: use amqps://",
@@ -126,7 +129,7 @@ async def _handshake(target: Target, stream: trio.SocketStream, context: ssl.SSL
 
 
 def _tls_failure(target: Target, error: BaseException | None) -> LinkError:
-    """Classify a failed handshake. A cut is transient, because a proxy whose broker is down does the same."""
+    """Return the error for a failed TLS handshake. A disconnect is transient: a proxy's broker may just be down."""
     if not isinstance(error, ssl.SSLError) or isinstance(error, _TLS_CUTS) or error.reason == _TLS_EOF:
         return ConnectionBroken(
             f"{target.name}: the peer closed the connection during the TLS handshake; the broker may be down, or may "
@@ -183,12 +186,9 @@ def explain(
     """
     if opened:
         return type(error)(f"{target.name}: {error}")
-    if (
-        logged_in
-        and target.vhost is not None
-        and elapsed >= _SILENT_REFUSAL_DELAY
-        and str(error).endswith(_DISCONNECTS)
-    ):
+    may_refuse_vhost = logged_in and target.vhost is not None
+    disconnected_late = elapsed >= _SILENT_REFUSAL_DELAY and str(error).endswith(_DISCONNECTS)
+    if may_refuse_vhost and disconnected_late:
         return LinkRefused(
             f"{target.name}: disconnected after authentication ({error}); check that virtual host {target.vhost!r} "
             "exists and that the user can access it, and that no connection limit is reached"
@@ -234,7 +234,9 @@ def _describe_amqp_failure(detail: str, target: Target, login: Login, *, speaks_
         detail = "the peer closed the connection without sending any data"
     elif not detail.endswith(_DISCONNECTS):
         return detail
-    return detail if speaks_amqp or detail.endswith(_ABORTED) else f"{detail}; {_tls_hint(target)}"
+    if speaks_amqp or detail.endswith(_ABORTED):
+        return detail
+    return f"{detail}; {_tls_hint(target)}"
 
 
 def _unescape(text: str) -> bytes:

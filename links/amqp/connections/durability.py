@@ -20,7 +20,7 @@ LOOKUP_TIMEOUT: Final = 5.0
 
 
 class DurabilityCheck:
-    """Logs at most one warning for a broker whose user did not choose `durable`."""
+    """Warns once that a restart could lose published messages, for a broker whose user did not choose `durable`."""
 
     def __init__(self, broker_name: str) -> None:
         self._broker_name = broker_name

@@ -4,6 +4,10 @@ Heartbeats do not show that the peer receives anything. So whenever it has not r
 asked to begin a session, which a broker does even while flow control or an alarm blocks its publishers. A request can
 wait behind large messages in either direction, so a connection that is moving those counts as alive too. What has
 been written may still be in a buffer on its way, so that gets more time while the peer's heartbeats arrive.
+
+For example, with the default timeout of 15 seconds there is a check every 2.5. If an idle connection brings only
+heartbeats from time 0, the first check finds no reply, and a session is begun at 2.5 seconds. If six more checks find
+neither a reply nor 64 KiB of traffic in all, the connection is aborted at 17.5 seconds.
 """
 
 from __future__ import annotations
@@ -19,14 +23,18 @@ __all__ = ["DEFAULT_HEARTBEAT", "watch"]
 
 DEFAULT_HEARTBEAT: Final = 30.0
 REPLY_TIMEOUT: Final = 15.0
-"""Seconds allowed for a reply, unless `heartbeat` is above its default."""
+"""Seconds for which the broker may leave a request unanswered, unless `heartbeat` is above its default."""
 _CHECKS: Final = 6
-"""The number of checks in that time. They are counted instead of seconds, so that a stall of this process is one."""
+"""How often the connection is checked for a reply during one reply timeout.
+
+Checks are counted instead of seconds, so that a stall of this process, however long, misses only one.
+"""
 _BUSY_BYTES: Final = 65536
-"""The traffic that counts as a reply."""
+"""How many bytes of traffic, in both directions together, show that a connection is alive without a reply."""
 _SLOWEST_LINK: Final = 10_000
-"""Bytes per second."""
+"""The lowest network speed, in bytes per second, at which written data is presumed to reach the broker."""
 _MAX_BUFFERED: Final = 6_000_000
+"""The most written bytes that are presumed to be in network buffers on their way to the broker."""
 
 
 async def watch(client: ClientConnection, heartbeat: float) -> None:
@@ -53,12 +61,15 @@ async def watch(client: ClientConnection, heartbeat: float) -> None:
             except ConnectionBroken:
                 return
             await trio.sleep_forever()
+
         missed += 1
         replied = client.replies > replies
+        # Estimate how many written bytes a slow network could still be carrying, ahead of the request.
         earlier = 0.0 if replied else max(buffered - _SLOWEST_LINK * timeout / _CHECKS, 0.0)
         buffered = min(earlier + client.bytes_written - written_before, _MAX_BUFFERED)
         moving = client.bytes_read + client.bytes_written >= read + written + _BUSY_BYTES
-        if not asked or replied or moving or (missed > _CHECKS and earlier and client.bytes_read > read):
+        may_be_in_transit = missed > _CHECKS and earlier > 0 and client.bytes_read > read
+        if not asked or replied or moving or may_be_in_transit:
             missed = 0
             replies = client.replies
             read = client.bytes_read

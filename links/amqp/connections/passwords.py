@@ -26,10 +26,14 @@ __all__ = ["PasswordFunction", "keep_token_valid"]
 PASSWORD_TIMEOUT: Final = 30.0
 """Seconds allowed for one call of the `password` function."""
 MIN_RENEWAL_INTERVAL: Final = 1.0
+"""The fewest seconds between two attempts to renew an OAuth 2 token."""
 MAX_RETRY_INTERVAL: Final = 30.0
 """The most seconds between a renewal that has failed and the next."""
 LAST_CHANCE: Final = 10.0
-"""Seconds before its expiry from which an unchanged token is a problem. Until then, the function may be caching it."""
+"""Seconds before a token's expiry from which it is a problem if the `password` function returns no newer token.
+
+Until then, the function may be caching the token.
+"""
 _TRANSIENT: Final = (OSError, trio.TooSlowError, trio.BrokenResourceError, ConnectionBroken)
 
 
@@ -80,7 +84,7 @@ def expiry_of(token: str) -> float | None:
 
 
 def renewal_delay(remaining: float, *, failed: bool) -> float:
-    """Return the seconds until the next renewal, given those that remain of the token.
+    """Return the seconds until the next renewal of a token that expires in `remaining` seconds.
 
     `remaining` is negative if the local clock is ahead of the broker's. The delay then grows again.
     """
@@ -105,6 +109,7 @@ async def keep_token_valid(connection: AmqpConnection, name: str, token: str, fe
             connection.peer.name,
         )
         return
+
     problem: str | None = None
     while True:
         await trio.sleep(renewal_delay(expiry - time.time(), failed=problem is not None))
@@ -123,6 +128,7 @@ async def keep_token_valid(connection: AmqpConnection, name: str, token: str, fe
             if connection.client.close_reason is not None:
                 return  # the connection reports its own failure
             problem = str(error)
+
         if problem is not None:
             problem = (
                 f"the token was not renewed ({problem}); this is retried, but if the token expires, the broker closes "

@@ -54,8 +54,11 @@ class SendQueue:
             self._broker.check_same_run()
             await trio.lowlevel.checkpoint_if_cancelled()
             sender = self._connection().sender_now(self._address)
-            if sender is not None and not self._waiting and (sent := sender.send_nowait(raw)) is not None:
-                return sent
+            if sender is not None and not self._waiting:
+                sent = sender.send_nowait(raw)
+                if sent is not None:
+                    return sent
+
         pending = _PendingMessage(raw)
         self._waiting[pending] = None
         try:
@@ -66,6 +69,7 @@ class SendQueue:
                     await pending.lot.park()
         finally:
             self._waiting.pop(pending, None)
+            # The caller that is now first in the queue takes over the sending.
             for following in self._waiting:
                 following.lot.unpark()
                 break

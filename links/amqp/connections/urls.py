@@ -33,7 +33,7 @@ _LABEL = r"[A-Za-z0-9_-]{1,63}"
 _HOST_PORT = re.compile(rf"(?:\[([0-9A-Fa-f:.]+)\]|({_LABEL}(?:\.{_LABEL})*\.?))(?::([0-9]{{1,5}}))?(?=[/?#]|\Z)")
 """Matches a host and port. An internationalized name must be in its ASCII form, `xn--…`."""
 _AT_IN_PARAMETER = re.compile(r"[?&;]\w+=.*@", re.DOTALL)
-"""In `?password=a@b`, what follows the '@' is not a host."""
+"""Matches an '@' in a URL parameter, as in `?password=a@b`. What follows it is no host, and must not be shown."""
 _STRAY_PERCENT = re.compile(r"%(?![0-9A-Fa-f]{2})")
 
 
@@ -68,7 +68,8 @@ class Target:
     def location(self) -> tuple[str, int | None, str]:
         """The normalized host, port and virtual host, for comparing URLs with and without TLS."""
         host = "localhost" if self.is_loopback else self.host.lower().removesuffix(".")
-        port = None if self.port == _PORTS["amqps" if self.tls else "amqp"] else self.port
+        default_port = _PORTS["amqps" if self.tls else "amqp"]
+        port = None if self.port == default_port else self.port
         return host, port, self.vhost or "/"
 
     @property
@@ -101,6 +102,7 @@ def parse(url: str) -> Target:
         raise invalid(
             "queries and fragments are not supported; in a user, password or vhost, write '?' as %3F and '#' as %23"
         )
+
     authority, _, path = rest.partition("/")
     credentials, at, location = authority.rpartition("@")
     if "@" in credentials or "@" in path:
@@ -115,19 +117,21 @@ def parse(url: str) -> Target:
             f"invalid host or port; use a port from 1 to {_HIGHEST_PORT}, and put an IPv6 address in brackets"
         )
     host, port = found
+
     user, colon, password = credentials.partition(":")
     if at and not user:
         raise invalid("the user is missing before '@'")
     texts = [_percent_decode(text) for text in (user, password, path)]
     if None in texts:
         raise invalid("percent-encoded text must be UTF-8 without NUL; write '%' as %25")
+    decoded_user, decoded_password, vhost = texts
     return Target(
         scheme == "amqps",
         host,
         port or _PORTS[scheme],
-        vhost=texts[2] if path else None,
-        user=texts[0] if at else None,
-        password=texts[1] if colon else None,
+        vhost=vhost if path else None,
+        user=decoded_user if at else None,
+        password=decoded_password if colon else None,
     )
 
 
@@ -155,7 +159,8 @@ def _parse_host_port(text: str) -> tuple[str, int | None] | None:
             ipaddress.IPv6Address(address)
         except ValueError:
             return None
-    return address or name, None if digits is None else int(digits)
+    port = None if digits is None else int(digits)
+    return address or name, port
 
 
 def _redact(rest: str) -> str:
@@ -167,6 +172,7 @@ def _redact(rest: str) -> str:
 
 
 def _percent_decode(text: str) -> str | None:
+    """Decode part of a URL. Return None if it has a stray '%', invalid UTF-8 or a NUL."""
     if _STRAY_PERCENT.search(text):
         return None
     try:
@@ -197,7 +203,9 @@ def login(
     """
     if sasl is not None and sasl not in _MECHANISMS:
         raise ValueError(f"sasl must be 'anonymous', 'plain' or 'external', not {sasl!r}")
-    mechanism = _MECHANISMS[sasl or ("anonymous" if target.user is None else "plain")]
+    if sasl is None:
+        sasl = "anonymous" if target.user is None else "plain"
+    mechanism = _MECHANISMS[sasl]
     if mechanism == "EXTERNAL" and not target.tls:
         raise ValueError(f"sasl='external' uses a client certificate and requires an amqps:// URL, not {target.name}")
     if mechanism != "PLAIN":
@@ -207,6 +215,7 @@ def login(
                 "sasl=, or omit password="
             )
         return Login(mechanism)
+
     if target.user is None:
         raise ValueError(f"sasl='plain' requires a user in the URL (amqp://user@host), but {target.name} has none")
     if not (target.tls or target.is_loopback or plain_text):
@@ -214,7 +223,12 @@ def login(
             f"refusing to send a password unencrypted to {target.name}; use an amqps:// URL, or pass plain_text=True "
             "if the network is trusted"
         )
-    secret = target.password if password is None else "" if callable(password) else password
+    if password is None:
+        secret = target.password
+    elif callable(password):
+        secret = ""
+    else:
+        secret = password
     if secret is None:
         raise ValueError(f"password is missing for {target.name}; put it in the URL or pass password=")
     return Login(mechanism, target.user, _validate_password(secret))
