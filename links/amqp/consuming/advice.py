@@ -34,7 +34,10 @@ _SAFE_DELAYS: Final = "pass delays=Hold(…) or delays=Stored(…) to avoid that
 COPIES_IN_MEMORY: Final = f"delayed retries wait in memory, so a crash loses them; {_SAFE_DELAYS}"
 SAFE_OVERFLOW: Final = "declare the queue with x-overflow reject-publish or a dead-letter exchange"
 _ISOLATION_DELIVERIES: Final = 2
-"""Beyond `max_attempts`, a message that kills its process is delivered to be handled alone, and to be dead-lettered."""
+"""The deliveries beyond `max_attempts` that a message needs if it kills its process.
+
+It is delivered once to be handled alone, and once more to be dead-lettered.
+"""
 _NO_LIMIT: Final = "set max-delivery-attempts to -1 for the queue's address"
 _BROKER_J_DELAYS: Final = "pass delays=Hold(…) or delays=Stored(…)"
 _REQUEUES: Final = "Qpid Broker-J requeues a rejected message, so"
@@ -81,6 +84,7 @@ def copy_need(peer: Peer, policy: Policy, delays: Delays, *, default_delays: boo
 
 
 def _actions(policy: Policy) -> tuple[object, ...]:
+    """Return the actions that a policy takes after an exception or an undecodable message."""
     return policy.on_error, policy.on_undecodable, *policy.failures.values()
 
 
@@ -112,7 +116,7 @@ def broker_j_warnings(policy: Policy, delays: Delays | None) -> Iterator[str]:
 
 
 def overflow_warning(max_length: float, prefetch: int, *, includes_hold: bool) -> str | None:
-    """Warn if returning the messages that a link has prefetched would overflow a queue that then discards some."""
+    """Return a warning if requeuing a link's prefetched messages would overflow a queue that then discards some."""
     if prefetch <= max_length:
         return None
     settings = "credit or Hold(…)" if includes_hold else "concurrency or credit"
@@ -146,7 +150,7 @@ def startup_warnings(peer: Peer, info: QueueInfo | None, *, default_delays: bool
 
 
 def artemis_retry_warning(limit: ArtemisLimit, policy: Policy) -> str | None:
-    """Warn if retries that Artemis counts would reach its delivery limit before the policy's."""
+    """Return a warning if retries would reach Artemis's delivery limit before the policy's `max_attempts`."""
     if policy.max_attempts is None or policy.max_attempts <= limit.deliveries:
         return None
     return (
@@ -156,7 +160,7 @@ def artemis_retry_warning(limit: ArtemisLimit, policy: Policy) -> str | None:
 
 
 def artemis_crash_warning(limit: ArtemisLimit, policy: Policy, obstacle: str | None) -> str | None:
-    """Warn if a job that kills its process can make Artemis remove the healthy jobs that were in flight with it.
+    """Return a warning if a job that kills its process can make Artemis remove the healthy jobs in flight with it.
 
     Args:
         limit: The broker's delivery limit.

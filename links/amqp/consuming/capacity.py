@@ -1,4 +1,13 @@
-"""How many more messages a queue takes before the broker discards some, although it confirms them all."""
+"""Keeps a replay of dead letters from overflowing the queue that it publishes to.
+
+A queue with a length limit can confirm every message and still discard some. So a replay asks `room` how many messages
+it may send before each batch, and asks `discarded` afterwards whether any were lost. It fills a queue without consumers
+up to its limit, and a queue with consumers only up to half.
+
+For example, a RabbitMQ queue with `x-max-length` 100 has 30 ready messages. Without a consumer, `room` allows 70 more.
+With a consumer it allows 20, or fewer if the queue could not also take back the replayed messages that the consumer may
+have prefetched.
+"""
 
 from __future__ import annotations
 
@@ -19,20 +28,30 @@ __all__ = ["ArtemisCapacity", "RabbitCapacity", "drops_head", "drops_when_full",
 
 _OVERHEAD: Final = 64
 """The bytes that RabbitMQ may count beyond the encoded message and its routing key."""
-_REMEMBERED: Final = 100_000
-_LOOKS: Final = 6
-"""How often Artemis's counter is read, at doubling intervals, because it can lag behind a confirmation."""
+_MAX_REMEMBERED_SIZES: Final = 100_000
+"""For how many of its latest messages a replay remembers the size, because consumers may still hold them."""
+_COUNTER_READS: Final = 6
+"""How often to read Artemis's count of added messages, at most, because it can lag behind a confirmation."""
+_FIRST_READ_INTERVAL: Final = 0.02
+"""Seconds between the first two reads of Artemis's count of added messages. Each later interval about doubles."""
 
 
 def usable_part(limit: object, consumers: int) -> float:
-    """Return how far to fill a queue. One that is in use keeps half free, for producers and requeued messages."""
+    """Return how much of a queue's length limit may be filled, or infinity if `limit` is not a valid limit.
+
+    A queue that has consumers keeps half free, for producers and requeued messages.
+    """
     if not isinstance(limit, int) or limit < 0:
         return math.inf
     return math.ceil(limit / 2) if consumers else limit
 
 
 def _fitting(sizes: Sequence[int], info: QueueInfo, used: float, held: int) -> int:
-    """Return how many messages fit under `x-max-length-bytes`. One alone may use more than half of an empty queue."""
+    """Return how many messages of these `sizes`, from the first, fit under a queue's `x-max-length-bytes`.
+
+    `used` is the bytes of the ready messages, and `held` the bytes that consumers may return to the queue. A single
+    message may use more than half of an empty queue.
+    """
     limit = info.arguments["x-max-length-bytes"]
     most = usable_part(limit, consumers=0) - held
     usable = min(usable_part(limit, info.consumers), most)
@@ -43,10 +62,10 @@ def _fitting(sizes: Sequence[int], info: QueueInfo, used: float, held: int) -> i
 
 def drops_head(info: QueueInfo) -> bool:
     """Return whether a RabbitMQ queue discards its oldest messages at a limit that can be read."""
+    if info.arguments.get("x-overflow") == "reject-publish":
+        return False
     limits = (info.arguments.get(name) for name in ("x-max-length", "x-max-length-bytes"))
-    return info.arguments.get("x-overflow") != "reject-publish" and any(
-        usable_part(each, 0) < math.inf for each in limits
-    )
+    return any(usable_part(each, consumers=0) < math.inf for each in limits)
 
 
 def drops_when_full(settings: Mapping[str, Any]) -> bool:
@@ -55,18 +74,20 @@ def drops_when_full(settings: Mapping[str, Any]) -> bool:
 
 
 class RabbitCapacity:
-    """Follows a RabbitMQ queue through one replay. The methods are those of `QueueAdmin`, and only read."""
+    """Tracks the free space of a RabbitMQ queue during one replay of dead letters, without changing the queue."""
 
     def __init__(self, connection: AmqpConnection, info: QueueInfo) -> None:
         self._connection = connection
         self._info = info
         self._sizes: list[int] = []
         """The sizes of the messages for which `room` last found room."""
-        self._own_count = self._own_bytes = 0
-        """What the replay has sent since it last saw the queue empty."""
+        self._own_count = 0
+        """How many messages the replay has sent since it last saw the queue empty."""
+        self._own_bytes = 0
+        """How many bytes the replay has sent since it last saw the queue empty."""
         self.prefetch = 0
         """How many messages one consumer may hold. RabbitMQ leaves those out of the length until they are returned."""
-        self._sent = deque[int](maxlen=_REMEMBERED)
+        self._sent = deque[int](maxlen=_MAX_REMEMBERED_SIZES)
         """The sizes of the latest messages that were sent, which are 0 unless bytes are limited."""
 
     @property
@@ -80,7 +101,10 @@ class RabbitCapacity:
         return self.bounded and self._info.arguments.get("x-delayed-retry-type", "disabled") != "disabled"
 
     async def room(self, count: int, sizes: Iterable[int], max_size: int | None) -> int:
-        """Apply `x-max-length` and `x-max-length-bytes`. `sizes` is read only for the latter."""
+        """Return how many of the next `count` messages fit under `x-max-length` and `x-max-length-bytes`.
+
+        Their `sizes` are read only if bytes are limited. `max_size` is the broker's limit for one message, in bytes.
+        """
         info = self._info = await self._connection.queue(self._info.name)
         max_length = usable_part(info.arguments.get("x-max-length"), info.consumers)
         max_bytes = usable_part(info.arguments.get("x-max-length-bytes"), info.consumers)
@@ -88,11 +112,14 @@ class RabbitCapacity:
             return count
         if info.ready is None:
             return 0
-        held = [*islice(reversed(self._sent), info.consumers * self.prefetch)]  # by consumers, for all that we know
+
+        # Consumers may still hold the latest messages that were sent, and could return them all.
+        held = [*islice(reversed(self._sent), info.consumers * self.prefetch)]
         max_length = min(max_length, usable_part(info.arguments.get("x-max-length"), consumers=0) - len(held))
         count = int(max(0, min(count, max_length - info.ready)))
         if max_bytes == math.inf:
             return count
+
         if not info.ready:
             self._own_count = self._own_bytes = 0
         # RabbitMQ does not report bytes, so any message that may be another's counts as the largest possible.
@@ -103,18 +130,24 @@ class RabbitCapacity:
         return len(self._sizes)
 
     async def discarded(self, sent: int) -> int:
-        """Notice a limit that a policy sets: without consumers or expiry, the queue must grow by what was sent."""
-        before, after = self._info, await self._connection.queue(self._info.name)
+        """Return how many of the `sent` messages the queue has discarded, or 0 if that cannot be told.
+
+        This detects a limit that a RabbitMQ policy sets: without consumers or expiry, the queue must grow by `sent`.
+        """
+        before = self._info
+        after = await self._connection.queue(self._info.name)
         self._sent += self._sizes or [0] * sent
         self._own_count += sent
         self._own_bytes += sum(self._sizes)
         if before.consumers or after.consumers or "x-message-ttl" in after.arguments:
             return 0
-        return 0 if before.ready is None or after.ready is None else max(0, before.ready + sent - after.ready)
+        if before.ready is None or after.ready is None:
+            return 0
+        return max(0, before.ready + sent - after.ready)
 
 
 class ArtemisCapacity:
-    """Follows an Artemis queue through one replay. The methods are those of `QueueAdmin`, and only read."""
+    """Tracks the free space of an Artemis queue during one replay of dead letters, without changing the queue."""
 
     def __init__(self, connection: AmqpConnection, queue: ArtemisQueue, settings: Mapping[str, Any]) -> None:
         self._connection = connection
@@ -124,7 +157,7 @@ class ArtemisCapacity:
         self._stops = settings.get("addressFullMessagePolicy") in ("DROP", "FAIL", "BLOCK")
         """Whether a full address takes no more messages, instead of paging them."""
         self._counted = self._drops
-        """Whether to check that each batch has arrived. That needs a queue of this name, or a reason for doubt."""
+        """Whether to check that each batch has arrived. True if the queue exists, or if a full address discards."""
 
     @property
     def bounded(self) -> bool:
@@ -138,14 +171,18 @@ class ArtemisCapacity:
             return cls(connection, *await client.describe(name))
 
     async def room(self, count: int, _sizes: Iterable[int], _max_size: int | None) -> int:
-        """Apply the ring size. Near another limit send singly, because only the broker knows a message's size."""
+        """Return how many of the next `count` messages fit into the queue's ring size and its address's limits.
+
+        Under a limit of the address, the result is at most 1, because only the broker knows a message's size.
+        """
         async with artemis_management(self._connection) as client:
             if (queue := await client.queue(self._queue.name)) is None:
                 return 1 if self.bounded or self._stops else count
             self._queue = queue
             self._counted = True
             if self._stops:
-                count = 1 if self._drops else count
+                if self._drops:
+                    count = 1
                 for limit, operation in (("maxSizeBytes", "getAddressSize"), ("maxSizeMessages", "getMessageCount")):
                     if (most := usable_part(self._settings.get(limit), queue.consumers)) < math.inf:
                         full = await client.call(f"address.{queue.address}", operation) >= most
@@ -153,12 +190,18 @@ class ArtemisCapacity:
         return int(max(0, min(count, usable_part(queue.ring_size, queue.consumers) - queue.messages)))
 
     async def discarded(self, sent: int) -> int:
-        """Notice what never arrived, as with a filter, a disabled queue, or a limit such as `global-max-size`."""
+        """Return how many of the `sent` messages never arrived in the queue, although Artemis confirmed them.
+
+        The cause can be a filter, a disabled queue, or a limit such as `global-max-size`.
+        """
+        if not self._counted:
+            return 0
         missing = 0
-        for look in range(_LOOKS if self._counted else 0):
-            await trio.sleep(0.02 * (2**look - 1))
+        for read in range(_COUNTER_READS):
+            await trio.sleep(_FIRST_READ_INTERVAL * (2**read - 1))
             async with artemis_management(self._connection) as client:
                 after = await client.queue(self._queue.name)
-            if not (missing := sent if after is None else max(0, self._queue.added + sent - after.added)):
+            missing = sent if after is None else max(0, self._queue.added + sent - after.added)
+            if not missing:
                 break
         return missing

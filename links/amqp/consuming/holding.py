@@ -16,17 +16,20 @@ from settlement.prefetch import MAX_BYTES, replaceable
 __all__ = ["MAX_HELD", "HeldDeliveries", "HoldLimit", "hold_limit"]
 
 MAX_HELD: Final = 1000
-"""How many retries a job holds, unless its source has chosen its own `delays`."""
+"""How many retries a job holds unsettled during their delays, unless its source was given its own `delays`."""
 _MAX_HELD_IF_BOUNDED: Final = 100
-"""The limit on a queue that may have no room for `MAX_HELD` messages."""
+"""How many retries a job holds unsettled if its queue may have no room to take back `MAX_HELD` messages."""
 _OPERATION: Final = "holding retries"
 _RECOVERED: Final = 0.9
-"""The part of the limits below which the report ends. At a limit, each delivery that leaves is soon replaced."""
+"""The fraction of a `HoldLimit` below which a subscription stops being reported as degraded.
+
+It is less than 1, because at the limit each held delivery that ends is soon replaced by another.
+"""
 
 
 @attrs.frozen
 class HoldLimit:
-    """How much a link holds beyond its `prefetch`.
+    """A limit on the deliveries that wait unsettled for a delay or a publish, in addition to a link's `prefetch`.
 
     Attributes:
         count: The number of deliveries.
@@ -38,7 +41,7 @@ class HoldLimit:
 
 
 def hold_limit(info: QueueInfo | None) -> HoldLimit:
-    """Return how much a job may hold of a RabbitMQ queue, whose settings are unknown if `info` is None.
+    """Return the limit on a job's held deliveries from a RabbitMQ queue. `info` is None if its settings are unknown.
 
     RabbitMQ leaves held messages out of a queue's length. A shutdown or a crash returns them all at once, and a queue
     that drops its head then removes the excess. A limit that a policy sets cannot be read, so it has no effect here.
@@ -56,9 +59,10 @@ def hold_limit(info: QueueInfo | None) -> HoldLimit:
 
 
 class HeldDeliveries:
-    """Lets new deliveries take the places of held ones, and calls `degraded` when a limit prevents that.
+    """Counts the deliveries that wait unsettled for a delay or a publish, so that a link can receive others instead.
 
-    The limit takes effect through `replaceable`. It is a function, because a queue's settings can become known late.
+    The link may receive `replaceable` more deliveries. That number stops growing at `limit`, and `degraded` is then
+    called. `limit` is a function, because a queue's settings can become known late.
     """
 
     def __init__(self, limit: Callable[[], HoldLimit], degraded: Callable[[str, str | None], None]) -> None:
@@ -68,7 +72,7 @@ class HeldDeliveries:
         self._size = 0
         self._reported = False
         self.replaceable = 0
-        """How many of the deliveries do not count towards the link's `prefetch`."""
+        """How many of the held deliveries do not count towards the link's `prefetch`."""
 
     def add(self, arrival: Arrival) -> None:
         """Note that a delivery is held. A second call has no effect."""
@@ -85,6 +89,7 @@ class HeldDeliveries:
             self._update()
 
     def _update(self) -> None:
+        """Recompute `replaceable`, and report when the held deliveries reach their limit or fall well below it."""
         count = len(self._arrivals)
         limit = self._limit()
         self.replaceable = min(replaceable(count, self._size, limit.size), limit.count)

@@ -6,6 +6,10 @@ for good. The link keeps the original unsettled instead, and hands it out again 
 A shutdown returns the waiting messages, and a queue with a length limit may discard those that do not fit. Receiving
 fewer would only make that queue discard new messages instead. So a retry for which it has no room does not wait, and
 its message soon succeeds or is dead-lettered.
+
+For example, with `Copies()`, attempt 1 of a message ends with `RetryAfter(30)`, and RabbitMQ has a disk alarm. Nothing
+is sent to the broker. After 30 seconds the message joins the receiver's buffer again, and is handled as attempt 2. If
+the link stops before then, the message returns to its queue at once, as a failed delivery.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
-from typing import Final, NoReturn
+from typing import Final, NamedTuple, NoReturn
 
 import attrs
 import trio
@@ -36,13 +40,16 @@ from settlement.prefetch import MAX_BYTES, MIB, replaceable
 __all__ = ["MAX_KEPT", "CopyPublisher", "KeptMessages"]
 
 MAX_KEPT: Final = 1000
-"""How many messages a link keeps beyond its credit. Each further one takes the place of a new delivery."""
-_RECENT: Final = 60.0
-"""Seconds for which a refusal says something about the next copy. A waiting copy is tried more often than that."""
+"""How many retries a link keeps unsettled beyond its credit. Each further retry takes the place of a new delivery."""
+_REFUSAL_LIFETIME: Final = 60.0
+"""Seconds after a refused retry copy during which the next copy is expected to be refused too.
+
+A waiting copy is tried more often than that.
+"""
 _CREDIT_WAIT: Final = 2.0
-"""Seconds for which a copy waits for credit on ActiveMQ."""
-_QUIET: Final = 5.0
-"""Seconds without a kept message after which health stops reporting them."""
+"""Seconds for which a retry copy waits for credit on ActiveMQ, before it counts as refused."""
+_RECOVERY_TIME: Final = 5.0
+"""Seconds without a problem with kept retries after which a subscription stops being reported as degraded."""
 
 
 class CopyPublisher(AmqpPublisher):
@@ -60,10 +67,14 @@ class CopyPublisher(AmqpPublisher):
         """Why the next copy would probably be refused, if it would."""
         if self._broker.connection_count and self._broker.connection.has_alarm:
             return ALARM
-        return self.refusal if self.refusal and trio.current_time() < self._refused_at + _RECENT else None
+        if self.refusal and trio.current_time() < self._refused_at + _REFUSAL_LIFETIME:
+            return self.refusal
+        return None
 
     async def send(self, message: OutgoingMessage) -> None:
-        """Like `AmqpPublisher.send`, but raise `LinkRefused` for a refused link, which consuming would not cure.
+        """Publish a retry copy, and remember in `refusal` whether the broker took it.
+
+        Unlike `AmqpPublisher.send`, this raises `LinkRefused` for a refused link, which consuming would not cure.
 
         Cancellation:
             The message may or may not be published.
@@ -75,16 +86,20 @@ class CopyPublisher(AmqpPublisher):
         except PublishNotAccepted as error:
             if isinstance(error.__cause__, LinkRefused):
                 raise LinkRefused(str(error)) from error
-            self.refusal, self._refused_at = str(error), trio.current_time()
+            self.refusal = str(error)
+            self._refused_at = trio.current_time()
             raise
         self.refusal = None
 
     async def _refuse_if_blocked(self) -> None:
-        """ActiveMQ gives a full address no credit, and the originals that wait for their copies help to fill it."""
+        """Raise `PublishNotAccepted` if RabbitMQ has an alarm, or if ActiveMQ gives the sender link no credit.
+
+        ActiveMQ gives a full address no credit, and the originals that wait for their copies help to fill it.
+        """
         connection = self._broker.connection
         reason = ALARM if connection.has_alarm else None
         if connection.peer.is_activemq:
-            with suppress(LinkError):  # which sending reports
+            with suppress(LinkError):  # The publish that follows reports a failed link.
                 sender = await connection.sender(self.address)
                 with trio.move_on_after(0 if self.refusal else _CREDIT_WAIT) as scope:
                     await sender.until_credit()
@@ -93,89 +108,118 @@ class CopyPublisher(AmqpPublisher):
             raise PublishNotAccepted(f"{self.name!r} on {self.broker.name}: {reason}; the message was not sent")
 
 
+class _WaitingRetry(NamedTuple):
+    """An unsettled message that waits in this process for the end of its retry delay."""
+
+    due: float
+    """When the retry delay ends, on trio's clock."""
+    number: int
+    """A sequence number, which orders retries that are due at the same time."""
+    arrival: Arrival
+    counted: bool
+    """Whether the retry has used an attempt."""
+
+
 class KeptMessages:
-    """The messages of one link that were settled with `Kept`. Each returns to the receiver's buffer when it is due."""
+    """The retries that one link keeps unsettled and redelivers itself, as the action `Kept` asks.
+
+    Each message returns to the receiver's buffer when it is due. `has_room(count, size)` says whether that many
+    messages, with `size` bytes in all, may wait. By default any number may.
+    """
 
     def __init__(
         self, receiver: Receiver, copies: CopyPublisher | None, has_room: Callable[[int, int], bool] | None = None
     ) -> None:
-        """`has_room` says whether so many messages, with so many bytes, may wait. By default any number may."""
         self._receiver = receiver
         self._copies = copies
         self._has_room = has_room
         self._size = 0
         """The bytes of the waiting messages."""
-        self._hurried_at = -math.inf
-        self._waiting: list[tuple[float, int, Arrival, bool]] = []
-        """A heap of the due time, a sequence number, the message, and whether it has used an attempt."""
+        self._delay_skipped_at = -math.inf
+        """When a retry last skipped its delay because the queue had no room for it, on trio's clock."""
+        self._waiting: list[_WaitingRetry] = []
+        """A heap of the retries whose delays are not over, with the earliest first."""
         self._numbers = count()
         self.attempts: dict[Arrival, int] = {}
         """The attempt of each message's next delivery, which the broker has not counted."""
         self._sleeping = trio.CancelScope()
+        """The scope in which `run` sleeps. Cancelling it makes `run` look at the waiting retries again."""
 
     @property
     def excess(self) -> int:
-        """How many of the messages count towards the link's credit."""
+        """How many waiting retries exceed `MAX_KEPT` or `MAX_BYTES`, and so reduce the link's credit."""
         waiting = len(self._waiting)
         return waiting - min(replaceable(waiting, self._size), MAX_KEPT)
 
     def add(self, received: Received[bytes], action: Kept) -> None:
-        """Keep a message until its delay is over. One that uses no attempt always waits, or it could spin for ever."""
+        """Keep a message until its retry delay is over, or redeliver it at once if there is no room for it to wait."""
         arrival = received.token
         now = trio.current_time()
-        self.attempts[arrival] = received.delivery.attempt + action.counted
+        attempt = received.delivery.attempt
+        self.attempts[arrival] = attempt + 1 if action.counted else attempt
+
         size = self._size + len(arrival.raw)
-        if action.delay and action.counted and self._has_room and not self._has_room(len(self._waiting) + 1, size):
-            self._hurried_at = now
+        # A retry that uses no attempt always waits, or it could spin for ever.
+        may_skip_delay = action.delay and action.counted
+        if may_skip_delay and self._has_room and not self._has_room(len(self._waiting) + 1, size):
+            self._delay_skipped_at = now
             self._receiver.on_arrived([arrival])
         else:
             self._size = size
-            heapq.heappush(self._waiting, (now + action.delay, next(self._numbers), arrival, action.counted))
+            retry = _WaitingRetry(now + action.delay, next(self._numbers), arrival, action.counted)
+            heapq.heappush(self._waiting, retry)
         self._sleeping.cancel()
 
     def restore_attempt(self, received: Received[bytes]) -> Received[bytes]:
-        """Return a delivery with the attempt that its message has reached here, if it was kept."""
+        """Give the delivery of a kept message the attempt that this link has counted. Return any other unchanged."""
         if (attempt := self.attempts.pop(received.token, None)) is None:
             return received
         return attrs.evolve(received, delivery=attrs.evolve(received.delivery, attempt=attempt))
 
     def drop(self, pointers: frozenset[object]) -> None:
         """Forget the messages that the broker has taken back."""
-        for _, _, arrival, _ in self._waiting:
-            if arrival.pointer in pointers:
-                self._receiver.settle_as_remote(arrival)
-        self._waiting = sorted(each for each in self._waiting if each[2].is_open)
-        self._size = sum(len(each[2].raw) for each in self._waiting)
+        for retry in self._waiting:
+            if retry.arrival.pointer in pointers:
+                self._receiver.settle_as_remote(retry.arrival)
+        self._waiting = sorted(retry for retry in self._waiting if retry.arrival.is_open)
+        self._size = sum(len(retry.arrival.raw) for retry in self._waiting)
         self.attempts = {arrival: attempt for arrival, attempt in self.attempts.items() if arrival.is_open}
 
     def give_back(self) -> None:
-        """Return all messages to their queue now."""
-        for _, _, arrival, counted in sorted(self._waiting):
-            self._receiver.settle(arrival, FAILED if counted else RELEASED)
+        """Return all waiting retries to their queue now, without waiting for their delays."""
+        for retry in sorted(self._waiting):
+            self._receiver.settle(retry.arrival, FAILED if retry.counted else RELEASED)
         self._waiting = []
         self._size = 0
 
     async def run(self, degraded: Callable[[str, str | None], None]) -> NoReturn:
-        """Hand out the messages when they are due, and report why there are any. Cancellation: they stay kept."""
+        """Redeliver each kept retry when it is due, and tell `degraded` of any problem with the retries.
+
+        Cancellation: the messages stay kept.
+        """
         reported_until = math.inf
         while True:
             now = trio.current_time()
             if self._waiting and (problem := self._problem()):
                 degraded("keeping retries", problem)
-                reported_until = now + _QUIET
+                reported_until = now + _RECOVERY_TIME
             elif reported_until <= now:
                 degraded("keeping retries", None)
                 reported_until = math.inf
-            while self._waiting and self._waiting[0][0] <= now:
-                arrival = heapq.heappop(self._waiting)[2]
+
+            while self._waiting and self._waiting[0].due <= now:
+                arrival = heapq.heappop(self._waiting).arrival
                 self._size -= len(arrival.raw)
                 self._receiver.on_arrived([arrival])
-            with trio.move_on_at(min(self._waiting[0][0] if self._waiting else math.inf, reported_until)) as scope:
+
+            next_due = self._waiting[0].due if self._waiting else math.inf
+            with trio.move_on_at(min(next_due, reported_until)) as scope:
                 self._sleeping = scope
                 await trio.sleep_forever()
 
     def _problem(self) -> str | None:
-        if trio.current_time() < self._hurried_at + _QUIET:
+        """Return why the kept retries make the subscription degraded, or None if they do not."""
+        if trio.current_time() < self._delay_skipped_at + _RECOVERY_TIME:
             return "the waiting retries would fill half of the queue's length limit, so further ones do not wait"
         if self.excess:
             return (

@@ -1,10 +1,22 @@
 """The `Link` implementation for an attached AMQP receiver.
 
-Link credit mirrors the subscription's free in-flight slots. `receive` tops the credit up to its limit, and `settle`
-grants one credit per delivery, written after the disposition. The broker therefore never sees more unsettled deliveries
+A broker sends one message for each unit of *credit* that the link grants. Too little credit leaves handlers idle, and
+too much takes messages that another worker could handle. The rule is that the unused credit and the messages in the
+receiver's buffer together match the subscription's free slots. `receive` tops the credit up to that number. `settle`
+grants up to one credit per delivery, written after the disposition, so the broker never sees more unsettled deliveries
 than the limit, even while dispositions are buffered. With `AT_MOST_ONCE`, credit is granted when the handler finishes.
-If `prefetch` is set, the credit stops at that many deliveries that are waiting for a handler or are in one. Messages
-that the link keeps (`links.amqp.consuming.keeping`) or reads ahead (`links.amqp.consuming.read_ahead`) are in addition.
+
+For example, a subscription has 4 slots, so `receive(4)` grants 4. Three messages arrive and are returned, which leaves
+1 credit. Two of them are then settled. Now 3 slots are free and 1 credit is unused, so `settle` grants 2.
+
+These features change the number:
+
+* If `prefetch` is set, at most that many deliveries may be waiting for a handler or be in one. A *held* delivery, which
+  waits unsettled for a delay or a publish after its handler, does not count, up to a limit (module `holding`).
+* A *kept* message is a retry that the link leaves unsettled and redelivers itself. While it waits it has no slot, and
+  it reduces the credit only beyond a limit (module `keeping`).
+* While its handlers are quick, a job's link *reads ahead*: it grants further credit, and those messages wait in the
+  receiver's buffer. Small grants are then postponed (module `read_ahead`).
 
 Once `settle` returns, cancellation does not stop its dispositions from being written. Closing the link is shielded and
 has a timeout, and the broker then requeues unsettled deliveries.
@@ -43,19 +55,25 @@ __all__ = ["AmqpLink"]
 CONFIRM_TIMEOUT: Final = 60.0
 """Seconds allowed for the broker to confirm dispositions. This normally takes milliseconds."""
 DRAIN_TIMEOUT: Final = 1.0
-"""Seconds allowed for a drain. Brokers reply within milliseconds or not at all."""
+"""Seconds allowed for the broker to give up a link's credit (an AMQP drain). It replies in milliseconds or never."""
 ACCEPT_WRITE_TIMEOUT: Final = 1.0
 """Seconds for which writing `AT_MOST_ONCE` acceptances is shielded from cancellation."""
 _UNCOUNTED: Final = Disposition(State.MODIFIED, failed=False)
+"""The disposition that requeues a message without counting a failed delivery."""
+_CREDIT_PER_EXTRA_DELIVERY: Final = 100
+"""The credit of a link that reads ahead, divided by this number, is how far `receive` may exceed `prefetch`."""
 
 
-def _disposition(held: Received[bytes], action: object, wall: float) -> Disposition:
-    """A drain that gives up on a dead letter costs no attempt, or two restarts would look like a crashing handler."""
-    return _UNCOUNTED if held.interrupted and action == Modified() else disposition(action, wall)
+def _disposition(received: Received[bytes], action: object, wall: float) -> Disposition:
+    """Return the disposition that settles a delivery. `wall` is the Unix time from which a delay starts."""
+    if received.interrupted and action == Modified():
+        # A drain that gives up on a dead letter costs no attempt, or two restarts would look like a crashing handler.
+        return _UNCOUNTED
+    return disposition(action, wall)
 
 
 class AmqpLink(Link[bytes]):
-    """One link session, from attach to detach."""
+    """Receives and settles a subscription's deliveries on one AMQP receiver, from attach to detach."""
 
     proves = True
 
@@ -86,7 +104,7 @@ class AmqpLink(Link[bytes]):
         self.releases_interrupted = False
         """Whether every delivery that a drain interrupts is released, so that the broker counts no attempt."""
         self.limit = math.inf
-        """The most deliveries that the subscription takes, apart from those that it has set aside."""
+        """The number of the subscription's slots: the most deliveries in flight, apart from any that it sets aside."""
         self._kept = kept or KeptMessages(receiver, None)
         self.serial = False
         """Whether the subscription's concurrency is 1. This matters only if the link reads ahead."""
@@ -96,6 +114,7 @@ class AmqpLink(Link[bytes]):
         self._replenished = True
         """False if a link that reads ahead has granted no credit since its latest settlement."""
         self._may_lock = may_lock
+        """Whether the broker may put expiring locks on messages, as Azure Service Bus does."""
         self._lock_losses = LockLosses()
         self._confirm_by = math.inf
         """The earliest lock expiry, as Unix time, among the deliveries settled since the last confirmation began."""
@@ -109,6 +128,7 @@ class AmqpLink(Link[bytes]):
         self._connection = connection
         self._at_most_once = at_most_once
         self._supports_echo = supports_echo
+        """Whether the broker is known to answer a flow frame that requests an echo."""
         self._received_count = 0
         self._stopped = False
         self._until_stopped = trio.CancelScope()
@@ -123,11 +143,15 @@ class AmqpLink(Link[bytes]):
         self.prefetch = self._ahead.least
 
     def replace_held(self, limit: Callable[[], HoldLimit]) -> None:
-        """Leave held deliveries out of `prefetch`, and report when they reach the current `limit`."""
+        """Stop counting deliveries that wait for a delay or a publish towards `prefetch`, up to `limit()`.
+
+        The subscription is reported as degraded when they reach that limit.
+        """
         self._held = HeldDeliveries(limit, self._report)
 
     def _report(self, operation: str, reason: str | None) -> None:
-        self.degraded(operation, reason)  # which the runtime replaces after the attach
+        """Call the link's current `degraded` callback, which the runtime replaces after the attach."""
+        self.degraded(operation, reason)
 
     async def receive(self, limit: int) -> Sequence[Received[bytes]]:
         """Wait for up to `limit` deliveries. See `Link.receive`.
@@ -143,14 +167,18 @@ class AmqpLink(Link[bytes]):
         ahead = self._ahead
         self._check()
         await trio.lowlevel.checkpoint_if_cancelled()  # do not grant credit just before closing
+
         while ahead is not None and self._room() <= 0:
             await self._slot_freed.park()
         self._top_up(limit)
         if ahead is None:
             arrivals = await receiver.receive(limit)
-        else:  # a hundredth of the credit more, or quick handlers would need a call for each message
-            arrivals = await receiver.receive(min(limit, int(self._room()) + ahead.credit() // 100))
+        else:
+            # Without a few deliveries beyond `prefetch`, quick handlers would need a call for each message.
+            extra = ahead.credit() // _CREDIT_PER_EXTRA_DELIVERY
+            arrivals = await receiver.receive(min(limit, int(self._room()) + extra))
         self._check()
+
         if self._probe is not None:
             self._probe.check_not_stream(arrivals)
         if self.on_arrivals is not None:
@@ -159,6 +187,7 @@ class AmqpLink(Link[bytes]):
             for arrival in arrivals:
                 receiver.settle(arrival, ACCEPTED)
             await self._flush_accepted()
+
         before = self._received_count
         self._received_count += len(arrivals)
         deliveries = received(
@@ -184,19 +213,27 @@ class AmqpLink(Link[bytes]):
         return room
 
     def _top_up(self, free_slots: float, most: float = math.inf, *, postpone: bool = True) -> None:
-        """Grant at most `most` credit, so that the broker can fill this many slots, and those of reading ahead."""
-        if (room := self._room()) > 0:
+        """Grant the credit that the broker lacks to fill `free_slots` and the read-ahead buffer, but at most `most`.
+
+        With `postpone`, nothing is granted while `prefetch` is used up, or if a link that reads ahead lacks little.
+        """
+        room = self._room()
+        if room > 0:
             self._slot_freed.unpark()
         elif postpone:
             return
+
         ahead = postponable = 0
         if self._ahead is not None:
             ahead, postponable = self._ahead.allowance()
-        shortfall = min(most, min(free_slots, room) + ahead - self._kept.excess - self._receiver.outstanding)
+        wanted = min(free_slots, room) + ahead - self._kept.excess
+        shortfall = min(most, wanted - self._receiver.outstanding)
         if postpone and shortfall <= postponable:
-            return
+            return  # Each grant costs a quorum queue a write, so small ones wait.
         if shortfall > 0 and not self._stopped:
-            self._replenished |= self._receiver.grant(int(shortfall))
+            granted = self._receiver.grant(int(shortfall))
+            if granted:
+                self._replenished = True
 
     async def _release_surplus(self) -> None:
         """Release buffered deliveries whenever the link has read too far ahead, and when it stops."""
@@ -213,13 +250,19 @@ class AmqpLink(Link[bytes]):
         self._receiver.release_buffered()
 
     def settlement_deferred(self, received: Received[bytes]) -> None:
-        """Let another delivery take this one's place among the prefetched. See `Link.settlement_deferred`."""
+        """Note that a delivery waits for a delay or a publish, and grant credit for another to take its place.
+
+        See `Link.settlement_deferred`.
+        """
         if self._held is not None and received.token in self._in_flight:
             self._held.add(received.token)
-            self._top_up(math.inf, 1)
+            self._top_up(math.inf, most=1)
 
     async def _flush_accepted(self) -> None:
-        """Wait for the write to complete. After cancellation, wait at most `ACCEPT_WRITE_TIMEOUT`."""
+        """Wait until the acceptances of `AT_MOST_ONCE` are written.
+
+        Cancellation: the wait continues for at most `ACCEPT_WRITE_TIMEOUT`.
+        """
         waiting = True
         while waiting:
             with trio.move_on_after(ACCEPT_WRITE_TIMEOUT, shield=True) as scope:
@@ -229,10 +272,11 @@ class AmqpLink(Link[bytes]):
     def _superseded(self, pointers: frozenset[object]) -> None:
         """Report deliveries that the broker settled or reclaimed, as RabbitMQ's consumer timeout does.
 
-        Prefetched ones are exchanged for new ones. Otherwise each might start with too little time left, forever.
+        Deliveries that no handler has started are released, and new ones requested. Otherwise each might start with
+        too little time left, forever.
         """
         self._kept.drop(pointers)
-        superseded = [held for arrival, held in self._in_flight.items() if arrival.pointer in pointers]
+        superseded = [each for arrival, each in self._in_flight.items() if arrival.pointer in pointers]
         if not superseded:
             return
         log.warning(
@@ -244,18 +288,20 @@ class AmqpLink(Link[bytes]):
             superseded[0].delivery.id,
             extra=log_fields(self._subscription, superseded[0].delivery),
         )
-        for held in superseded:
-            self._free_slot(held.token)
-            self._receiver.settle_as_remote(held.token)
-        waiting = [] if self._stopped else [held for held in self._in_flight.values() if not held.started]
-        for held in waiting:
-            self._release(held.token)
+
+        for each in superseded:
+            self._free_slot(each.token)
+            self._receiver.settle_as_remote(each.token)
+        waiting = [] if self._stopped else [each for each in self._in_flight.values() if not each.started]
+        for each in waiting:
+            self._release(each.token)
         if buffered := self._receiver.release_buffered():
             self._receiver.grant(buffered)
-        for held in superseded:
-            self._lost(held, FinalStatus.SUPERSEDED)
-        for held in waiting:
-            self._lost(held, FinalStatus.UNSETTLED)
+
+        for each in superseded:
+            self._lost(each, FinalStatus.SUPERSEDED)
+        for each in waiting:
+            self._lost(each, FinalStatus.UNSETTLED)
 
     def stop(self) -> None:
         """Revoke credit, and release any deliveries that still arrive."""
@@ -278,42 +324,50 @@ class AmqpLink(Link[bytes]):
         """
         self._check()
         receiver = self._receiver
-        held = self._in_flight
+        in_flight = self._in_flight
         expired = self._check_locks(settlements) if self._may_lock else ()
+
         arrivals: list[Arrival] = []
-        accepted = True
+        all_accepted = True
         for settlement in settlements:
             arrival = settlement.received.token
-            held.pop(arrival, None)
+            in_flight.pop(arrival, None)
             if self._held is not None:
                 self._held.discard(arrival)
             arrivals.append(arrival)
             if type(settlement.plan.verb) is not Accepted:
-                accepted = False
+                all_accepted = False
                 if settlement.plan.after and self.on_delayed_copy is not None:
                     self.on_delayed_copy()
                 if self.on_drop is not None and settlement.plan.line is FinalStatus.DROPPED:
                     self.on_drop()
-        if accepted:
+
+        if all_accepted:
             # At concurrency 1 no other disposition can share this write, and with reading ahead, credit seldom does.
             skipped = receiver.accept_all(arrivals, at_once=self.serial and self._ahead is not None)
         else:
             wall = time.time()
-            settle = receiver.settle
-            skipped = [
-                arrival
-                for arrival, settlement in zip(arrivals, settlements, strict=True)
-                if not (
-                    self._keep(settlement.received, action)
-                    if type(action := settlement.plan.verb) is Kept
-                    else settle(arrival, _disposition(settlement.received, action, wall))
-                )
-            ]
+            skipped = []
+            for settlement in settlements:
+                arrival = settlement.received.token
+                action = settlement.plan.verb
+                if type(action) is Kept:
+                    applied = self._keep(settlement.received, action)
+                else:
+                    applied = receiver.settle(arrival, _disposition(settlement.received, action, wall))
+                if not applied:
+                    skipped.append(arrival)
+
         if self._ahead is not None:
-            acked = sum(each.plan.line is FinalStatus.ACKED for each in settlements)  # failing fast is no progress
+            # Only acks count as the handlers' pace, because failing fast is no progress.
+            acked = 0
+            for settlement in settlements:
+                if settlement.plan.line is FinalStatus.ACKED:
+                    acked += 1
             self._ahead.pace.record(acked, trio.current_time())
             self._replenished = False
-        self._top_up(self.limit - len(held), len(settlements))
+        self._top_up(self.limit - len(in_flight), most=len(settlements))
+
         verdicts: list[Verdict] = [None] * len(arrivals)
         for arrival in skipped:
             index = arrivals.index(arrival)
@@ -323,7 +377,7 @@ class AmqpLink(Link[bytes]):
         return verdicts
 
     def _keep(self, received: Received[bytes], action: Kept) -> bool:
-        """Carry out `Kept`. Return False if the delivery is already settled."""
+        """Keep a message unsettled, to redeliver it after its delay. Return False if it is already settled."""
         if not received.token.is_open:
             return False
         self._kept.add(received, action)
@@ -350,11 +404,15 @@ class AmqpLink(Link[bytes]):
                     f"{self._source}: the lock on delivery {settlement.received.delivery.id} expired, so the broker "
                     "may redeliver it; lengthen the queue's lock duration or lower credit"
                 )
-                requeued = bool(settlement.plan.after) and self._receiver.settle(arrival, FAILED)
-                expired.append((index, LeaseLost(reason) if requeued else SettlementUnknown(reason)))
+                requeued = False
+                if settlement.plan.after:
+                    requeued = self._receiver.settle(arrival, FAILED)
+                verdict = LeaseLost(reason) if requeued else SettlementUnknown(reason)
+                expired.append((index, verdict))
         return expired
 
     def _skipped_verdict(self, settlement: Settlement, arrival: Arrival) -> Verdict:
+        """Return the verdict on a settlement for which no disposition could be sent."""
         prefix = f"{self._source}: delivery {settlement.received.delivery.id}"
         if not arrival.settled:
             return LeaseLost(f"{prefix} was already settled or belongs to another link, so its outcome was not applied")
@@ -395,12 +453,12 @@ class AmqpLink(Link[bytes]):
             self._receiver.grant(len(unsettled))
         self._receiver.driver.write_now()
 
-    def _is_released(self, held: Received[bytes]) -> bool:
+    def _is_released(self, received: Received[bytes]) -> bool:
         """Return whether to give an unsettled delivery back as released, which uses no attempt."""
-        if not held.started:
+        if not received.started:
             return True
         # A plain subscription sends nothing for a cancelled handler, unless one more attempt would look like a crash.
-        return held.interrupted and (self.releases_interrupted or held.delivery.attempt > self.max_attempts)
+        return received.interrupted and (self.releases_interrupted or received.delivery.attempt > self.max_attempts)
 
     def _release(self, arrival: Arrival) -> None:
         self._free_slot(arrival)
@@ -437,10 +495,13 @@ class AmqpLink(Link[bytes]):
         """
         confirm_by = self._confirm_by
         self._confirm_by = math.inf
-        if not self._replenished:  # only new credit tells the echo from the reply to an earlier flow
+        # Only new credit distinguishes the echo from the reply to an earlier flow.
+        if not self._replenished:
             self._top_up(math.inf, postpone=False)
+        # With a timeout of 0, the receiver begins a session instead of requesting an echo.
+        echo_timeout = math.inf if self._supports_echo and self._replenished else 0.0
         with trio.move_on_after(CONFIRM_TIMEOUT):
-            await self._receiver.proved(math.inf if self._supports_echo and self._replenished else 0.0)
+            await self._receiver.proved(echo_timeout)
             if time.time() >= confirm_by:
                 raise LinkBroken(
                     f"{self._source}: a message lock expired before the broker confirmed settlements; "
@@ -490,7 +551,7 @@ class AmqpLink(Link[bytes]):
         receiver = self._receiver
         with trio.CancelScope(deadline=trio.current_time() + close_timeout, shield=True):
             self.stop()
-            for arrival in [arrival for arrival, held in self._in_flight.items() if self._is_released(held)]:
+            for arrival in [arrival for arrival, each in self._in_flight.items() if self._is_released(each)]:
                 self._release(arrival)
             receiver.release_buffered()
             await self._finish_drain(min(close_timeout / 2, DRAIN_TIMEOUT))
@@ -502,5 +563,6 @@ class AmqpLink(Link[bytes]):
         self._connection = None  # a closed link stays in memory until a full garbage collection
 
     def _check(self) -> None:
+        """Raise the error that ended the link, if it has ended."""
         if self._receiver.broken is not None:
             raise self._receiver.broken

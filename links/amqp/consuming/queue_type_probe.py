@@ -60,6 +60,8 @@ class QueueTypeProbe:
 
     def check_not_stream(self, arrivals: Sequence[Arrival]) -> None:
         """Raise `LinkRefused` if any message has a stream offset annotation."""
-        for arrival in arrivals if self.may_be_stream else ():
+        if not self.may_be_stream:
+            return
+        for arrival in arrivals:
             if _OFFSET in annotation_offsets(arrival.raw):
                 raise self.add_context(LinkRefused(STREAM_UNSUPPORTED))

@@ -1,7 +1,12 @@
-"""Credit that follows what a job's handlers consume, by the rules of `settlement.prefetch`.
+"""Lets a job's link fetch messages ahead of its handlers, so that quick handlers do not wait for the broker.
 
-The further messages stay in the receiver's buffer. The runtime has not seen them, so they can be released unnoticed
-when the handlers slow down.
+By the rules of `settlement.prefetch`, the link asks for twice as many messages as the handlers process at once, plus as
+many as they acknowledged in the last second, within limits on the count and the bytes. The further messages stay in the
+receiver's buffer. The runtime has not seen them, so they can be released unnoticed when the handlers slow down. That
+happens once the buffer and the unused credit together exceed three times what the link would ask for now.
+
+For example, with 4 handlers the link starts with a credit of 8. At 50 small messages per second it asks for 58. If the
+rate falls to 2 per second, it needs only 10. The 50 in its buffer exceed 30, so `shrink` releases them.
 
 A quorum queue puts released messages behind those that were released earlier. To keep their order, a link therefore
 first fetches the earlier ones too, and then releases them all.
@@ -22,7 +27,7 @@ __all__ = ["ReadAhead"]
 
 
 class ReadAhead:
-    """The credit of one link, for handlers that process `slots` messages at once. It never exceeds `limit`."""
+    """Adapts one link's credit, up to `limit`, to the pace of handlers that process `slots` messages at once."""
 
     def __init__(self, receiver: Receiver, slots: int, limit: int) -> None:
         self._receiver = receiver
@@ -30,9 +35,9 @@ class ReadAhead:
         self._limit = limit
         self.pace = Pace(limit)
         self.least = wanted(slots, 0, limit)
-        """The credit of slow handlers."""
+        """The link's minimum credit, which applies while its handlers acknowledge nothing."""
         self._largest = 0
-        """The size of the largest recent message."""
+        """The size in bytes of the largest recent message."""
         self._expects_returned = False
         """Whether the queue's next message may be one that this link or another has returned."""
         receiver.observer = self._note_arrivals
@@ -42,7 +47,7 @@ class ReadAhead:
         self._expects_returned = was_acquired(arrivals[-1].raw)
 
     def credit(self) -> int:
-        """Return how many messages the link should hold now, if they are small."""
+        """Return how many messages the link should have at its handlers' current pace, ignoring their sizes."""
         return wanted(self._slots, self.pace.rate(trio.current_time()), self._limit)
 
     def allowance(self) -> tuple[int, int]:
@@ -51,10 +56,10 @@ class ReadAhead:
         Grants are postponed because each costs a quorum queue a write.
         """
         by_pace = self.credit() - self.least
-        unseen = affordable(self._receiver.buffered_bytes, self._largest)
-        by_size = len(self._receiver.arrived) + unseen
+        room_in_buffer = affordable(self._receiver.buffered_bytes, self._largest)
+        by_size = len(self._receiver.arrived) + room_in_buffer
         extra = min(by_pace, by_size)
-        postponable = min(by_pace // 4, unseen // 2)
+        postponable = min(by_pace // 4, room_in_buffer // 2)
         return max(extra, 0), max(postponable, 0)
 
     def credit_for_returned(self, deadline: float) -> int:
@@ -65,7 +70,7 @@ class ReadAhead:
         """
         if not self._expects_returned or trio.current_time() >= deadline:
             return 0
-        self._expects_returned = False  # until the round brings such a message
+        self._expects_returned = False  # `_note_arrivals` sets it again if this round ends with a returned message.
         receiver = self._receiver
         count = receiver.unsettled
         size = receiver.buffered_bytes + sum(len(each.raw) for each in receiver.withheld)

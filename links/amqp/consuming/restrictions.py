@@ -49,19 +49,19 @@ class ArtemisLimit:
 
 @attrs.frozen
 class QueueRestrictions:
-    """The restrictions of one queue. The default has none.
+    """What a consumer must avoid on one queue, so that the broker loses no messages. The default restricts nothing.
 
     Attributes:
         no_native: Why the broker must not be asked to delay a message, if it must not.
         no_copies: Why no retry copy may be published, if none may.
         needs_consumer: Whether the broker deletes the queue or its messages when it has no consumer.
-        requeues: Whether it is sure to keep a message that is returned to it. Artemis 2.57 often discards one that
-            returns to a last-value queue, even if there is no newer value.
+        requeues: Whether the queue is sure to keep a message that is returned to it. Artemis 2.57 often discards a
+            message that returns to a last-value queue, even if there is no newer value.
         max_length: The number of ready messages beyond which it discards some, without dead-lettering them.
             Unsettled messages do not count until they are returned.
-        max_bytes: The same limit in bytes.
+        max_bytes: The bytes of ready messages beyond which the queue discards some, without dead-lettering them.
         max_prefetch: How far the credit of a job may grow. It is 0 if releasing a message could harm it or another.
-        max_held: How much a job may hold, unless its source sets `delays`.
+        max_held: The limit on the retries that a job holds unsettled, unless its source sets `delays`.
         no_isolation: Why an Artemis queue does not allow a suspect of a crash to be handled alone, if it does not.
         artemis_limit: The delivery limit, if the broker is Artemis.
     """
@@ -83,8 +83,13 @@ class QueueRestrictions:
         return min(self.max_length, self.max_bytes) < math.inf
 
     def has_room(self, count: float, size: float) -> bool:
-        """Return whether one consumer may have this much waiting. Half of the queue is left for other messages."""
-        return count <= max(self.max_length / 2, 1) and (count <= 1 or size <= self.max_bytes / 2)
+        """Return whether the queue could take back `count` waiting retries, of `size` bytes in all, from one consumer.
+
+        Half of the queue is left for other messages, but a single retry may always wait.
+        """
+        if count <= 1:
+            return True
+        return count <= self.max_length / 2 and size <= self.max_bytes / 2
 
 
 UNKNOWN_ON_ARTEMIS: Final = QueueRestrictions(
@@ -93,10 +98,11 @@ UNKNOWN_ON_ARTEMIS: Final = QueueRestrictions(
     requeues=False,
     no_isolation="the queue's settings are not known until a lookup succeeds",
 )
+"""The worst-case restrictions that apply to an Artemis queue until its settings have been read."""
 
 
 def rabbitmq_restrictions(peer: Peer, info: QueueInfo | None) -> QueueRestrictions:
-    """Return the traits of a RabbitMQ queue, or the worst if it is unknown. Other brokers' queues have none."""
+    """Return the restrictions of a RabbitMQ queue, or the worst if it is unknown. Other brokers' queues have none."""
     if not peer.is_rabbitmq:
         return QueueRestrictions()
     if info is None:
@@ -117,22 +123,26 @@ def rabbitmq_restrictions(peer: Peer, info: QueueInfo | None) -> QueueRestrictio
 
 
 def _max_prefetch(peer: Peer, info: QueueInfo) -> int:
-    """Before 4.3, a quorum queue counts a release as an attempt. Sizes are unknown until the messages have arrived."""
+    """Return how far a job's credit may grow on a RabbitMQ queue, or 0 if the link must not read ahead."""
+    # Before 4.3, a quorum queue counts a release as an attempt.
     counts_releases = info.kind == "quorum" and not releases_freely(peer, None)
+    # Credit cannot respect a limit in bytes, because sizes are unknown until the messages have arrived.
     if counts_releases or drops_head(info) or "x-max-length-bytes" in info.arguments:
         return 0
     return int(min(MAX_PREFETCH, usable_part(info.arguments.get("x-max-length"), consumers=1)))
 
 
 def artemis_restrictions(queue: ArtemisQueue, settings: Mapping[str, Any]) -> QueueRestrictions:
-    """Return the traits of an Artemis queue, given the settings of its address."""
+    """Return the restrictions of an Artemis queue, given the settings of its address."""
     no_copies = None
     if queue.last_value:
         no_copies = "it is a last-value queue, in which a retry copy would replace a newer message"
     elif queue.ring_size >= 0 or drops_when_full(settings):
         no_copies = "it discards messages when it is full, which a retry copy could cause"
+
     deleted_with_messages = queue.auto_delete and settings.get("autoDeleteQueuesMessageCount", 0) != 0
     needs_consumer = queue.purged or deleted_with_messages
+
     # Crash isolation releases messages, replaces the link, and expects the suspect to return at once.
     no_isolation = None
     if needs_consumer:

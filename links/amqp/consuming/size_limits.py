@@ -21,9 +21,11 @@ def apply_size_limit(
     if plan.verb is None:
         return plan
     steps = (*plan.before, *plan.after)
-    too_long = next(filter(None, (excess(step) for step in steps if isinstance(step, Publish))), None)
+    excesses = (excess(step) for step in steps if isinstance(step, Publish))
+    too_long = next(filter(None, excesses), None)
     if too_long is None:
         return plan
     waits = tuple(step for step in steps if isinstance(step, Wait))
-    status = FinalStatus.DELAYED if waits else FinalStatus.RETRIED
-    return Plan(status, Modified(), before=waits, instead=Modified() if waits else None, notice=too_long)
+    if waits:
+        return Plan(FinalStatus.DELAYED, Modified(), before=waits, instead=Modified(), notice=too_long)
+    return Plan(FinalStatus.RETRIED, Modified(), notice=too_long)

@@ -30,7 +30,11 @@ _IDENTITY: Final = "amqp-broker-identity"
 
 
 class StoringPublisher(Publisher):
-    """Writes messages to the store `into`, for `to` to publish later on the broker with this `identity`."""
+    """Stores delayed retry copies as rows of a queue table.
+
+    `into` inserts the rows. Each row names the address and broker of `to`, and that broker's `identity`, so that the
+    copy can be published there when it is due.
+    """
 
     def __init__(self, into: Publisher, to: AmqpPublisher, identity: str | None = None) -> None:
         self.broker = into.broker
@@ -76,12 +80,15 @@ def check_broker(delivery: Delivery[Any], broker: BaseBroker) -> None:
     Identities decide if both sides have one; otherwise one URL in common is enough. A row without an identity can be
     adopted by using its URLs as the identity. Rows from earlier releases name no broker and are accepted by any.
     """
-    urls, identity = (delivery.headers.get(name, b"").decode() for name in (_BROKER, _IDENTITY))
+    urls = delivery.headers.get(_BROKER, b"").decode()
+    identity = delivery.headers.get(_IDENTITY, b"").decode()
     owner = identity or urls
     if not owner or owner == broker.identity:
         return
-    if not (identity and broker.identity) and broker.connects_to_any([parse(url) for url in urls.split(", ") if url]):
-        return
+    if not (identity and broker.identity):
+        targets = [parse(url) for url in urls.split(", ") if url]
+        if broker.connects_to_any(targets):
+            return
     raise ValueError(
         f"the delayed message was stored for broker {owner!r}, not {broker.identity or broker.name!r}, so it stays in "
         f"the table. If both are the same broker, pass identity={owner!r} to AmqpBroker; otherwise give each broker "
