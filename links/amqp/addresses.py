@@ -17,6 +17,7 @@ from links.errors import LinkRefused
 __all__ = ["Address", "Queue", "Raw", "RoutedExchange", "Topic", "is_qualified", "is_text"]
 
 _MAX_KEY = 255
+"""The maximum length of a RabbitMQ routing key, in bytes."""
 _QUEUES = "/queues/"
 _DEFAULT_EXCHANGE = "/exchanges/amq.default/"
 
@@ -117,7 +118,8 @@ class Queue(Address):
         Returns:
             A terminus with the `queue` capability: `/queues/<name>` on RabbitMQ, and the name itself elsewhere.
         """
-        return Terminus(_QUEUES + quote(self.name, safe="") if peer.is_rabbitmq else self.name, ("queue",))
+        address = _QUEUES + quote(self.name, safe="") if peer.is_rabbitmq else self.name
+        return Terminus(address, ("queue",))
 
     def queue(self, peer: Peer) -> str | None:  # noqa: ARG002
         """Return the queue name, which is the same for every `peer`."""

@@ -31,13 +31,15 @@ from settlement.failures import FailureRecord
 from settlement.policy import Policy
 
 _HISTORY: Final = (*DEATH_RECORDS, "x-delivery-count", "x-acquired-count")
-"""The prefixes of the brokers' records of earlier deliveries."""
+"""The prefixes of the headers in which brokers record a message's earlier deliveries. A replay removes them."""
 _ROUTE: Final = ("x-exchange", "x-routing-key")
 _GRANT_MANAGE: Final = "grant the permissions to manage and to create a temporary queue"
+_DIGEST_LENGTH: Final = 16
+"""The number of hexadecimal digits in the digest that identifies a message without a message-id."""
 
 
 class AmqpAdmin(QueueAdmin):
-    """The `QueueAdmin` of an AMQP source."""
+    """Counts an AMQP source's messages, checks its settings, and supports reading and replaying its dead letters."""
 
     def __init__(self, broker: BaseBroker, source: AmqpSource) -> None:
         super().__init__(source)
@@ -45,17 +47,18 @@ class AmqpAdmin(QueueAdmin):
         self._source = source
         self._artemis_name = source.address.name.rpartition("::")[2]
         self._unmanaged: LinkRefused | None = None
-        """Why this user cannot ask Artemis's management. It is not tried again."""
+        """The error with which Artemis refused this user a management request, if it has. It is not asked again."""
         self._capacity: RabbitCapacity | ArtemisCapacity | None = None
 
     async def resolved(self) -> QueueAdmin:
-        """Return an admin for one pass, which knows the queue behind an Artemis address."""
+        """Return a new admin for one operator call, which has looked up the queue behind an Artemis address."""
         admin = AmqpAdmin(self._broker, self._source)
         if queue := await admin._artemis_queue():
             admin._artemis_name = queue.name
         return admin
 
     async def _artemis_queue(self) -> ArtemisQueue | None:
+        """Look the queue up on Artemis. Return None if the source is no Artemis queue, or the user may not ask."""
         await self._broker.until_up()
         connection = self._broker.connection
         if connection.peer.is_artemis and self._unmanaged is None and not isinstance(self._source.address, Topic):
@@ -67,15 +70,19 @@ class AmqpAdmin(QueueAdmin):
         return None
 
     async def _info(self) -> QueueInfo | None:
+        """Look the queue up on RabbitMQ. Return None if the source is no RabbitMQ queue."""
         await self._broker.until_up()
         connection = self._broker.connection
         name = self._source.address.queue(connection.peer)
-        return await connection.queue(name) if name and connection.peer.is_rabbitmq else None
+        if name and connection.peer.is_rabbitmq:
+            return await connection.queue(name)
+        return None
 
     async def depth(self) -> Depth:
-        """Ask RabbitMQ or Artemis. AMQP itself has no request for that."""
+        """Count the queue's messages on RabbitMQ or Artemis. AMQP itself has no such request for other brokers."""
         if queue := await self._artemis_queue():
-            return Depth(max(queue.messages - queue.scheduled - queue.delivering, 0), queue.scheduled, queue.delivering)
+            ready = max(queue.messages - queue.scheduled - queue.delivering, 0)
+            return Depth(ready, queue.scheduled, queue.delivering)
         if (info := await self._info()) is None:
             return Depth()
         async with management(self._broker.connection.client) as client:
@@ -88,16 +95,18 @@ class AmqpAdmin(QueueAdmin):
         """
         info = await self._info()
         broker = self._broker
-        traits = await self._source._find_restrictions(broker.connection, info)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        restrictions = await self._source._find_restrictions(broker.connection, info)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
         self._source.review(info, subscription, policy)
         if broker.durable is None and not isinstance(self._source, JobSource):  # a job's messages are durable
             await broker.durability_check.check(broker.connection, self._source.address)
+
         need = self._source.copy_need(info, policy)
         problems = [await self._dead_letter_problem(policy), await self._copy_problem(subscription, need)]
         if refusals := [LinkRefused(each) for each in problems if each]:
             raise ExceptionGroup(f"subscription {subscription!r} cannot publish", refusals)
+
         if broker.connection.peer.is_artemis:
-            return not traits.needs_consumer
+            return not restrictions.needs_consumer
         return info is None or not info.auto_delete
 
     async def check_uncounted(self, subscription: str) -> None:
@@ -105,7 +114,10 @@ class AmqpAdmin(QueueAdmin):
         await self._copy_problem(subscription, self._source.uncounted_copy_need())
 
     async def _dead_letter_problem(self, policy: Policy) -> str | None:
-        """Test a dead-letter queue that is given by name. `check` itself tests a publisher."""
+        """Return why the policy's dead-letter queue cannot be published to, or None if it can.
+
+        This tests only a queue that is given by name. `actors.admin.check` itself tests a publisher.
+        """
         if not isinstance(policy.dead_letter, str):
             return None
         try:
@@ -118,7 +130,10 @@ class AmqpAdmin(QueueAdmin):
         return None
 
     async def _copy_problem(self, subscription: str, need: CopyNeed | None) -> str | None:
-        """Test the link for retry copies. A refusal is only a warning if they depend on the handler or the messages."""
+        """Return why the retry copies that a subscription is certain to need cannot be published, or else None.
+
+        If the need depends on the handler or the messages, a refusal is only logged as a warning.
+        """
         if need is None:
             return None
         try:
@@ -134,7 +149,10 @@ class AmqpAdmin(QueueAdmin):
         return None
 
     async def dead_letters(self, policy: Policy) -> QueueAdmin:
-        """Fall back on the queue to which RabbitMQ dead-letters through the default exchange."""
+        """Return the admin of this queue's dead-letter destination.
+
+        If the policy names none, use the queue to which RabbitMQ dead-letters through the default exchange.
+        """
         if policy.dead_letter is None and (info := await self._info()):
             key = info.arguments.get("x-dead-letter-routing-key")
             if info.arguments.get("x-dead-letter-exchange") == "" and isinstance(key, str):
@@ -142,17 +160,22 @@ class AmqpAdmin(QueueAdmin):
         return await super().dead_letters(policy)
 
     async def publisher(self) -> Publisher:
-        """Publish to the source's own address, so that other queues on its exchange get no copy."""
+        """Return a publisher to the source's own address, so that other queues on its exchange get no copy."""
         return AmqpPublisher(self._broker, self._source.address)
 
     async def read_warning(self) -> str | None:
-        """Warn unless this broker is known not to count *released* towards a limit, or to delay it."""
+        """Return a warning if reading and releasing messages may use up their attempts or delay them.
+
+        Raise `LinkRefused` if reading could make the broker purge or delete the queue.
+        """
         info = await self._info()
         peer = self._broker.connection.peer
         if (queue := await self._artemis_queue()) and queue.purged:
             raise LinkRefused(f"queue {self.name!r} is purged when it has no consumer, so reading it could empty it")
         if info is None:
-            return None if peer.is_embedded or peer.is_artemis else await super().read_warning()
+            if peer.is_embedded or peer.is_artemis:
+                return None
+            return await super().read_warning()
         if info.auto_delete:
             raise LinkRefused(f"queue {self.name!r} is auto-delete, so reading could delete it; use a permanent queue")
         if info.delivery_limit is None or releases_freely(peer, info):
@@ -165,7 +188,7 @@ class AmqpAdmin(QueueAdmin):
         )
 
     async def missed(self) -> str | None:
-        """Name what can keep messages out of RabbitMQ's count, or the reason why Artemis gave none."""
+        """Return why reading the queue to its end may have missed messages, or None if no reason is known."""
         if self._unmanaged is not None:
             return (
                 f"Artemis did not count {self.name!r} ({self._unmanaged}), and can withhold messages while it pages or "
@@ -178,7 +201,7 @@ class AmqpAdmin(QueueAdmin):
         return _delay_warning(info)
 
     async def replay_warning(self) -> str | None:
-        """Warn if the source is a topic, or if this user cannot read its limits."""
+        """Read the queue's length limits, and return a warning if a replay to it could lose or multiply messages."""
         if isinstance(self._source.address, Topic) and not is_qualified(self._source.address):
             return f"a replay reaches every subscriber of topic {self.name!r}, and is lost if there is none"
         try:
@@ -199,6 +222,7 @@ class AmqpAdmin(QueueAdmin):
         return None
 
     async def _read_limits(self) -> None:
+        """Start tracking the queue's free space for a replay, if the broker is RabbitMQ or Artemis."""
         info = await self._info()
         connection = self._broker.connection
         if info is not None:
@@ -212,7 +236,10 @@ class AmqpAdmin(QueueAdmin):
             self._capacity = await ArtemisCapacity.of(connection, self._source.address.name)
 
     async def begin_replay(self, dead: QueueAdmin, prefetch: int) -> str | None:
-        """Refuse a bounded queue if another replay may be filling it. Of two, the later one always sees the earlier."""
+        """Prepare a replay from `dead`. Return why it must not start, if another may be filling this bounded queue.
+
+        Each replay is a consumer of `dead` by now, so of two replays the later always sees the earlier.
+        """
         if self._capacity is None or not self._capacity.bounded:
             return None
         if isinstance(self._capacity, RabbitCapacity):
@@ -221,7 +248,9 @@ class AmqpAdmin(QueueAdmin):
             self._capacity.prefetch = prefetch
         if not isinstance(dead, AmqpAdmin):
             return None
-        state = await dead._artemis_queue() or await dead._info()  # noqa: SLF001 -- the same class
+        state: ArtemisQueue | QueueInfo | None = await dead._artemis_queue()  # noqa: SLF001 -- the same class
+        if state is None:
+            state = await dead._info()  # noqa: SLF001
         if state is None or state.consumers <= 1:
             return None
         return (
@@ -230,7 +259,7 @@ class AmqpAdmin(QueueAdmin):
         )
 
     async def room(self, batch: Sequence[Received[Any]]) -> int:
-        """Apply the limits that `replay_warning` found."""
+        """Return how many of these dead letters, from the first, fit under the limits that `replay_warning` read."""
         if self._capacity is None:
             return len(batch)
         publisher = AmqpPublisher(self._broker, self._source.address)
@@ -244,7 +273,7 @@ class AmqpAdmin(QueueAdmin):
         return await self._capacity.room(len(batch), map(size, batch), max_size)
 
     async def discarded(self, sent: int) -> int:
-        """Compare the queue's counters with those that `room` saw."""
+        """Return how many of the `sent` messages the queue has discarded since `room`, judging by its counters."""
         return 0 if self._capacity is None else await self._capacity.discarded(sent)
 
     def identify(self, delivery: Delivery[Any]) -> str:
@@ -256,18 +285,20 @@ class AmqpAdmin(QueueAdmin):
             start = max((end for code, _, _, end in walk(raw) if code <= MESSAGE_ANNOTATIONS), default=0)
         except Undecodable:
             start = 0
-        return sha256(raw[start:]).hexdigest()[:16]
+        return sha256(raw[start:]).hexdigest()[:_DIGEST_LENGTH]
 
     def origin(self, delivery: Delivery[Any]) -> str | None:
-        """Use the broker's record if the broker made the message a dead letter."""
-        return death.queue if (death := _death(delivery)) else super().origin(delivery)
+        """Return the queue that a dead letter came from, by the broker's own record if the broker moved it."""
+        death = _death(delivery)
+        return death.queue if death else super().origin(delivery)
 
     def failed_at(self, received: Received[Any]) -> datetime | None:
-        """Use the broker's record if the broker made the message a dead letter."""
-        return death.time if (death := _death(received.delivery)) else super().failed_at(received)
+        """Return when a message became a dead letter, by the broker's own record if the broker moved it."""
+        death = _death(received.delivery)
+        return death.time if death else super().failed_at(received)
 
     def is_named(self, origin: str) -> bool:
-        """Accept every spelling of the queue's name."""
+        """Return whether a dead letter's `origin` refers to this queue, in any spelling of its name."""
         peer = self._broker.connection.peer
         address = self._source.address
         if peer.is_artemis and origin.rpartition("::")[2] == self._artemis_name:
@@ -278,17 +309,24 @@ class AmqpAdmin(QueueAdmin):
         return super().is_named(origin)
 
     def was_released(self, delivery: Delivery[Any]) -> bool:
-        """Read first-acquirer, which RabbitMQ also clears when it moves a message that it has delivered."""
-        if not (peer := self._broker.connection.peer).is_rabbitmq or not releases_freely(peer, None):
+        """Return whether this queue may have delivered a message before, judging by its first-acquirer field.
+
+        RabbitMQ also clears that field when it moves a message that it has delivered.
+        """
+        peer = self._broker.connection.peer
+        if not peer.is_rabbitmq or not releases_freely(peer, None):
             return True  # without a delivery limit, a released message can go behind all others
         return was_acquired(raw_of(delivery) or b"")
 
     def clears(self, header: str) -> bool:
-        """Include this broker's retry header, and the brokers' history."""
+        """Return whether a replay removes a header, as it does the retry count and brokers' records of deliveries."""
         return header == self._broker.retry_header or header.startswith(_HISTORY) or super().clears(header)
 
     def replayed(self, received: Received[Any], added: Mapping[str, bytes]) -> OutgoingMessage:
-        """Edit the encoded form of an AMQP message, so that its typed values and its kind of body are kept."""
+        """Convert a dead letter to a new message for this queue, with the headers in `added`.
+
+        An AMQP message is edited in its encoded form, so that its typed values and its kind of body are kept.
+        """
         if (raw := raw_of(received.delivery)) is None:
             return super().replayed(received, added)
         try:
@@ -301,12 +339,17 @@ class AmqpAdmin(QueueAdmin):
 
 
 def _death(delivery: Delivery[Any]) -> Death | None:
+    """Return the broker's record of dead-lettering a message, or None if the broker was not the cause."""
     return death_of(raw_of(delivery) or b"", FailureRecord.from_headers(delivery.headers))
 
 
 def _with_original_route(raw: bytes, delivery: Delivery[Any]) -> bytes:
-    """Replace the route to the dead-letter queue, which a copy would keep as the message's own."""
-    if (death := _death(delivery)) and death.route:
+    """Return a dead letter with the exchange and routing key that it had before it was dead-lettered.
+
+    A replayed copy would otherwise keep the route to the dead-letter queue as the message's own.
+    """
+    death = _death(delivery)
+    if death and death.route:
         route = {symbol(name): string(value.encode()) for name, value in zip(_ROUTE, death.route, strict=True)}
         return with_entries(raw, MESSAGE_ANNOTATIONS, route)
     if FailureRecord.from_headers(delivery.headers):  # the dead letter is a copy, and has saved its original's route
@@ -315,6 +358,7 @@ def _with_original_route(raw: bytes, delivery: Delivery[Any]) -> bytes:
 
 
 def _delay_warning(info: QueueInfo) -> str | None:
+    """Return a warning if a RabbitMQ queue delays released messages, which hides them from the next reader."""
     if info.arguments.get("x-delayed-retry-type") not in ("all", "returned"):
         return None
     return (

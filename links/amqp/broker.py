@@ -26,8 +26,11 @@ __all__ = ["AmqpBroker"]
 class AmqpBroker(BaseBroker):
     """A client for an AMQP 1.0 broker.
 
-    Creating one does no I/O. `open_runtime` or `actors.connected` opens the connection and reconnects after a failure.
-    The password never appears in an error, log record or repr.
+    Applications use `queue`, `topic` and `raw` to consume, `publisher` to publish, and `management` to set up RabbitMQ
+    queues. The other methods are for the runtime. That includes `connect()`, which does not reconnect.
+
+    Creating a broker does no I/O. `open_runtime` or `actors.connected` opens the connection and reconnects after a
+    failure. The password never appears in an error, log record or repr.
 
     An untrusted certificate, a rejected login, and a missing or forbidden virtual host or address raise `LinkRefused`,
     which ends a start-up. With several URLs, all must refuse. Timeouts, lost connections and the broker's internal
@@ -152,27 +155,6 @@ class AmqpBroker(BaseBroker):
         """
         return AmqpSource(self, Raw(address), delays=delays, settle=settle, credit=credit, count=count)
 
-    def admin(self, queue: Source[Any] | Publisher) -> QueueAdmin:
-        """Return the hooks that `actors.admin` uses; see `links.abc.Broker.admin`."""
-        if isinstance(queue, AmqpPublisher) and (name := queue.address.queue(Peer("RabbitMQ"))):
-            queue = self.queue(name, delays=Hold(1))  # the other kinds warn about retries
-        return AmqpAdmin(self, queue) if isinstance(queue, AmqpSource) else super().admin(queue)
-
-    def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:
-        """Carry a job in durable messages, with delays that suit the broker; see `links.abc.Broker.job_queue`."""
-        source = source or self.queue(name)
-        if not isinstance(source, AmqpSource):
-            return super().job_queue(name, source, **options)
-        return JobQueue(JobSource(source), JobPublisher(self, source.address), f"{name}.dead")
-
-    def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:
-        """List a queue, after its dead-letter queue; see `links.abc.Broker.creations`.
-
-        On RabbitMQ, a dead-letter queue gets no delivery limit. Neither does the queue of a subscription that has
-        `Copies()` or no dead-letter queue.
-        """
-        return creations(self, queue, policy)
-
     def publisher(self, to: str | Address) -> AmqpPublisher:
         """Create a publisher. This does no I/O.
 
@@ -211,3 +193,27 @@ class AmqpBroker(BaseBroker):
         await self.until_up()
         async with management(self.connection.client) as client:
             yield client
+
+    def admin(self, queue: Source[Any] | Publisher) -> QueueAdmin:
+        """For the runtime: return the hooks that `actors.admin` uses for a queue; see `links.abc.Broker.admin`."""
+        if isinstance(queue, AmqpPublisher) and (name := queue.address.queue(Peer("RabbitMQ"))):
+            queue = self.queue(name, delays=Hold(1))  # The other kinds of delay warn about retries.
+        return AmqpAdmin(self, queue) if isinstance(queue, AmqpSource) else super().admin(queue)
+
+    def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:
+        """For the runtime: return a job's source, publisher and dead-letter queue; see `links.abc.Broker.job_queue`.
+
+        The job's messages are durable, and its delays suit the broker.
+        """
+        source = source or self.queue(name)
+        if not isinstance(source, AmqpSource):
+            return super().job_queue(name, source, **options)
+        return JobQueue(JobSource(source), JobPublisher(self, source.address), f"{name}.dead")
+
+    def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:
+        """For the runtime: list the queues to create, the dead-letter queue first; see `links.abc.Broker.creations`.
+
+        On RabbitMQ, a dead-letter queue gets no delivery limit. Neither does the queue of a subscription that has
+        `Copies()` or no dead-letter queue.
+        """
+        return creations(self, queue, policy)

@@ -23,26 +23,34 @@ __all__ = ["creations"]
 
 _RABBITMQ: Final = Peer("RabbitMQ")
 _REFUSES_WHEN_FULL: Final = {"x-overflow": "reject-publish"}
-"""At-least-once dead-lettering requires this. It also makes a policy's length limit safe.
+"""The queue argument with which a full RabbitMQ queue refuses new messages, instead of discarding old ones.
 
-A policy that sets `overflow` itself overrides this argument.
+At-least-once dead-lettering requires it, and it makes a RabbitMQ policy's length limit safe. A policy that sets
+`overflow` itself overrides this argument.
 """
 _KEEPS_EVERYTHING: Final = {**_REFUSES_WHEN_FULL, "x-delivery-limit": -1}
+"""The arguments of a RabbitMQ queue that discards no message at a length limit or a delivery limit."""
 
 
 def creations(broker: BaseBroker, queue: object, policy: Policy | None) -> list[Creation]:
-    """See `links.abc.Broker.creations`. Topics and exchanges are left to the user."""
+    """List the queues to create for a source or a publisher. Topics and exchanges are left to the user.
+
+    See `links.abc.Broker.creations`.
+    """
     if isinstance(queue, AmqpPublisher):
         return _queue(broker, queue.address, _KEEPS_EVERYTHING)
     if not isinstance(queue, AmqpSource):
         return []
+
     to = None if policy is None else policy.dead_letter
     if isinstance(to, str):
         to = AmqpPublisher(broker, Queue(to))
     dead: list[Creation] = []
     if isinstance(to, AmqpPublisher) and to.reaches(to.address, broker):
         dead = _queue(broker, to.address, _KEEPS_EVERYTHING)
-    if policy is None or not dead or queue.copies:  # each delay of `Copies` rejects a message that has not failed
+
+    # Each delay of `Copies` rejects a message that has not failed, which RabbitMQ must not dead-letter.
+    if policy is None or not dead or queue.copies:
         return [*dead, *_queue(broker, queue.address, _KEEPS_EVERYTHING)]
     arguments = {
         **_REFUSES_WHEN_FULL,
@@ -55,12 +63,15 @@ def creations(broker: BaseBroker, queue: object, policy: Policy | None) -> list[
 
 
 def _queue(broker: BaseBroker, address: Address, arguments: Mapping[str, object]) -> list[Creation]:
+    """Return a list with the creation of the queue at `address`, or an empty list if the address is no queue."""
     name = address.queue(_RABBITMQ)
-    return [] if name is None else [Creation(broker, "queue", name, partial(_create, broker, address, name, arguments))]
+    if name is None:
+        return []
+    return [Creation(broker, "queue", name, partial(_create, broker, address, name, arguments))]
 
 
 async def _create(broker: BaseBroker, address: Address, name: str, arguments: Mapping[str, object]) -> None:
-    """See `Creation.run`. Cancellation: the queue may or may not have been created."""
+    """Connect, and create a queue unless it exists. Cancellation: the queue may or may not have been created."""
     async with broker.connect():
         connection = broker.connection
         if connection.peer.is_rabbitmq:
@@ -70,7 +81,7 @@ async def _create(broker: BaseBroker, address: Address, name: str, arguments: Ma
 
 
 async def _declare(connection: AmqpConnection, name: str, arguments: Mapping[str, object]) -> None:
-    """Look first, because RabbitMQ refuses to declare a queue that has other arguments."""
+    """Declare a RabbitMQ queue unless it exists. RabbitMQ would refuse to redeclare it with other arguments."""
     with suppress(LinkRefused):
         await connection.queue(name)
         return

@@ -45,6 +45,7 @@ def received(
         unreadable = None
         if (parsed := quick(raw)) is not None:
             count, properties, app_properties, end = parsed
+            # The body starts at `end`, with a constructor byte and a size of four bytes or one.
             body = raw[end + 5 :] if raw[end] == LONG_BINARY else raw[end + 2 :]
         else:
             sections, body, unreadable = _read(raw)
@@ -54,9 +55,12 @@ def received(
             end = len(raw)
         if not counts and unreadable is None:
             count = None
+
         retry_count = 0
+        # Searching for the header's name is cheaper than parsing the application properties of every message.
         if app_properties and end - app_properties > header_length and raw.find(header_name, app_properties, end) >= 0:
             retry_count = copies(raw, app_properties, retry_header)
+
         message_id, key = identity(raw, properties)
         delivery = new_delivery(
             body,
@@ -74,7 +78,10 @@ def received(
 
 
 def without_inherited_count(each: Received[bytes]) -> Received[bytes]:
-    """Hide the delivery count of a message that RabbitMQ moved here, so that it is no evidence of crashes."""
+    """Hide the delivery count of a message that RabbitMQ dead-lettered from another queue into this one.
+
+    Such a count is no evidence that the message has crashed a consumer of this queue.
+    """
     delivery = each.delivery
     if delivery.headers.get("x-last-death-queue") in (None, delivery.source.encode()):
         return each
@@ -96,7 +103,8 @@ def _read(raw: bytes) -> tuple[Sections, bytes, Undecodable | None]:
 def _count(raw: bytes) -> int:
     """Read delivery-count from the header of an otherwise malformed message, so that retry limits still apply."""
     try:
-        return split(raw[: skip(raw, 3, len(raw))]).delivery_count or 0
+        header_end = skip(raw, 3, len(raw))  # The section's value follows a descriptor of three bytes.
+        return split(raw[:header_end]).delivery_count or 0
     except Undecodable:
         return 0
 
@@ -110,15 +118,18 @@ def raw_of(delivery: Any) -> bytes | None:
 def can_be_counted(delivery: Delivery[Any]) -> bool:
     """Return whether the message is well-formed enough to write a retry count into a copy of it."""
     raw = raw_of(delivery)
+    if not raw:
+        return True
     try:
-        return raw is None or bool(walk(raw)) or not raw
+        return bool(walk(raw))
     except Undecodable:
         return False
 
 
 def due_at(wall: float, delay: float) -> Timestamp:
     """Return `wall + delay` in milliseconds since the Unix epoch, clamped to 64 bits."""
-    return Timestamp(min(round(min((wall + delay) * 1000, 2.0**63)), 2**63 - 1))  # the product can be infinite
+    milliseconds = min((wall + delay) * 1000, 2.0**63)  # The product can be infinite, which `round` refuses.
+    return Timestamp(min(round(milliseconds), 2**63 - 1))
 
 
 def disposition(action: object, wall: float) -> Disposition:

@@ -35,18 +35,23 @@ __all__ = ["JobPublisher", "JobSource"]
 _HOLD: Final = Hold(MAX_HELD)
 _SCHEDULED: Final = Scheduled("x-opt-delivery-delay")
 _DISCARD: Final[Plan[SettlementAction]] = Plan(FinalStatus.DROPPED, Accepted())
-"""A rejected message would reach the dead letters, without a cause, and a replay would run it again."""
+"""The plan for a job's `Drop`, which accepts the message instead of rejecting it.
+
+A rejected message would reach the dead letters, without a cause, and a replay would run it again.
+"""
 
 
 class JobPublisher(AmqpPublisher):
-    """Marks every message as durable, unless the broker has `durable=False`."""
+    """A job's publisher, which marks every message as durable, unless the broker has `durable=False`."""
 
     async def _start_publish(self, message: OutgoingMessage) -> Confirmation:
         return await super()._start_publish(attrs.evolve(message, durable=True))
 
 
 class JobSource(AmqpSource):
-    """A source with the options of another. If that has no `delays`, this one chooses them each time it attaches.
+    """A job's source, which copies the options of the source `like`, and chooses safe `delays` if that has none.
+
+    The delays are chosen at each attach, to suit the broker and the queue.
 
     The runtime reads `limit` before the queue is known, so the limit always has room for `Hold`. The link asks
     for more deliveries only as it holds some, or, without a `credit`, as its handlers prove to be quick.
@@ -56,19 +61,21 @@ class JobSource(AmqpSource):
     _isolates_where_possible = True
 
     def __init__(self, like: AmqpSource) -> None:
-        self._chooses = like._delays is DEFAULT_DELAYS and not like.at_most_once
+        self._chooses_delays = like._delays is DEFAULT_DELAYS and not like.at_most_once
+        """Whether this source chooses its `delays` at each attach, because the application set none."""
         super().__init__(
             like._broker,
             like.address,
-            delays=_HOLD if self._chooses else like._delays,
+            delays=_HOLD if self._chooses_delays else like._delays,
             settle=like._settle,
             credit=like._credit,
             count="broker" if like._counted_by_broker else "copies",
         )
-        self._examined = False
+        self._dead_letter_checked = False
+        """Whether an attach has passed the check of the dead-letter queue, which later attaches skip."""
 
     def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[SettlementAction]:
-        """Like `AmqpSource.decide`, except that `Drop` accepts the message."""
+        """Turn an outcome into a plan as `AmqpSource.decide` does, except that `Drop` accepts the message."""
         if type(outcome) is Drop and not self.at_most_once:
             return _DISCARD
         return super().decide(outcome, delivery, policy)
@@ -76,41 +83,50 @@ class JobSource(AmqpSource):
     def _check_support(
         self, connection: AmqpConnection, info: QueueInfo | None, subscription: str, policy: Policy
     ) -> None:
-        if self._chooses and (delays := self._best_delays(connection, info)) != self._delays:
-            self._use(delays)
+        """Choose the delays for this queue, if the application set none, and then check the settings."""
+        if self._chooses_delays:
+            delays = self._best_delays(connection, info)
+            if delays != self._delays:
+                self._use_delays(delays)
         super()._check_support(connection, info, subscription, policy)
 
     def _best_delays(self, connection: AmqpConnection, info: QueueInfo | None) -> Delays:
-        """Let the broker keep a delayed message where it can. Otherwise, and in doubt, keep it unsettled."""
-        if delays_natively(connection.peer, None if info is None else info.kind) and not self._restrictions.no_native:
+        """Return the `delays` for a job: on the broker where that is known to be safe, and otherwise `Hold`."""
+        kind = None if info is None else info.kind
+        if delays_natively(connection.peer, kind) and not self._restrictions.no_native:
             return Native()
         if connection.peer.is_activemq and isinstance(self._address, Queue) and not self._restrictions.no_copies:
             return _SCHEDULED
         return _HOLD
 
     def _size_prefetch(self, link: AmqpLink, policy: Policy) -> None:
-        """A link for one probe or suspect has no `credit` to spare, and one that stays attached in a pause hoards."""
+        """Set a new link's `prefetch`, and let it grow with the handlers' pace where that is safe."""
         if policy is READING_POLICY:
             return
         credit = int(link.limit) - (self.held or 0)
         most = self._restrictions.max_prefetch
         fixed = self._credit is not None or self.at_most_once
+        # A link for a breaker's probe or a crash suspect takes single messages, so it has no `credit` to spare. A link
+        # that stays attached in a pause would keep all that it has read ahead from other consumers.
         if 1 < credit < most and link.detaches_on_pause and not fixed:
-            link.read_ahead(credit // 2, most)
-        elif self._chooses and credit > 0:
+            link.read_ahead(slots=credit // 2, limit=most)
+        elif self._chooses_delays and credit > 0:
             link.prefetch = credit
         if link.prefetch is not None:
             link.replace_held(self._hold_limit)
 
     def _hold_limit(self) -> HoldLimit:
-        """Return how much the link may hold. The queue decides that only if this source has chosen `Hold` itself."""
+        """Return the limit on the deliveries that wait unsettled for a delay or a publish.
+
+        The queue's settings decide it only if this source has chosen `Hold` itself.
+        """
         if self._delays is _HOLD:
             return self._restrictions.max_held
         return HoldLimit(max(self.held or 0, MAX_HELD), MAX_BYTES)
 
     def most_unsettled(self, limit: int, info: QueueInfo | None) -> int:
-        """Return how much of a subscription's `limit` its link uses on this RabbitMQ queue."""
-        if self._chooses and info is not None:
+        """Return the most unsettled deliveries that a subscription with this `limit` has on this RabbitMQ queue."""
+        if self._chooses_delays and info is not None:
             return limit - MAX_HELD + hold_limit(info).count
         return limit
 
@@ -130,19 +146,24 @@ class JobSource(AmqpSource):
         limit: int = 1,
         size: int = 1,
     ) -> AsyncGenerator[Link[bytes], None]:
-        """See `AmqpSource.attach`. Cancellation: detaches the link, shielded for up to `close_timeout`."""
+        """Attach a job's link as `AmqpSource.attach` does. On RabbitMQ, the first also checks the dead-letter queue.
+
+        Cancellation: detaches the link, shielded for up to `close_timeout`.
+        """
         async with super().attach(subscription, lost, close_timeout, policy, limit=limit, size=size) as link:
             connection = self._broker.connection
-            if connection.peer.is_rabbitmq and not self._examined:
+            if connection.peer.is_rabbitmq and not self._dead_letter_checked:
                 await self._require_dead_letter_queue(connection, subscription, policy)
-            self._examined = True
+            self._dead_letter_checked = True
             amqp_link = cast("AmqpLink", link)
             amqp_link.releases_interrupted = True
             amqp_link.serial = limit == self.limit(concurrency=1, size=size)
             yield link
 
     async def _require_dead_letter_queue(self, connection: AmqpConnection, subscription: str, policy: Policy) -> None:
-        if isinstance(to := policy.dead_letter, str):
+        """Raise `LinkRefused` if the broker refuses a link to the dead-letter queue that the policy names."""
+        to = policy.dead_letter
+        if isinstance(to, str):
             try:
                 with suppress(LinkBroken):  # a slow broker must not keep the consumer from starting
                     await connection.sender(Queue(to))

@@ -21,7 +21,7 @@ from links.amqp.wire.sections import (
     split,
 )
 from links.amqp.wire.typed import decode_value, encode_value
-from links.amqp.wire.values import Symbol, Timestamp, symbol, unsigned
+from links.amqp.wire.values import UBYTE, UINT, Symbol, Timestamp, symbol, unsigned
 from settlement.delivery import Delivery
 from settlement.outcomes import as_optional_seconds, seconds
 
@@ -36,9 +36,12 @@ _TYPES: Final[Mapping[str, tuple[type, ...]]] = {
 }
 """The accepted types of each attribute that belongs to the properties section."""
 _INDEXES: Final = {name: index for index, name in enumerate(attrs.fields_dict(Properties))}
+"""The index of each field of a message's properties section, by name."""
+# These two are indexes of fields in the header section.
 _PRIORITY = 1
 _TTL = 2
 _MAX_TTL: Final = 0xFFFFFFFF // 1000
+"""The longest time to live in seconds. The header section stores it as milliseconds in 32 bits."""
 
 
 @attrs.frozen(kw_only=True)
@@ -138,10 +141,13 @@ def with_metadata(raw: bytes, metadata: Metadata) -> bytes:
     """Set metadata in an encoded message. Raise `ValueError` if AMQP cannot represent it."""
     _check_type("metadata", metadata, Metadata)
     try:
-        fields = {
-            _INDEXES[name]: _property(name, value) for name in _TYPES if (value := getattr(metadata, name)) is not None
-        }
-        raw = with_fields(with_fields(raw, PROPERTIES, fields), HEADER, _header(metadata))
+        fields: dict[int, bytes] = {}
+        for name in _TYPES:
+            value = getattr(metadata, name)
+            if value is not None:
+                fields[_INDEXES[name]] = _property(name, value)
+        raw = with_fields(raw, PROPERTIES, fields)
+        raw = with_fields(raw, HEADER, _header(metadata))
         raw = with_entries(raw, MESSAGE_ANNOTATIONS, _annotations(metadata.annotations))
         return with_entries(raw, APPLICATION_PROPERTIES, _application_properties(metadata.application_properties))
     except OverflowError:
@@ -154,6 +160,7 @@ def _check_type(name: str, value: object, *types: type) -> None:
 
 
 def _property(name: str, value: object) -> bytes:
+    """Validate and encode one field of a message's properties section."""
     _check_type(name, value, *_TYPES[name])
     if isinstance(value, int):
         return unsigned(Timestamp(value) if name.endswith("_time") else int(value))
@@ -165,16 +172,18 @@ def _property(name: str, value: object) -> bytes:
 
 
 def _header(metadata: Metadata) -> dict[int, bytes]:
+    """Validate and encode the priority and the time to live, by their indexes in the header section."""
     fields: dict[int, bytes] = {}
     if metadata.priority is not None:
         _check_type("priority", metadata.priority, int)
         if metadata.priority not in range(256):
             raise ValueError(f"priority must be from 0 to 255, not {metadata.priority}")
-        fields[_PRIORITY] = b"\x50%c" % metadata.priority
+        fields[_PRIORITY] = b"%c%c" % (UBYTE, metadata.priority)
     if metadata.ttl is not None:
         if seconds("ttl", metadata.ttl) > _MAX_TTL:
             raise ValueError(f"ttl must be at most {_MAX_TTL} seconds, not {metadata.ttl:g}")
-        fields[_TTL] = b"\x70" + math.ceil(round(metadata.ttl * 1000, 3)).to_bytes(4)
+        milliseconds = math.ceil(round(metadata.ttl * 1000, 3))
+        fields[_TTL] = b"%c%b" % (UINT, milliseconds.to_bytes(4))
     return fields
 
 

@@ -33,6 +33,7 @@ from settlement.plans import TooLong
 __all__ = ["AmqpPublisher", "Encoded"]
 
 _TO_FIELD: Final = 2
+"""The index of the field `to` in a message's properties section."""
 _DECLARED: Final = ("/queues/", "/exchanges/")
 """The prefixes of the addresses that RabbitMQ never creates for a link."""
 _COPY_OVERHEAD: Final = 1024
@@ -181,11 +182,13 @@ class AmqpPublisher(Publisher):
         await confirmation()
 
     async def _start_publish(self, message: OutgoingMessage) -> Confirmation:
+        """Send a message, and return an async function that waits until the broker has accepted it."""
         try:
             raw = self.encoded(message)
         except ValueError as error:
             raise PublishNotAccepted(f"{self.name!r}: {error}; the message was not sent") from None
-        sent = await self._transmit(raw, routed=isinstance(message, _AmqpMessage) and message.routing_key is not None)
+        routed = isinstance(message, _AmqpMessage) and message.routing_key is not None
+        sent = await self._transmit(raw, routed=routed)
         return partial(self._until_accepted, sent, message)
 
     async def _until_accepted(self, sent: Sent, message: OutgoingMessage) -> None:
@@ -197,24 +200,24 @@ class AmqpPublisher(Publisher):
                 "publishing it again can create a duplicate"
             )
             raise LinkBroken(text) from error
+
         if disposition is None or disposition.state is not State.ACCEPTED:
-            outcome = "settled without an outcome" if disposition is None else str(disposition)
-            reason = (
-                f": {disposition.condition}" if disposition is not None and disposition.condition is not None else ""
-            )
-            hint = (
-                "; check that a queue is bound to this address"
-                if disposition is not None and disposition.state is State.RELEASED
-                else ""
-            )
+            outcome = "settled without an outcome"
+            reason = hint = ""
+            if disposition is not None:
+                outcome = str(disposition)
+                if disposition.condition is not None:
+                    reason = f": {disposition.condition}"
+                if disposition.state is State.RELEASED:
+                    hint = "; check that a queue is bound to this address"
             raise PublishNotAccepted(
                 f"{self.name!r} on {self.broker.name}: the broker did not accept the message ({outcome}{reason}){hint}"
             )
+
         broker = self._broker
         if broker.durable is None and not message.durable and raw_of(message.original) is None:
-            await broker.durability_check.check(
-                broker.connection, self.address
-            )  # last, so that it cannot reorder messages
+            # The check can wait for a lookup. It comes last, so that it cannot reorder messages.
+            await broker.durability_check.check(broker.connection, self.address)
 
     @keyword_aliases(message="letter")
     def excess(self, message: OutgoingMessage) -> TooLong | None:
@@ -228,11 +231,11 @@ class AmqpPublisher(Publisher):
             encoded.
         """
         max_message = self._broker.connection.max_message(self.address) if self._broker.connection_count else None
-        raw = raw_of(message.original)
-        if max_message is None or (
-            raw is not None and len(raw) + len(self._broker.retry_header) + _COPY_OVERHEAD <= max_message
-        ):
+        if max_message is None:
             return None
+        raw = raw_of(message.original)
+        if raw is not None and len(raw) + len(self._broker.retry_header) + _COPY_OVERHEAD <= max_message:
+            return None  # This copy is sure to fit, so it need not be encoded.
         try:
             length = len(self.encoded(message))
         except ValueError:
@@ -264,29 +267,36 @@ class AmqpPublisher(Publisher):
         """
         raw = self._encode(message)
         broker = self._broker
+        # On Artemis, the connection may turn a plain name into `address::queue` when it attaches the link.
         may_be_qualified = broker.connection_count and broker.connection.peer.is_artemis
         to_one_queue = is_qualified(self.address) or (may_be_qualified and not isinstance(self.address, Topic))
         return without_routing_type(raw) if to_one_queue else raw
 
     def _encode(self, message: OutgoingMessage) -> bytes:
+        """Encode a new message, or build a copy from its original's bytes, and add any delay annotation."""
         check_message(message)
         durable = message.durable if self._broker.durable is None else self._broker.durable
         if isinstance(message, Encoded):  # the user may have changed since the message was stored
             return copy(message.body, user=self._broker.user, strip_ttl=False, durable=durable)
+
         raw = raw_of(message.original)
         if raw is None:
             raw = encode(message, durable=durable)
             if isinstance(message, _AmqpMessage):
                 raw = self._with_options(raw, message)
         elif message.headers is publishable(message.original.headers):
+            # A copy with the original's own headers is a dead letter or a forwarded message.
             raw = copy(with_deaths_inherited(raw), user=self._broker.user, durable=durable)
         elif (failure := _added_failure(message)) is not None:
+            # This dead letter records its cause, so it must not inherit the place of an earlier failure.
             raw = without_entries(with_deaths_inherited(raw), APPLICATION_PROPERTIES, lambda name: name == PLACE_HEADER)
             raw = with_properties(copy(raw, user=self._broker.user, durable=durable), failure.headers)
         else:
+            # Any other copy is a retry copy, which differs from its original in the retry count.
             name = self._broker.retry_header
             count = header_count(message.headers, name)
             raw = copy(raw, retry_header=name, attempt=count, user=self._broker.user, durable=durable)
+
         if message.deliver_after is None:
             return raw
         if self._annotation is None:
@@ -294,6 +304,7 @@ class AmqpPublisher(Publisher):
                 "this publisher does not support deliver_after (on AMQP, only retries with "
                 "delays=Scheduled(annotation) can be scheduled)"
             )
+        # An annotation such as x-opt-delivery-delay takes a duration, and x-opt-delivery-time a point in time.
         if not self._annotation.endswith("time"):
             return with_annotation(raw, self._annotation, int(due_at(0.0, message.deliver_after)))
         due: int = due_at(time.time(), message.deliver_after)
@@ -306,6 +317,7 @@ class AmqpPublisher(Publisher):
         return with_annotation(raw, self._annotation, due)
 
     def _with_options(self, raw: bytes, message: _AmqpMessage) -> bytes:
+        """Set a message's metadata and routing key in its encoded form."""
         if message.metadata is not None:
             raw = with_metadata(raw, message.metadata)
         if message.routing_key is None:

@@ -1,4 +1,19 @@
-"""`AmqpSource`, which consumes from a queue, a topic or a raw address."""
+"""`AmqpSource`, which consumes from a queue, a topic or a raw address.
+
+Brokers and queues differ in which kinds of retry are safe. A retry copy can push another message out of a full queue,
+for example. But a source is created without I/O, so it learns about its queue only when it attaches:
+
+* `attach` looks the queue up on RabbitMQ and Artemis, and records what it forbids as `QueueRestrictions`. It refuses
+  settings that cannot work, and warns about risky ones. If the lookup fails, the link attaches anyway, with the result
+  of an earlier lookup, or else with the worst restrictions until a lookup in the background succeeds.
+* `decide` takes the usual plan for an outcome from `settlement.amqp`. If that plan needs something that the queue
+  forbids, the link *keeps* the message instead: it sends no disposition, and redelivers the message after the delay.
+
+For example, a source has `delays=Native()` on a quorum queue of RabbitMQ 4.3, and a handler returns `RetryAfter(30)`.
+Usually the plan is *modified* with a delivery time, so the broker delays the message. But if the queue drops its oldest
+messages at an `x-max-length` of 5,000, its restrictions have `no_native`. `attach` then logs a warning, and the plan is
+`Kept(30, counted=True)`. On a classic queue, which cannot delay messages at all, `attach` raises `LinkRefused`.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +57,6 @@ from links.amqp.consuming.size_limits import apply_size_limit
 from links.amqp.consuming.stored import StoringPublisher, address_of, check_broker, message_of
 from links.amqp.deliveries import can_be_counted, raw_of
 from links.amqp.engine.handles import Arrival
-from links.amqp.engine.receiver import Receiver
 from links.amqp.publisher import AmqpPublisher
 from links.amqp.vendors.rabbitmq import (
     STREAM_UNSUPPORTED,
@@ -64,7 +78,7 @@ from settlement.policy import Ending, Policy, is_uncounted, positive
 __all__ = ["DEFAULT_DELAYS", "AmqpSource"]
 
 DEFAULT_DELAYS: Final = Copies()
-"""Compared by identity, because an explicit `Copies()` turns off the warnings about it."""
+"""The default of a source's `delays`. It is compared by identity, because an explicit `Copies()` turns off warnings."""
 ARTEMIS_LARGE_MESSAGE: Final = 100_000
 """Just under the default size in bytes from which Artemis can deliver a message with a stale delivery-count."""
 
@@ -86,6 +100,7 @@ class AmqpSource(Source[bytes]):
 
     refunds = True
     _durable_copies = False
+    """Whether retry copies are marked durable even if their originals were not."""
     _isolates_where_possible = False
     """Whether crashes are isolated on Artemis and classic queues too. Plain subscriptions leave them to the broker."""
 
@@ -106,30 +121,35 @@ class AmqpSource(Source[bytes]):
             raise ValueError(f"settle must be AT_LEAST_ONCE or AT_MOST_ONCE, not {settle!r}")
         if count not in ("broker", "copies"):
             raise ValueError(f"count must be 'broker' or 'copies', not {count!r}")
+
         self.broker = self._broker = broker
         self.name = address.name
         self.decodes = True  # a body such as an amqp-value map is undecodable even without a decoder
         self.at_most_once = settle is AT_MOST_ONCE
-        after = delays if isinstance(delays, Copies) else Copies() if self.at_most_once else None
-        self.copies = 0 if after is None else after.max_waiting
+        if isinstance(delays, Copies):
+            self.copies = delays.max_waiting
+        elif self.at_most_once:
+            self.copies = Copies().max_waiting
+        else:
+            self.copies = 0
         self.held = delays.max_held if isinstance(delays, Hold) else None
         self._address = address
         self._credit = None if credit is None else positive("credit", credit)
         self._counted_by_broker = count == "broker"
         self._settle = settle
-        self._use(delays)
+        self._use_delays(delays)
         self._warnings: set[str] = set()
         self._info: QueueInfo | None = None
-        """The result of the latest lookup on RabbitMQ that succeeded."""
+        """The RabbitMQ queue's type and settings, from the latest lookup that succeeded."""
         self._restrictions = QueueRestrictions()
         self._examined_on = 0
-        """The number of the connection on which Artemis last described the queue."""
+        """The number of the connection on which Artemis last described the queue, or 0 if it never has."""
 
     def __repr__(self) -> str:
         return f"<AmqpSource {self.name!r} on {self.broker.name}>"
 
-    def _use(self, delays: Delays) -> None:
-        """Set the facts with which `decide` plans this kind of delay."""
+    def _use_delays(self, delays: Delays) -> None:
+        """Choose where delayed retries wait, and build the publisher and the `Facts` that `decide` needs for that."""
         self._delays = delays
         if isinstance(delays, Stored):
             delays = self._set_up_store(delays.queue)
@@ -137,7 +157,8 @@ class AmqpSource(Source[bytes]):
         self._copies = CopyPublisher(self._broker, self._address, annotation=annotation, durable=self._durable_copies)
         self._facts = Facts(self._copies, delays, self._settle, self._broker.retry_header)
         uses_copies = isinstance(delays, Copies | Scheduled | Stored) and not self.at_most_once
-        self._uncounted = attrs.evolve(self._facts, delays=Hold(1)) if uses_copies else None
+        self._facts_if_malformed = attrs.evolve(self._facts, delays=Hold(1)) if uses_copies else None
+        """The settings with which `decide` holds a malformed message, or None if its delay needs no special plan."""
 
     def _set_up_store(self, queue: Destination) -> Stored:
         """Set `store`, and return the `Stored` setting with which the decision table publishes to it."""
@@ -226,22 +247,32 @@ class AmqpSource(Source[bytes]):
         facts = self._facts
         retry = None
         if isinstance(outcome, (Retry, RetryAfter)):
-            if isinstance(outcome, RetryAfter) and not outcome.counted and (why := self._why_counted(delivery)):
-                return counted_anyway(self.decide(RetryAfter(outcome.delay), delivery, policy), why)
-            if self._uncounted is not None and isinstance(outcome, RetryAfter) and not can_be_counted(delivery):
-                facts = self._uncounted
+            if isinstance(outcome, RetryAfter) and not outcome.counted:
+                why = self._why_counted(delivery)
+                if why:
+                    return counted_anyway(self.decide(RetryAfter(outcome.delay), delivery, policy), why)
+            if (
+                self._facts_if_malformed is not None
+                and isinstance(outcome, RetryAfter)
+                and not can_be_counted(delivery)
+            ):
+                facts = self._facts_if_malformed
             elif self._has_stale_count(delivery):
                 delivery = attrs.evolve(delivery, redelivery_count=None)
             retry = Kept(0.0, counted=True)
             if isinstance(outcome, RetryAfter):
                 retry = Kept(outcome.delay, counted=not is_uncounted(outcome, delivery, policy))
+
         plan = decide(outcome, delivery, facts, policy)
         if plan.before or plan.after:
             plan = apply_size_limit(plan, self._excess)
-        return plan if retry is None else self._keeping(plan, retry, always=retry.delay > 0 and self._hurries(policy))
+        if retry is None:
+            return plan
+        must_keep = retry.delay > 0 and self._may_skip_delays(policy)
+        return self._keeping(plan, retry, always=must_keep)
 
     def postpone(self, delivery: Delivery[Any], delay: float) -> Plan[SettlementAction] | None:
-        """Return the plan of `settlement.amqp.postpone`, unless it needs a copy that cannot be published."""
+        """Plan to requeue a message without using an attempt. Return None if that needs an unpublishable copy."""
         if self._why_counted(delivery):
             return None
         plan = postpone(delay, delivery, self._facts)
@@ -250,37 +281,53 @@ class AmqpSource(Source[bytes]):
         return self._keeping(plan, Kept(delay, counted=False))
 
     def _keeping(self, plan: Plan[SettlementAction], retry: Kept, *, always: bool = False) -> Plan[SettlementAction]:
-        """`Copies` rejects the original first, which is not done while its copy would probably be refused."""
-        traits = self._restrictions
-        copies = traits.no_copies is None and not (plan.after and self._copies.problem)
-        requeues = traits.requeues and not always
-        return keeping(plan, retry, self._facts, copies=copies, native=traits.no_native is None, requeues=requeues)
+        """Adapt a retry's plan, so that the link keeps the message if the queue cannot take its copy or its delay.
 
-    def _hurries(self, policy: Policy) -> bool:
-        """Return whether delayed retries are kept, and end their delays early if the queue has no room for them.
+        With `always`, the link keeps any message that the plan would retry.
+        """
+        restrictions = self._restrictions
+        may_copy = restrictions.no_copies is None
+        if may_copy and plan.after and self._copies.problem:
+            # `Copies` rejects the original first, which is unsafe while its copy would probably be refused.
+            may_copy = False
+        may_delay = restrictions.no_native is None
+        may_requeue = restrictions.requeues and not always
+        return keeping(plan, retry, self._facts, copies=may_copy, native=may_delay, requeues=may_requeue)
+
+    def _may_skip_delays(self, policy: Policy) -> bool:
+        """Return whether the link keeps delayed retries, and skips a delay if the queue could not take them all back.
 
         That needs a policy by which a message that keeps failing leaves the queue without being lost.
         """
         if not self._restrictions.overflows or policy.max_attempts is None or policy.dead_letter is None:
             return False
-        return (most := self._most_waiting()) > 0 and not self._restrictions.has_room(max(most, MAX_KEPT), math.inf)
+        most = self._most_waiting()
+        return most > 0 and not self._restrictions.has_room(max(most, MAX_KEPT), math.inf)
 
     def _most_waiting(self) -> int:
         """Return how many delayed retries can wait in this process, if the queue has a length limit."""
         if self.at_most_once:
             return 0
-        return MAX_KEPT if isinstance(self._delays, Native) else self.held or self.copies
+        if isinstance(self._delays, Native):
+            return MAX_KEPT
+        return self.held or self.copies
 
     def _has_room(self, policy: Policy, count: int, size: int) -> bool:
-        return not self._hurries(policy) or (count <= MAX_KEPT and self._restrictions.has_room(count, size))
+        """Return whether `count` kept retries, with `size` bytes in all, may wait for their delays in this process."""
+        if not self._may_skip_delays(policy):
+            return True
+        return count <= MAX_KEPT and self._restrictions.has_room(count, size)
 
     def _size_prefetch(self, link: AmqpLink, policy: Policy) -> None:
-        """Keep the link's credit below its limit, or let it grow. By default it is the limit."""
+        """Set a new link's `prefetch`, in a subclass. By default the link's credit is the subscription's limit."""
 
     def identify(self, delivery: Delivery[Any]) -> Hashable:
         """Return a digest of the message, which need not have an id; see `links.abc.Source.identify`."""
-        headers = (each for each in publishable(delivery.headers).items() if each[0] != self._broker.retry_header)
-        return hash((delivery.body, delivery.key, frozenset(headers)))
+        headers = publishable(delivery.headers)
+        stable_headers = frozenset(
+            (name, value) for name, value in headers.items() if name != self._broker.retry_header
+        )
+        return hash((delivery.body, delivery.key, stable_headers))
 
     def _why_counted(self, delivery: Delivery[Any]) -> str | None:
         """Return the reason why a delay of this message must use an attempt, if there is one."""
@@ -291,10 +338,14 @@ class AmqpSource(Source[bytes]):
         return None
 
     def _has_stale_count(self, delivery: Delivery[Any]) -> bool:
-        large = len(raw_of(delivery) or b"") >= ARTEMIS_LARGE_MESSAGE
-        return large and not self.at_most_once and self._broker.connection.peer.is_artemis and can_be_counted(delivery)
+        """Return whether this is a large message on Artemis, whose attempts must be counted with retry copies."""
+        size = len(raw_of(delivery) or b"")
+        if size < ARTEMIS_LARGE_MESSAGE or self.at_most_once:
+            return False
+        return self._broker.connection.peer.is_artemis and can_be_counted(delivery)
 
     def _excess(self, step: Publish) -> TooLong | None:
+        """Return the size and the limit if a step's message is too large for its AMQP broker, otherwise None."""
         to = self._broker.publisher(step.to) if isinstance(step.to, str) else step.to
         return to.excess(step.letter) if isinstance(to, AmqpPublisher | StoringPublisher) else None
 
@@ -339,6 +390,7 @@ class AmqpSource(Source[bytes]):
         connection = self._broker.connection
         add_context = partial(self._add_context, subscription)
 
+        # If the lookup fails now, the link repeats it with one of these functions. `link` is set by then.
         async def look_up_on_artemis() -> None:
             await self._ask_artemis(connection)
             self._check_support(connection, None, subscription, policy)
@@ -352,7 +404,8 @@ class AmqpSource(Source[bytes]):
 
         async def look_up_on_rabbitmq(queue: str) -> None:
             info = await connection.queue(queue)
-            self._info, self._restrictions = info, rabbitmq_restrictions(connection.peer, info)
+            self._info = info
+            self._restrictions = rabbitmq_restrictions(connection.peer, info)
             self._check_support(connection, info, subscription, policy)
             link.counts = self._counted_by_broker and counts(connection.peer, info.kind)
             self._set_up_isolation(link, connection, info, subscription, policy)
@@ -378,37 +431,51 @@ class AmqpSource(Source[bytes]):
             link = await self._attach_link(connection, info, lost, probe, subscription, policy=policy)
         except LinkRefused as error:
             raise add_context(error) from error
+
         link.limit = limit
-        link.needs_consumer = self._restrictions.needs_consumer or (
-            info is None and not isinstance(self._address, Queue)
-        )
+        may_be_topic = info is None and not isinstance(self._address, Queue)
+        link.needs_consumer = self._restrictions.needs_consumer or may_be_topic
         link.detaches_on_pause = not link.needs_consumer and self._may_release(connection, info)
         self._size_prefetch(link, policy)
+
         includes_hold = self.held is not None and link.prefetch is None
         warning = overflow_warning(self._restrictions.max_length, link.prefetch or limit, includes_hold=includes_hold)
         if warning is not None and policy is not READING_POLICY:
             self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
+
         link.max_attempts = policy.max_attempts or math.inf
         self._set_up_isolation(link, connection, info, subscription, policy)
-        if self._delays is DEFAULT_DELAYS:
-            link.on_delayed_copy = partial(
-                self._warn_once, subscription, f"subscription {subscription!r}: {COPIES_IN_MEMORY}"
-            )
-        if is_broker_j(connection.peer):  # what a handler returns is not known at start-up
-            link.on_drop = partial(self._warn_once, subscription, f"subscription {subscription!r}: {DROP_REQUEUES}")
+        self._set_up_outcome_warnings(link, connection, subscription)
+
         try:
             yield link
         finally:
             await link.close(close_timeout)  # noqa: ASYNC102 -- shielded internally, with a deadline
 
+    def _set_up_outcome_warnings(self, link: AmqpLink, connection: AmqpConnection, subscription: str) -> None:
+        """Have the link warn when it settles a risky outcome. What a handler returns is not known at start-up."""
+        if self._delays is DEFAULT_DELAYS:
+            link.on_delayed_copy = partial(
+                self._warn_once, subscription, f"subscription {subscription!r}: {COPIES_IN_MEMORY}"
+            )
+        if is_broker_j(connection.peer):
+            link.on_drop = partial(self._warn_once, subscription, f"subscription {subscription!r}: {DROP_REQUEUES}")
+
     def _may_release(self, connection: AmqpConnection, info: QueueInfo | None) -> bool:
-        """Return whether a pause may release. Without copies, each probe of a breaker would get the same message."""
+        """Return whether a paused subscription may detach its link and release its prefetched messages."""
         if self._restrictions.overflows or not self._restrictions.requeues:
             return False
-        return releases_freely(connection.peer, info) or not (self._copies.refusal or connection.has_alarm)
+        if releases_freely(connection.peer, info):
+            return True
+        # Releases count towards this queue's delivery limit. While no retry copy can be published, each probe of a
+        # breaker would get the same message.
+        return not (self._copies.refusal or connection.has_alarm)
 
     def _counts_crashes(self, connection: AmqpConnection, info: QueueInfo | None) -> bool:
-        """Return `Link.counts_crashes`. It is limited to queues that are known to count crashes, but no releases."""
+        """Return whether the queue's delivery counts can be used to isolate a message that crashes its process.
+
+        This is `Link.counts_crashes`. It is limited to queues that are known to count crashes, but no releases.
+        """
         peer = connection.peer
         if self.at_most_once:
             return False
@@ -434,27 +501,32 @@ class AmqpSource(Source[bytes]):
         return self._address
 
     def review(self, info: QueueInfo | None, subscription: str, policy: Policy) -> None:
-        """Do the checks of `attach` without a link, and warn now about what a first delayed retry would."""
+        """Check the settings as `attach` does, without a link. Also warn if delayed retries would wait in memory."""
         self._check_support(self._broker.connection, info, subscription, policy)
         if self._delays is DEFAULT_DELAYS and not (self.at_most_once or self._restrictions.no_copies):
             self._warn_once(subscription, f"subscription {subscription!r}: {COPIES_IN_MEMORY}")
 
     async def _find_restrictions(self, connection: AmqpConnection, info: QueueInfo | None) -> QueueRestrictions:
-        """Update and return the queue's traits. Artemis is asked once per connection. Cancellation: no effect."""
+        """Update and return the queue's restrictions. Artemis is asked once per connection. Cancellation: no effect."""
         if not connection.peer.is_artemis or isinstance(self._address, Topic):
             self._restrictions = rabbitmq_restrictions(connection.peer, info)
         elif self._examined_on != connection.number:
             try:
                 await self._ask_artemis(connection)
-            except LinkBroken:  # an overloaded broker needs its consumers
+            except LinkBroken:
+                # The attach goes on without the lookup, because an overloaded broker needs its consumers.
                 if not self._examined_on:
                     self._restrictions = UNKNOWN_ON_ARTEMIS
         return self._restrictions
 
     async def _ask_artemis(self, connection: AmqpConnection) -> None:
-        """Update the traits, or raise `LinkBroken`. A queue about which the user may not ask has none."""
+        """Look the queue up on Artemis and update its restrictions, or raise `LinkBroken`.
+
+        If the user may not ask, the queue keeps the restrictions of an earlier lookup, or else has none.
+        """
         if found := await connection.artemis_queue(self.name):
-            self._restrictions, self._examined_on = artemis_restrictions(*found), connection.number
+            self._restrictions = artemis_restrictions(*found)
+            self._examined_on = connection.number
         elif not self._examined_on:
             self._restrictions = QueueRestrictions()
 
@@ -465,8 +537,10 @@ class AmqpSource(Source[bytes]):
         return copy_need(peer, policy, self._delays, default_delays=self._delays is DEFAULT_DELAYS, counted=counted)
 
     def uncounted_copy_need(self) -> CopyNeed | None:
-        """Like `copy_need`, for retries that use no attempt."""
-        return None if isinstance(self._delays, Native) or isinstance(self._address, Topic) else CopyNeed.FREE_RETRY
+        """Return when a retry that uses no attempt publishes a copy to this source, or None if it never does."""
+        if isinstance(self._delays, Native) or isinstance(self._address, Topic):
+            return None
+        return CopyNeed.FREE_RETRY
 
     def _add_context(self, subscription: str, error: LinkRefused) -> LinkRefused:
         return LinkRefused(f"subscription {subscription!r}: {self.name!r} on {self.broker.name}: {error}")
@@ -497,6 +571,7 @@ class AmqpSource(Source[bytes]):
         kind = None if info is None else info.kind
         if kind == "stream":
             raise LinkRefused(STREAM_UNSUPPORTED)
+        # A failed lookup is no reason to refuse `Native`. This check runs again once the type is known.
         presumed = "quorum" if info is None and self._address.queue(connection.peer) else kind
         if isinstance(self._delays, Native) and not delays_natively(connection.peer, presumed):
             actual = connection.peer.name if kind is None else f"a {kind} queue on {connection.peer.name}"
@@ -509,13 +584,15 @@ class AmqpSource(Source[bytes]):
                 raise LinkRefused(
                     "cannot consume from a topic on RabbitMQ; bind a queue to the exchange and consume from that queue"
                 )
-            if policy.max_attempts is not None and not (connection.peer.is_artemis and is_qualified(self._address)):
+            names_one_queue = connection.peer.is_artemis and is_qualified(self._address)
+            if policy.max_attempts is not None and not names_one_queue:
                 self._warn_once(
                     subscription,
                     f"subscription {subscription!r}: retry copies for max_attempts={policy.max_attempts} are "
                     f"published to topic {self.name!r}, so every subscriber receives them, even one that "
                     "acknowledged the original; consume from a queue to avoid these duplicates",
                 )
+
         if policy is READING_POLICY:
             return
         if info is not None:
@@ -523,6 +600,7 @@ class AmqpSource(Source[bytes]):
             warning = delivery_limit_warning(info, max_attempts=policy.max_attempts, has_dead_letter=has_dead_letter)
             if warning is not None:  # logged on every attach, because the queue may have been redeclared
                 log.warning("subscription %r: %s", subscription, warning, extra=log_fields(subscription))
+
         if not self.at_most_once:
             self._check_overflow(subscription, policy)
             self._warn_of_keeping(info, subscription)
@@ -555,23 +633,29 @@ class AmqpSource(Source[bytes]):
     def _set_up_isolation(
         self, link: AmqpLink, connection: AmqpConnection, info: QueueInfo | None, subscription: str, policy: Policy
     ) -> None:
-        """Tell the link whether its queue counts crashes, and have it report the messages for which it does not."""
+        """Tell the link whether its queue counts crashes, and have it warn of large messages on Artemis."""
         link.counts_crashes = self._counts_crashes(connection, info)
         if link.counts_crashes and connection.peer.is_artemis and policy is not READING_POLICY:
             link.on_arrivals = partial(self._warn_of_large_messages, subscription, policy)
 
     def _warn_of_large_messages(self, subscription: str, policy: Policy, arrivals: Sequence[Arrival]) -> None:
-        """Warn before a message with a stale count reaches its handler. Start-up cannot know if there will be one."""
+        """Warn if a message has arrived that is too large for Artemis to report how often it has crashed a process.
+
+        This runs before the message reaches its handler. Start-up cannot know whether there will be such a message.
+        """
         if any(len(each.raw) >= ARTEMIS_LARGE_MESSAGE for each in arrivals):
             obstacle = f"Artemis does not report the deliveries of a job of {ARTEMIS_LARGE_MESSAGE:,} bytes or more"
             if warning := artemis_crash_warning(self._restrictions.artemis_limit, policy, obstacle):
                 self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
 
     def _check_overflow(self, subscription: str, policy: Policy) -> None:
-        """`Copies` is never refused, because a subscription that has no delayed retries has it too."""
+        """Warn, or raise `LinkRefused`, if returning the waiting retries could overflow the queue's length limit.
+
+        `Copies` is never refused, because it is also the default of a subscription that has no delayed retries.
+        """
         most = self._most_waiting()
         length = self._restrictions.max_length
-        if self._hurries(policy):
+        if self._may_skip_delays(policy):
             effect = (
                 "so delayed retries wait unsettled in this process, for at most 10 minutes. Once they would fill half "
                 "of it, further ones do not wait, and can soon be dead-lettered"
@@ -593,9 +677,11 @@ class AmqpSource(Source[bytes]):
         )
 
     def _warn_of_keeping(self, info: QueueInfo | None, subscription: str) -> None:
-        why = (
-            self._restrictions.no_native if isinstance(self._delays, Native) and info else self._restrictions.no_copies
-        )
+        """Warn if the queue forbids the chosen `delays`, so that delayed retries wait in this process instead."""
+        if isinstance(self._delays, Native) and info:
+            why = self._restrictions.no_native
+        else:
+            why = self._restrictions.no_copies
         if why is not None and not isinstance(self._delays, Hold):
             remedy = "change the queue if they must wait on the broker"
             if self._restrictions is UNKNOWN_ON_ARTEMIS:
@@ -623,18 +709,19 @@ class AmqpSource(Source[bytes]):
         *,
         policy: Policy,
     ) -> AmqpLink:
+        """Begin a session and attach a receiver in it. A failure or a cancellation ends the session."""
         session = await connection.client.begin()
-        receiver: Receiver | None = None
         try:
             terminus = self._address.on(connection.peer)
             receiver = connection.client.attach_receiver(session, terminus, name=connection.link_name("receiver"))
             with trio.move_on_after(ATTACH_TIMEOUT):
                 await receiver.attached()
+                kind = None if info is None else info.kind
                 return AmqpLink(
                     receiver,
                     source=self.name,
                     retry_header=self._broker.retry_header,
-                    counts=self._counted_by_broker and counts(connection.peer, None if info is None else info.kind),
+                    counts=self._counted_by_broker and counts(connection.peer, kind),
                     at_most_once=self.at_most_once,
                     supports_echo=connection.peer.is_rabbitmq or connection.peer.is_embedded,
                     lost=lost,
