@@ -29,18 +29,19 @@ def keyword_aliases(**pairs: str) -> Callable[[F], F]:
 
     def decorate(function: F) -> F:
         declared = signature_of(function).parameters
-        targets = {
-            alias: name
-            for pair in pairs.items()
-            for name, alias in (pair, pair[::-1])
-            if name in declared and alias not in declared
-        }
+        targets: dict[str, str] = {}
+        for current, released in pairs.items():
+            if current in declared and released not in declared:
+                targets[released] = current
+            elif released in declared and current not in declared:
+                targets[current] = released
         if not targets:
             return function
 
         def translate(keywords: dict[str, Any]) -> dict[str, Any]:
             for alias in targets.keys() & keywords.keys():
-                if (name := targets[alias]) in keywords:
+                name = targets[alias]
+                if name in keywords:
                     raise TypeError(f"{function.__qualname__}() got both {name}= and its alias {alias}=; pass only one")
                 keywords[name] = keywords.pop(alias)
             return keywords
@@ -49,7 +50,9 @@ def keyword_aliases(**pairs: str) -> Callable[[F], F]:
             return function(*arguments, **translate(keywords))
 
         async def call_async(*arguments: Any, **keywords: Any) -> Any:
-            return await (function(*arguments, **translate(keywords)) if keywords else function(*arguments))
+            if not keywords:
+                return await function(*arguments)
+            return await function(*arguments, **translate(keywords))
 
         wrapper = wraps(function)(call_async if inspect.iscoroutinefunction(function) else call)
         vars(wrapper)["__keyword_aliases__"] = pairs
@@ -77,7 +80,8 @@ def link_overrides(cls: type, **pairs: str) -> None:
     Call this from `__init_subclass__` of the class that assigns `released = current`.
     """
     for pair in pairs.items():
-        members = next(vars(base) for base in cls.__mro__ if not vars(base).keys().isdisjoint(pair))
+        nearest_definer = next(base for base in cls.__mro__ if not vars(base).keys().isdisjoint(pair))
+        members = vars(nearest_definer)
         for name, other in (pair, pair[::-1]):
             if name not in members:
                 setattr(cls, name, members[other])
@@ -95,7 +99,8 @@ class AttributeAlias:
         return self if instance is None else self._read(instance)
 
     def __set__(self, instance: object, value: Any) -> None:
-        setattr(attrgetter(self._owner)(instance) if self._owner else instance, self._name, value)
+        owner = attrgetter(self._owner)(instance) if self._owner else instance
+        setattr(owner, self._name, value)
 
 
 class ShadowableAlias(Generic[T]):
@@ -126,7 +131,8 @@ def renamed_field(released: str, current: str) -> Callable[[C], C]:
 
         @wraps(initialize)
         def with_either_keyword(*arguments: Any, **keywords: Any) -> None:
-            if released in keywords:  # takes precedence, because `attrs.evolve` adds the unchanged value as `current`
+            # The released keyword takes precedence, because `attrs.evolve` adds the unchanged value as `current`.
+            if released in keywords:
                 keywords[current] = keywords.pop(released)
             initialize(*arguments, **keywords)
 

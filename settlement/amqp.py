@@ -100,7 +100,8 @@ class Modified:
 
     def __str__(self) -> str:
         due = "" if self.deliver_after is None else f", due in {self.deliver_after:g} s"
-        return f"modified{due}{'' if self.failed else ', uncounted'}"
+        uncounted = "" if self.failed else ", uncounted"
+        return f"modified{due}{uncounted}"
 
 
 @attrs.frozen
@@ -119,7 +120,7 @@ class Kept:
     """No disposition: the link keeps the message unsettled, and delivers it again itself.
 
     Attributes:
-        delay: The seconds until then.
+        delay: The seconds until the link delivers the message again.
         counted: Whether the next delivery has a higher attempt.
     """
 
@@ -151,6 +152,7 @@ AT_MOST_ONCE = Settle.AT_MOST_ONCE
 
 _COPIES = Copies()
 _HOLD = Hold(1)
+"""Supplies the default `max_delay` for a message that waits in the process although its source does not use `Hold`."""
 
 LONGEST: Final = 9e15
 """The longest delay in seconds, about 285 million years. Delay annotations hold milliseconds in 64 bits."""
@@ -256,15 +258,22 @@ def keeping(
     """
     if plan.verb is None or plan.line not in (FinalStatus.RETRIED, FinalStatus.DELAYED):
         return plan
+
     hold = facts.delays if isinstance(facts.delays, Hold) else _HOLD
     kept = Kept(min(retry.delay, hold.max_delay), retry.counted)
     has_copy = any(isinstance(step, Publish) for step in (*plan.before, *plan.after))
     is_native = isinstance(plan.verb, Modified) and plan.verb.deliver_after is not None
-    if not requeues or (has_copy and not copies) or (is_native and not native):
-        notice = DelayIgnored(retry.delay, "the message has to wait in this process", kept.delay)
-        return Plan(plan.line, kept, notice=notice if kept.delay < retry.delay else None)
+    copy_is_ruled_out = has_copy and not copies
+    delay_is_ruled_out = is_native and not native
+    if not requeues or copy_is_ruled_out or delay_is_ruled_out:
+        notice = None
+        if kept.delay < retry.delay:
+            notice = DelayIgnored(retry.delay, "the message has to wait in this process", kept.delay)
+        return Plan(plan.line, kept, notice=notice)
+
     match plan.before:
         case (*waits, Publish() as step) if step.to == facts.address:
+            # If the queue refuses the copy, the message is kept. Any wait before the publish has served the delay.
             instead = Kept(0.0, retry.counted) if waits else kept
             return attrs.evolve(plan, before=(*waits, attrs.evolve(step, optional=True)), instead=instead)
         case _:
@@ -274,17 +283,16 @@ def keeping(
 def _delayed_retry(
     delay: float, delivery: Delivery[Any], facts: Facts, policy: Policy, *, counted: bool = True
 ) -> Plan[SettlementAction]:
+    """Return the plan for `RetryAfter` on an at-least-once source, according to its delay strategy."""
     copy = partial(_copy, delivery, facts, counted=counted)
     match facts.delays:
         case Copies():
             return Plan(FinalStatus.DELAYED, Rejected(), after=(Wait(delay), Publish(copy(), facts.address)))
         case Hold(max_delay=max_delay):
             wait = Wait(min(delay, max_delay))
-            notice = (
-                DelayIgnored(delay, f"the delay exceeds Hold(max_delay={max_delay:g})", max_delay)
-                if delay > max_delay
-                else None
-            )
+            notice = None
+            if delay > max_delay:
+                notice = DelayIgnored(delay, f"the delay exceeds Hold(max_delay={max_delay:g})", max_delay)
             if not counted or _needs_copy(delivery, policy):
                 return _publish_then_accept(FinalStatus.DELAYED, wait, Publish(copy(), facts.address), notice=notice)
             return Plan(FinalStatus.DELAYED, Modified(), before=(wait,), instead=Modified(), notice=notice)
@@ -327,6 +335,7 @@ def _at_most_once(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy
 def _delayed_copy(
     delay: float, delivery: Delivery[Any], facts: Facts, *, counted: bool = True
 ) -> Plan[SettlementAction]:
+    """Return the plan for `RetryAfter` on an at-most-once source, which can only publish a copy."""
     copy = partial(_copy, delivery, facts, counted=counted)
     notice: DelayIgnored | None = None
     after: tuple[Step, ...]
@@ -349,14 +358,19 @@ def _clamp_delay(delay: float) -> tuple[float, DelayIgnored | None]:
 
 
 def _needs_copy(delivery: Delivery[Any], policy: Policy) -> bool:
-    """Return whether *modified* might leave the attempt unchanged, so that the retry limit would never be reached."""
+    """Return whether a retry must publish a copy to count its attempt.
+
+    Settling as *modified* might leave the attempt unchanged, so that the retry limit would never be reached.
+    """
     return policy.max_attempts is not None and delivery.redelivery_count is None
 
 
 def _copy(
     delivery: Delivery[Any], facts: Facts, deliver_after: float | None = None, *, counted: bool = True
 ) -> OutgoingMessage:
-    headers = copied_headers(publishable(delivery.headers), delivery.attempt - (not counted), facts.retry_header)
+    """Build the retry copy of a delivery. Its retry-count header includes this attempt only if that is `counted`."""
+    attempts_used = delivery.attempt if counted else delivery.attempt - 1
+    headers = copied_headers(publishable(delivery.headers), attempts_used, facts.retry_header)
     # A retry copy returns to the same queue, so it needs no more durability than its original had.
     return attrs.evolve(OutgoingMessage.of(delivery, deliver_after=deliver_after), headers=headers, durable=False)
 
@@ -364,7 +378,10 @@ def _copy(
 def _publish_then_accept(
     status: FinalStatus, *before: Step, notice: DelayIgnored | None = None
 ) -> Plan[SettlementAction]:
-    """Accept the original after `before`. Rejecting it would let the broker dead-letter a duplicate."""
+    """Return a plan that runs the steps in `before`, which publish a copy, and then accepts the original.
+
+    Rejecting the original would let the broker dead-letter a duplicate.
+    """
     return Plan(status, Accepted(), before=before, instead=Modified(), notice=notice)
 
 
@@ -374,6 +391,7 @@ def _dead_letter(delivery: Delivery[Any], policy: Policy, *, is_retry: bool) -> 
 
 
 def _dead_letter_after(delivery: Delivery[Any], policy: Policy, *, is_retry: bool) -> Plan[SettlementAction]:
+    """Return the plan that publishes the dead letter of an at-most-once delivery, which is already settled."""
     step, notice = _dead_letter_step(delivery, policy, is_retry=is_retry)
     return Plan(FinalStatus.DEAD_LETTERED, None, after=(step,), notice=notice)
 

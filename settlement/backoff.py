@@ -13,6 +13,9 @@ from settlement.outcomes import RetryAfter, as_seconds, seconds
 
 __all__ = ["Backoff"]
 
+_HASHED_BYTES = 256
+"""How many bytes from the start of a body go into the hash that decides the jitter."""
+
 
 @attrs.frozen
 class Backoff:
@@ -40,7 +43,9 @@ class Backoff:
     jitter: float = attrs.field(default=0.5, kw_only=True)
 
     def __attrs_post_init__(self) -> None:
-        if seconds("Backoff(initial)", self.initial, zero=False) > seconds("Backoff(maximum)", self.maximum):
+        initial = seconds("Backoff(initial)", self.initial, zero=False)
+        maximum = seconds("Backoff(maximum)", self.maximum)
+        if initial > maximum:
             raise ValueError(f"Backoff(maximum) must be at least initial={self.initial:g}, not {self.maximum:g}")
         if not _is_between(self.factor, 1, math.inf):
             raise ValueError(f"Backoff(factor) must be a number, 1 or more, not {self.factor!r}")
@@ -61,8 +66,9 @@ class Backoff:
             delay = min(self.initial * math.pow(self.factor, delivery.attempt - 1), self.maximum)
         except OverflowError:
             delay = self.maximum
-        identity = repr((delivery.source, delivery.id, delivery.attempt, delivery.body[:256]))
-        fraction = int.from_bytes(blake2b(identity.encode(), digest_size=4).digest()) / 2**32
+        identity = repr((delivery.source, delivery.id, delivery.attempt, delivery.body[:_HASHED_BYTES]))
+        digest = blake2b(identity.encode(), digest_size=4).digest()
+        fraction = int.from_bytes(digest) / 2**32
         return RetryAfter(delay * (1 - self.jitter * fraction))
 
 

@@ -44,7 +44,7 @@ class Breaker:
 
     After `after` matching exceptions with no `Ack` between them, the breaker *opens*, and no handler starts. After
     `wait`, one delivery is tried. If it fails too, the wait doubles, and so does the number of new messages that are
-    then tried in turn, up to 16. Once one is acknowledged, the number of concurrent calls doubles with each `Ack`
+    then tried one by one, up to 16. Once one is acknowledged, the number of concurrent calls doubles with each `Ack`
     until it is back to normal. Other outcomes and exceptions change nothing.
 
     Matching exceptions cost a message at most one attempt, and never its last, until another message has been

@@ -1,18 +1,44 @@
 """The decisions of a `Breaker`: when handlers may start, which delivery is the probe, and which failures count.
 
-A failure alone does not show whether the service or the message is at fault. A success that follows it does, and makes
-the message *known*:
+An outage must not use up the attempts of healthy messages, but a bad message must still reach its retry limit. A
+failure alone does not show whether the service or the message is at fault. A later success of another message does.
 
-* If the breaker has not opened since the failure, the service was working. The message is *bad*, and its failures
-  count. So it is if only known messages have failed, and the first new one then succeeds.
-* Otherwise it is *doubtful*: it may only have met an outage. Its next failure is free, and does not bring the breaker
-  closer to opening, so that a new message gets its turn and decides. If none comes, a second is free too. Later ones
-  count if it is the only doubtful message that fails. Several open the breaker instead, as a relapse should.
+A message is *new* until it fails, and *unknown* until another succeeds after that. Each success makes the messages that
+have failed since the previous success *known*, in one of two ways:
 
-No failure of a known message counts while an unknown one is failing too, which suggests a new outage.
+* They are *bad* if the breaker has not opened since the previous success, because the service was working. They are
+  also bad if only known messages have failed, and the one that succeeds is new.
+* Otherwise they are *doubtful*: they may only have met an outage. Each opening also makes all bad messages doubtful.
+
+The breaker opens when its *streak* of failed calls reaches `Breaker.after`. The first row that fits decides what a
+failure does. Every success resets the streak, and the number of times that each message has failed.
+
+===============================================================  ========================  ==================
+Failure                                                          Uses an attempt           Adds to the streak
+===============================================================  ========================  ==================
+The first of an unknown message                                  Unless that is the last   Yes
+A later one of an unknown message                                No                        Yes
+Of a known message while an unknown one is failing too           No                        Except the first
+Of a bad message                                                 Yes                       No
+The third or later of the only doubtful message that is failing  Yes                       No
+Any other of a doubtful message                                  No                        Except the first
+===============================================================  ========================  ==================
+
+A failing unknown message suggests a new outage, and so do several doubtful ones. The first failure of a doubtful
+message is ignored so that a new message can be tried, and decide. Two rules override the table. The failure that opens
+the breaker uses no attempt, and neither does any other until the next success. But a failure always uses one once its
+message has outlasted `Breaker.patience`; see `Circuit._is_overdue`.
 
 A run of bad messages looks like an outage until a probe gets past it. So each wait is followed by a *round* of probes,
-one at a time, which grows with the wait. It goes on only while the probes are messages that have not failed before.
+one at a time, which grows with the wait. The round goes on only while the probes are new messages.
+
+For example, with `Breaker(after=3, wait=5)` and a concurrency of 4:
+
+1. A fails, which uses an attempt. B succeeds, so A is bad. A fails again, and uses another attempt. The streak is 0.
+2. The service goes down. C fails twice, which uses one attempt. D fails, uses none, and opens the breaker for 5 s.
+3. The round has one probe. E fails, and the breaker opens for 10 s.
+4. The round has two probes. F fails, but G succeeds. A, C, D, E and F are now doubtful, and two handlers may run.
+5. C fails, which uses no attempt and leaves the streak at 0. D succeeds, so C is bad, and the breaker closes.
 """
 
 from __future__ import annotations
@@ -32,10 +58,13 @@ __all__ = ["Charge", "Circuit", "Phase"]
 MAX_REMEMBERED: Final = 10_000
 """The number of failed messages that a breaker remembers. One that it has forgotten is treated as new."""
 MAX_ROUND: Final = 16
-"""The most probes that follow one wait."""
+"""The most messages that a breaker tries, one at a time, before it waits again."""
 MAX_SEARCH: Final = 1.0
 """The most seconds for which a probe waits for a message that has not failed yet."""
+_SEARCHES_PER_WAIT: Final = 5
+"""`Breaker.wait` is at least this many times as long as the search for a message to probe with."""
 _GIVEN_UP: Final = (FinalStatus.DEAD_LETTERED, FinalStatus.DROPPED, FinalStatus.REFUSED)
+"""The final statuses of a requested retry after which the message is not delivered again."""
 
 
 class Phase(StrEnum):
@@ -80,7 +109,11 @@ class _Failing(NamedTuple):
 
 
 class _Known(NamedTuple):
-    """When a message first failed, and the count of openings during which it is bad, if any."""
+    """The record of a message whose failure was followed by the success of another message.
+
+    `since` is when the message first failed. The message is to blame for its failures (*bad*) while the number of times
+    that the breaker has opened equals `bad_during`. Otherwise it may only have met an outage (*doubtful*).
+    """
 
     since: float
     bad_during: int | None
@@ -93,37 +126,47 @@ class Circuit:
         self.breaker = breaker
         self.phase = Phase.CLOSED
         self.due = math.inf
-        """When to call `advance`."""
+        """The time at which the current phase runs out, and `advance` must be called."""
         self.capacity = 0
         """The total concurrency of the subscriptions, at which the recovery is complete."""
-        self.search = min(MAX_SEARCH, breaker.wait / 5)
+        self.search = min(MAX_SEARCH, breaker.wait / _SEARCHES_PER_WAIT)
         """The seconds for which a probe waits for a message that has not failed yet."""
         self.has_opened = False
-        """Whether it has opened since the last success. One failure then opens it again."""
-        self._tried = False
+        """Whether the breaker has opened since the last success. One failure can then open it again."""
+        self._has_probed = False
+        """Whether a call has begun since the current round of probes started."""
         self._wait = 0.0
-        self._round = 0
+        """The seconds for which the breaker last opened, or 0 once it has closed."""
+        self._probes_left = 0
         """How many more probes may fail before the next wait."""
         self._openings = 0
+        """How often the breaker has opened. A call's ticket is this number at the time when the call began."""
         self._running = 0
-        """The calls that began since the breaker last opened, and have not ended."""
+        """The number of calls that began since the breaker last opened, and have not ended."""
         self._allowed = 0
+        """How many calls may run at once while the breaker is recovering."""
         self._streak = 0
+        """The number of failed calls since the last success that count towards opening the breaker."""
         self._failing: dict[Hashable, _Failing] = {}
         """The messages that have failed since the last success, least recent first."""
         self._known: dict[Hashable, _Known] = {}
-        self._unknown_fail = False
-        """Whether `_failing` has a message that is not known."""
-        self._doubtful_fail = 0
-        """How many doubtful messages it has."""
-        self._alone: tuple[Sequence[Hashable], float] = (), math.inf
-        """The messages of the latest failed call, and since when no others have been tried."""
+        """The messages whose failure was followed by the success of another message, least recent first."""
+        self._unknown_is_failing = False
+        """Whether a message has failed for the first time since the last success, which suggests an outage."""
+        self._doubtful_failing = 0
+        """How many messages that may only have met an earlier outage have failed again since the last success."""
+        self._latest_failed: Sequence[Hashable] = ()
+        """The messages of the latest failed call, unless a call has succeeded since."""
+        self._alone_since = math.inf
+        """The time since which the messages of the latest failed call have been the only ones to fail or succeed."""
         self._passed_over = Counter[Hashable]()
+        """How often each message has been turned down as the probe since the last failure."""
         self._search_ends = math.inf
+        """The time at which the breaker stops waiting for a message that has not failed yet to probe with."""
 
     @property
     def admits(self) -> bool:
-        """Whether an ordinary call may begin."""
+        """Whether the breaker allows a handler call that is not a probe to begin."""
         return self.phase is Phase.CLOSED or (self.phase is Phase.RECOVERING and self._running < self._allowed)
 
     @property
@@ -132,13 +175,19 @@ class Circuit:
         return self.phase is Phase.PROBING and not self._running
 
     def advance(self, now: float) -> None:
-        """End a wait, cut a slow round short, stop probing if there is nothing to try, or go on with a recovery."""
+        """Take the breaker's next timed step, if it is `due`.
+
+        That ends a wait, cuts a slow round of probes short, stops probing if there is nothing to try, or goes on with a
+        recovery.
+        """
         if now < self.due:
             return
-        if self.phase is Phase.OPEN:  # on average, the service gets at most one call per `wait`
-            self._probe(min(int(self._wait / self.breaker.wait), MAX_ROUND), now)
-        elif self.phase is Phase.PROBING and (self._tried or self._running):
-            self._probe(1, now)
+        if self.phase is Phase.OPEN:
+            # On average, the service gets at most one call per `Breaker.wait`.
+            probes = int(self._wait / self.breaker.wait)
+            self._start_round(min(probes, MAX_ROUND), now)
+        elif self.phase is Phase.PROBING and (self._has_probed or self._running):
+            self._start_round(1, now)
         else:
             self._recover(now)
 
@@ -147,106 +196,150 @@ class Circuit:
     def begin(self) -> int:
         """Note that a call begins, and return the ticket with which to report its end."""
         self._running += 1
-        self._tried = True
+        self._has_probed = True
         return self._openings
 
     def end(self, ticket: int) -> bool:
-        """Note that a call has ended. Return False if it began before the breaker opened, and so shows nothing."""
-        current = ticket == self._openings
-        self._running -= current
-        return current
+        """Note that a call has ended. Return False if its result is outdated, because the breaker has opened since."""
+        if ticket != self._openings:
+            return False
+        self._running -= 1
+        return True
 
     def succeeded(self, ticket: int, acked: Iterable[Hashable], now: float) -> None:
-        """End a call that acknowledged these messages. They are read only if any message has failed."""
+        """End a call that acknowledged the messages in `acked`, which is iterated only if any message has failed."""
         if self.end(ticket):
-            acked = [*acked] if self.has_opened else acked
-            outage = self.has_opened and (self._unknown_fail or not any(map(self._is_new, acked)))
-            bad_during = None if outage else self._openings
+            was_outage = False
+            if self.has_opened:
+                acked = [*acked]  # It may be an iterator, and is read again below.
+                was_outage = self._unknown_is_failing or not any(map(self._is_new, acked))
+            bad_during = None if was_outage else self._openings
             self.has_opened = False
+
             for key, failing in self._failing.items():
-                self._known.pop(key, None)
+                self._known.pop(key, None)  # This moves the message to the end, so that it is forgotten last.
                 self._known[key] = _Known(failing.since, bad_during)
             _trim(self._known)
-            self._failing, self._streak, self._alone = {}, 0, ((), math.inf)
-            self._unknown_fail = False
-            self._doubtful_fail = 0
+
+            self._failing = {}
+            self._streak = 0
+            self._latest_failed = ()
+            self._alone_since = math.inf
+            self._unknown_is_failing = False
+            self._doubtful_failing = 0
             if self.phase is not Phase.CLOSED:
                 self._recover(now)
-        for key in acked if self._known else ():
-            self._known.pop(key, None)
+
+        if self._known:
+            for key in acked:
+                self._known.pop(key, None)
 
     def failed(self, ticket: int, keys: Sequence[Hashable], now: float) -> list[Charge]:
-        """End a call that raised a matching exception, and return the charge for each of its messages."""
+        """End a call that raised one of `Breaker.on`. Return for each message whether its retry uses an attempt."""
         if not self.end(ticket):
             return [Charge.NEVER] * len(keys)
-        if keys != self._alone[0]:
-            self._alone = keys, now
-        self._unknown_fail |= any(key not in self._known for key in keys)
-        all_new = all(map(self._is_new, keys))
+
+        if keys != self._latest_failed:
+            self._latest_failed = keys
+            self._alone_since = now
+        if any(key not in self._known for key in keys):
+            self._unknown_is_failing = True
+        all_new = all(map(self._is_new, keys))  # After `_judge`, none of them is new.
         judged = [self._judge(key, now) for key in keys]
         _trim(self._failing)
-        self._streak += any(alarming for _, alarming in judged)
+        if any(adds_to_streak for _, adds_to_streak in judged):
+            self._streak += 1
         self._passed_over.clear()
-        down = self._streak >= self.breaker.after or self.has_opened
-        if self.phase is Phase.PROBING and all_new and self._round > 1:
-            self._round -= 1
-        elif down:
+
+        seems_down = self._streak >= self.breaker.after or self.has_opened
+        if self.phase is Phase.PROBING and all_new and self._probes_left > 1:
+            self._probes_left -= 1
+        elif seems_down:
             self._open(now)
-        return [
-            Charge.ALWAYS if self._is_overdue(key, now) else Charge.NEVER if down else charge
-            for key, (charge, _) in zip(keys, judged, strict=True)
-        ]
+
+        charges: list[Charge] = []
+        for key, (charge, _) in zip(keys, judged, strict=True):
+            if self._is_overdue(key, now):
+                charges.append(Charge.ALWAYS)
+            elif seems_down:
+                charges.append(Charge.NEVER)
+            else:
+                charges.append(charge)
+        return charges
 
     def _is_new(self, key: Hashable) -> bool:
+        """Return whether the breaker remembers no failure of a message."""
         return key not in self._failing and key not in self._known
 
     def _judge(self, key: Hashable, now: float) -> tuple[Charge, bool]:
-        """Note a failure. Return its charge, and whether it counts towards opening the breaker."""
+        """Note a message's failure. Return whether it uses an attempt, and whether it helps to open the breaker."""
         known = self._known.get(key)
-        times, since = self._failing.pop(key, _Failing(0, now if known is None else known.since))
-        self._failing[key] = _Failing(times + 1, since)
+        first_failed = now if known is None else known.since
+        earlier_failures, since = self._failing.pop(key, _Failing(0, first_failed))
+        self._failing[key] = _Failing(earlier_failures + 1, since)
+        is_repeat = earlier_failures > 0
         if known is None:
-            return Charge.NEVER if times else Charge.UNLESS_LAST, True
+            charge = Charge.NEVER if is_repeat else Charge.UNLESS_LAST
+            return charge, True
+
         is_bad = known.bad_during == self._openings
-        self._doubtful_fail += not (is_bad or times)
-        if not self._unknown_fail and (is_bad or (times > 1 and self._doubtful_fail == 1)):
+        if not is_bad and not is_repeat:
+            self._doubtful_failing += 1
+        if self._unknown_is_failing:
+            return Charge.NEVER, is_repeat
+        keeps_failing_alone = earlier_failures > 1 and self._doubtful_failing == 1
+        if is_bad or keeps_failing_alone:
             return Charge.ALWAYS, False
-        return Charge.NEVER, times > 0
+        return Charge.NEVER, is_repeat
 
     def _is_overdue(self, key: Hashable, now: float) -> bool:
-        """Return whether a message has been failing for too long, while others have succeeded or none was there."""
-        alone, since = self._alone
-        if (known := self._known.get(key)) is not None and not self._unknown_fail:
-            since = known.since
-        elif len(alone) > 1:
+        """Return whether a message has failed for `Breaker.patience`, while others succeeded or none was tried."""
+        known = self._known.get(key)
+        if known is not None and not self._unknown_is_failing:
+            return now - known.since >= self.breaker.patience
+        if len(self._latest_failed) > 1:
             return False
-        return now - since >= self.breaker.patience
+        return now - self._alone_since >= self.breaker.patience
 
     def _open(self, now: float) -> None:
-        """Known messages alone do not lengthen the wait, or they would delay every new one by `max_wait`."""
-        longer = 2 * self._wait if self._unknown_fail else 0.0
-        self._wait = min(longer or self.breaker.wait, self.breaker.max_wait)
-        self.phase, self.due, self.has_opened = Phase.OPEN, now + self._wait, True
+        """Open the breaker, and choose how long it waits before the next round of probes."""
+        # Known messages alone do not lengthen the wait, or they would delay every new one by `max_wait`.
+        lengthens = self._unknown_is_failing and self._wait > 0
+        wait = 2 * self._wait if lengthens else self.breaker.wait
+        self._wait = min(wait, self.breaker.max_wait)
+
+        self.phase = Phase.OPEN
+        self.due = now + self._wait
+        self.has_opened = True
         self._openings += 1
         self._running = 0
         self._allowed = 1
 
-    def _probe(self, calls: int, now: float) -> None:
-        self.phase, self.due = Phase.PROBING, now + self.breaker.max_wait
-        self._round = calls
-        self._tried = False
+    def _start_round(self, probes: int, now: float) -> None:
+        """Let up to `probes` messages be tried, one at a time, before the breaker opens again."""
+        self.phase = Phase.PROBING
+        self.due = now + self.breaker.max_wait
+        self._probes_left = probes
+        self._has_probed = False
 
     def _recover(self, now: float) -> None:
+        """Double the number of calls that may run at once, and close the breaker if that reaches full concurrency."""
         self._allowed *= 2
         if self._allowed < self.capacity:
-            self.phase, self.due = Phase.RECOVERING, now + self.breaker.wait
+            self.phase = Phase.RECOVERING
+            self.due = now + self.breaker.wait
         else:
-            self.phase, self.due, self._wait = Phase.CLOSED, math.inf, 0.0
+            self.phase = Phase.CLOSED
+            self.due = math.inf
+            self._wait = 0.0
 
     # --- choosing the probe
 
     def offer_at(self, key: Hashable) -> float:
-        """Return when `choose` may be called. A message that is back already waits for others to arrive."""
+        """Return the time from which a message may be offered to `choose` as the probe.
+
+        A message that was passed over, and is back already, waits for others to arrive.
+        """
         return self._search_ends if key in self._passed_over else -math.inf
 
     def choose(self, key: Hashable, now: float) -> bool:
@@ -260,13 +353,21 @@ class Circuit:
             return True
         if not self._passed_over:
             self._search_ends = now + self.search
-        times = self._passed_over[key]
-        if times > 1 or (times and key == next((each for each in self._failing if each in self._passed_over), key)):
+
+        times_passed_over = self._passed_over[key]
+        if times_passed_over > 1:
             return True
+        if times_passed_over == 1:
+            candidates = (each for each in self._failing if each in self._passed_over)
+            failed_longest_ago = next(candidates, key)
+            if key == failed_longest_ago:
+                return True
         self._passed_over[key] += 1
         return False
 
 
 def _trim(remembered: dict[Hashable, Any]) -> None:
-    for key in [*islice(remembered, max(len(remembered) - MAX_REMEMBERED, 0))]:
+    """Forget the oldest failed messages beyond `MAX_REMEMBERED`."""
+    excess = max(len(remembered) - MAX_REMEMBERED, 0)
+    for key in [*islice(remembered, excess)]:
         del remembered[key]

@@ -210,11 +210,14 @@ def check_message(message: OutgoingMessage, *, priorities: bool = False) -> None
         ValueError: If the body, the key or a header has the wrong type, the delay is negative or not finite, or the
             priority is invalid or not supported.
     """
-    if (priority := message.priority) is not None:
+    priority = message.priority
+    if priority is not None:
         if not priorities:
             raise ValueError("this destination does not support priority; remove it, or publish to a queue table")
-        if not isinstance(priority, int) or isinstance(priority, bool) or not -(2**31) <= priority < 2**31:
+        is_integer = isinstance(priority, int) and not isinstance(priority, bool)
+        if not is_integer or not -(2**31) <= priority < 2**31:
             raise ValueError(f"priority must be an integer of at most 32 bits, not {priority!r}")
+
     body: object = message.body
     key: object = message.key
     headers: object = message.headers
@@ -224,6 +227,7 @@ def check_message(message: OutgoingMessage, *, priorities: bool = False) -> None
         raise ValueError(f"the message key must be a str or None, not {type(key).__name__}")
     if message.deliver_after is not None:
         seconds("deliver_after", message.deliver_after)
+
     if not isinstance(headers, Mapping):
         raise ValueError(f"headers must be a mapping of str to bytes, not {type(headers).__name__}")
     pairs = cast("Mapping[object, object]", headers)

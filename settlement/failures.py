@@ -26,8 +26,9 @@ PLACE_HEADER: Final = "x-failure-place"
 """The name of the header that holds `FailureRecord.place`, unless that is empty."""
 
 _MAX_BYTES: Final = 1000
-"""Pub/Sub allows 1,024 bytes per attribute."""
+"""The most bytes in the value of a failure header. Pub/Sub allows 1,024 bytes per attribute."""
 _DESCRIBED_ERRORS: Final = 3
+"""How many distinct exceptions of an exception group are quoted in its description."""
 
 
 @attrs.frozen
@@ -89,7 +90,8 @@ def failure_of(delivery: Delivery[Any], outcome: Outcome, error: Exception | Non
     if error is not None:
         first, *others = leaves(error)
         error_type = type(first).__name__
-        reason = ": ".join(filter(None, (reason, describe_error(error) if others else _text(first))))
+        error_text = describe_error(error) if others else _text(first)
+        reason = ": ".join(filter(None, (reason, error_text)))
     elif not isinstance(outcome, DeadLetter):
         reason = "the handler requested a retry, but no attempts were left"
     return FailureRecord(error_type, reason, delivery.attempt, delivery.source, now)
@@ -108,8 +110,11 @@ def retry_cause(delivery: Delivery[Any], error: Exception | None, now: datetime)
 def describe_error(error: Exception) -> str:
     """Return the type and text of an exception, or of the first few distinct exceptions inside a group."""
     texts = list(dict.fromkeys(f"{type(leaf).__name__}: {_text(leaf)}" for leaf in leaves(error)))
+    description = "; ".join(texts[:_DESCRIBED_ERRORS])
     more = len(texts) - _DESCRIBED_ERRORS
-    return "; ".join(texts[:_DESCRIBED_ERRORS]) + (f"; and {more} more" if more > 0 else "")
+    if more > 0:
+        description += f"; and {more} more"
+    return description
 
 
 def _text(error: Exception) -> str:
@@ -120,5 +125,11 @@ def _text(error: Exception) -> str:
 
 
 def _encode(text: str) -> bytes:
+    """Convert text to a header value: valid UTF-8 without NUL characters, shortened to `_MAX_BYTES`."""
     value = text[: _MAX_BYTES + 1].replace("\0", "\\x00").encode(errors="backslashreplace")
-    return value if len(value) <= _MAX_BYTES else value[: _MAX_BYTES - 3].decode(errors="ignore").encode() + b"..."
+    if len(value) <= _MAX_BYTES:
+        return value
+    ellipsis = b"..."
+    beginning = value[: _MAX_BYTES - len(ellipsis)]
+    # The cut may have split a character, which decoding leaves out.
+    return beginning.decode(errors="ignore").encode() + ellipsis

@@ -55,7 +55,8 @@ class PutBack:
     failure: FailureRecord | None = attrs.field(default=None, kw_only=True, eq=False, repr=False)
 
     def __str__(self) -> str:
-        return (f"put back in {self.delay:g} s" if self.delay else "put back") + ("" if self.counted else ", uncounted")
+        action = f"put back in {self.delay:g} s" if self.delay else "put back"
+        return action if self.counted else f"{action}, uncounted"
 
 
 @attrs.frozen
@@ -130,7 +131,7 @@ def postpone(delay: float) -> Plan[SettlementAction]:
 
 
 def with_retry_cause(plan: Plan[SettlementAction], failure: FailureRecord) -> Plan[SettlementAction]:
-    """Make the plan of a retry keep its cause. A handler that only postpones its message has not failed."""
+    """Return a retry's plan that also stores `failure` with the message, unless the handler only postponed it."""
     action = plan.verb
     if isinstance(action, PutBack) and (action.counted or failure.error_type):
         return attrs.evolve(plan, verb=attrs.evolve(action, failure=failure))
@@ -142,7 +143,8 @@ def _delayed_retry(
 ) -> Plan[SettlementAction]:
     if isinstance(facts.delays, Native):
         return Plan(FinalStatus.DELAYED, PutBack(delay, counted=counted))
-    headers = copied_headers(delivery.headers, delivery.attempt - (not counted), facts.retry_header)
+    attempts_used = delivery.attempt if counted else delivery.attempt - 1
+    headers = copied_headers(delivery.headers, attempts_used, facts.retry_header)
     copy = attrs.evolve(OutgoingMessage.of(delivery), headers=headers)
     return Plan(FinalStatus.DELAYED, Reject(), after=(Wait(delay), Publish(copy, facts.queue)))
 

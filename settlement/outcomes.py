@@ -78,7 +78,7 @@ def as_seconds(duration: Duration) -> float:
 
 
 def as_optional_seconds(duration: Duration | None) -> float | None:
-    """Like `as_seconds`, for a duration that may be None."""
+    """Convert a `timedelta` to seconds, and return anything else unchanged, including None."""
     return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
@@ -90,7 +90,7 @@ class Ack:
 SKIPPED = Ack()
 """The outcome for a duplicate whose handler is not called.
 
-By its identity, the runtime counts it, and a breaker knows that it shows nothing.
+The runtime tests `is SKIPPED` to count duplicates. Breakers do not count it as a success.
 """
 
 
@@ -100,12 +100,16 @@ class Retry:
 
 
 _INSTEAD_OF_NO_DELAY = 1.0
-"""Nothing limits uncounted retries, so without a delay they would spin. A `Retry-After` header has whole seconds."""
+"""The seconds that `RetryAfter(counted=False)` waits if its delay is zero or less.
+
+Nothing limits uncounted retries, so without a delay they would spin. A `Retry-After` header has whole seconds.
+"""
 
 
 def _delay(delay: Duration) -> float:
-    if isinstance(number := as_seconds(delay), int | float) and -math.inf < number < 0:
-        return number  # whether it is allowed depends on `counted`
+    number = as_seconds(delay)
+    if isinstance(number, int | float) and -math.inf < number < 0:
+        return number  # Whether a negative delay is allowed depends on `counted`, which a converter cannot see.
     return seconds("RetryAfter(delay)", delay)
 
 
@@ -130,7 +134,7 @@ class RetryAfter:
     def __attrs_post_init__(self) -> None:
         if self.counted is True:
             if self.delay < 0:
-                seconds("RetryAfter(delay)", self.delay)  # raises
+                seconds("RetryAfter(delay)", self.delay)  # This raises the usual error for a negative duration.
         elif self.counted is not False:
             raise ValueError(f"RetryAfter(counted) must be True or False, not {self.counted!r}")
         elif self.delay <= 0:
@@ -141,15 +145,16 @@ class RetryAfter:
 
 
 WAITED = RetryAfter(1.0, counted=False)
-"""The outcome of a wrapper that has waited in vain for its database, and has not called the handler.
+"""The outcome of a handler's wrapper that has waited in vain for its database, and has not called the handler.
 
-By its identity, the runtime knows that it can postpone the message as a breaker does, which is free on every transport.
+The runtime recognizes this very object, and postpones the message as a breaker does. That uses no attempt on any
+transport.
 """
 
 UNDONE = RetryAfter(1.0, counted=False)
 """The outcome that replaces an `Ack` whose batch's transaction does not commit, because of another delivery.
 
-By its identity, the runtime knows that it must call the handler again, for this delivery alone.
+The runtime recognizes this very object, and calls the handler again for this delivery alone.
 """
 
 
@@ -200,7 +205,10 @@ def is_ack(result: object) -> bool:
 
 
 def per_delivery(result: object, count: int) -> Sequence[object]:
-    """Return a batch handler's result as a sequence, whose length is wrong if the handler's was."""
+    """Return a batch handler's result as a sequence with one item for each delivery.
+
+    A single result is repeated `count` times. A sequence is returned as it is, even if its length is wrong.
+    """
     if not isinstance(result, Sequence) or isinstance(result, str | bytes):
         return [result] * count
     return cast("Sequence[object]", result)

@@ -267,16 +267,17 @@ class Plan(Generic[V_co]):
     def __str__(self) -> str:
         """Describe the steps and the settlement action in order."""
         action = "no settlement" if self.verb is None else str(self.verb)
-        return " → ".join([*map(_step, self.before), action, *map(_step, self.after)])
+        return " → ".join([*map(_describe_step, self.before), action, *map(_describe_step, self.after)])
 
 
 def counted_anyway(plan: Plan[V_co], why: str) -> Plan[V_co]:
-    """Add the reason why an uncounted delay counts to the plan of a counted one, unless that has its own notice."""
+    """Add to a plan the notice that `RetryAfter(counted=False)` uses an attempt, unless it has a notice already."""
     return plan if plan.notice is not None else attrs.evolve(plan, notice=AttemptCounted(why))
 
 
-def _step(step: Step) -> str:
+def _describe_step(step: Step) -> str:
     if isinstance(step, Wait):
         return f"wait {step.seconds:g} s"
     delay = step.letter.deliver_after
-    return f"publish to {name_of(step.to)}" + ("" if delay is None else f", due in {delay:g} s")
+    due = "" if delay is None else f", due in {delay:g} s"
+    return f"publish to {name_of(step.to)}{due}"

@@ -144,10 +144,12 @@ class Policy:
             if not name_of(self.dead_letter):
                 raise ValueError("dead_letter must not be an empty name")
         for name in ("record_failure", "isolate_crashes"):
-            if not isinstance(value := getattr(self, name), bool):
+            value = getattr(self, name)
+            if not isinstance(value, bool):
                 raise ValueError(f"{name} must be True or False, not {value!r}")
         if self.record_failure and self.dead_letter is None:
             raise ValueError("record_failure=True requires Policy(dead_letter=...)")
+
         for error in self.failures:
             if not (isinstance(error, type) and issubclass(error, Exception)):
                 raise ValueError(f"the keys of failures must be Exception subclasses, not {error!r}")
@@ -159,13 +161,17 @@ class Policy:
             self._check(f"failures[{error.__name__}]", answer)
 
     def _check(self, name: str, answer: object) -> None:
-        if not (isinstance(answer, _ANSWERS) or (callable(answer) and not isinstance(answer, type))):
+        """Raise `ValueError` unless the option `name` is a usable failure action, or a function that can return one."""
+        is_function = callable(answer) and not isinstance(answer, type)
+        if not isinstance(answer, _ANSWERS) and not is_function:
             raise ValueError(
                 f"{name} must be {_CHOICES}, or a function of (delivery, error) that returns one of them, "
                 f"not {describe_invalid(answer, (*_ANSWERS, Backoff))}"
             )
-        if callable(answer) and (problem := sync_call_problem(answer, "delivery", "error")):
-            raise ValueError(f"{name} must be a synchronous function of (delivery, error), but {problem}")
+        if callable(answer):
+            problem = sync_call_problem(answer, "delivery", "error")
+            if problem:
+                raise ValueError(f"{name} must be a synchronous function of (delivery, error), but {problem}")
         if isinstance(answer, DeadLetter) and self.dead_letter is None:
             raise ValueError(f"{name}=DeadLetter() requires Policy(dead_letter=...)")
 
@@ -233,7 +239,9 @@ class Policy:
             ValueError: If a policy function returns `DeadLetter()` and `dead_letter` is not set.
         """
         answers = [self._evaluate(self._configured_for(leaf), delivery, leaf) for leaf in leaves(error)]
-        if all(answer == answers[0] for answer in answers) or all(isinstance(each, DeadLetter) for each in answers):
+        if all(answer == answers[0] for answer in answers):
+            return answers[0]
+        if all(isinstance(answer, DeadLetter) for answer in answers):  # Only their reasons differ.
             return answers[0]
         return self._evaluate(self._default, delivery, error)
 
@@ -258,6 +266,7 @@ class Policy:
 
     @property
     def _default(self) -> FailureAnswer:
+        """The failure action for an exception that `failures` does not cover."""
         if self.on_error is not None:
             return self.on_error
         return DEFAULT_FAIL_FAST if self.max_attempts is None and self.dead_letter is None else DEFAULT_RETRY
@@ -269,6 +278,7 @@ class Policy:
         return self._default
 
     def _evaluate(self, answer: FailureAnswer, delivery: Delivery[Any], error: Exception) -> Answer:
+        """Return a configured failure action. If it is a function, call it and validate its result."""
         action: object = answer if isinstance(answer, _ANSWERS) else answer(delivery, error)
         if not isinstance(action, _ANSWERS):
             if isinstance(action, CoroutineType):
@@ -285,9 +295,10 @@ class Policy:
 
 
 def is_uncounted(outcome: RetryAfter, delivery: Delivery[Any], policy: Policy) -> bool:
-    """Return whether a delay is to use no attempt.
+    """Return whether a `RetryAfter` leaves the attempt unchanged, as `counted=False` requests.
 
-    That of a delivery past the retry limit does, or each return of the message would start crash isolation again.
+    For a delivery that is isolated because it is past the retry limit, a delay always uses an attempt. Otherwise each
+    return of the message would start crash isolation again.
     """
     return not outcome.counted and not policy.overrun(delivery)
 

@@ -8,11 +8,14 @@ from typing import Final
 HORIZON: Final = 1.0
 """Seconds of work to prefetch, and the period over which the handlers' rate is measured."""
 MAX_PREFETCH: Final = 1000
-"""The default limit, however quick the handlers are."""
+"""The most messages that a link prefetches by default, however quick the handlers are."""
+_EXCESS_FACTOR: Final = 3
+"""A prefetch limit is worth lowering once it is more than this many times what the handlers need."""
 MIB: Final = 2**20
 MAX_BYTES: Final = 80 * MIB
-"""The limit of what an AMQP link reads ahead, and also of the retries that wait in its process."""
+"""The most bytes that an AMQP link reads ahead. The retries that wait in its process have the same limit."""
 _PRESUMED_SIZE: Final = MIB
+"""The least size in bytes that is assumed for a message that has not arrived yet."""
 
 
 class Pace:
@@ -26,7 +29,7 @@ class Pace:
         self._handled.extend([now] * count)
 
     def rate(self, now: float) -> int:
-        """Return the count."""
+        """Return how many messages were handled in the `HORIZON` seconds before `now`."""
         while self._handled and self._handled[0] <= now - HORIZON:
             self._handled.popleft()
         return len(self._handled)
@@ -47,12 +50,15 @@ def affordable(buffered_bytes: int, largest: int) -> int:
 
 
 def replaceable(count: int, size: int, max_size: int = MAX_BYTES) -> int:
-    """Return how many of `count` waiting retries, with `size` bytes in all, leave their places to new messages."""
+    """Return how many waiting retries do not count against the prefetch, so that new messages can take their places.
+
+    There are `count` retries, with `size` bytes in all. The result is the share of them that fits in `max_size`.
+    """
     if size <= max_size:
         return count
     return count * max_size // size
 
 
 def is_excessive(allowed: int, needed: int) -> bool:
-    """Return whether the broker may send so many more messages than are `wanted` that it is worth telling it."""
-    return allowed > 3 * needed
+    """Return whether the broker may send so many more messages than are needed that its limit is worth lowering."""
+    return allowed > _EXCESS_FACTOR * needed

@@ -34,6 +34,8 @@ __all__ = ["CAP_RANGE", "Acknowledge", "Facts", "Nack", "SettlementAction", "Ver
 
 CAP_RANGE = range(5, 101)
 """The values of `max_attempts` that a Pub/Sub dead-letter policy accepts, 5 to 100."""
+_WARN_PAST_LIMIT = 2
+"""The number of attempts past the retry limit from which a nack warns that the dead-letter policy is not working."""
 
 
 @attrs.frozen
@@ -164,6 +166,7 @@ def decide(outcome: Ending, delivery: Delivery[Any], facts: Facts, policy: Polic
 def _retry(
     nack: Plan[SettlementAction], delivery: Delivery[Any], facts: Facts, policy: Policy
 ) -> Plan[SettlementAction]:
+    """Return the plan `nack`, recorded as dead-lettered on the last attempt, when Pub/Sub moves the message."""
     if delivery.attempt != facts.cap:
         return _warn_if_past_limit(nack, delivery, facts)
     topic = policy.dead_letter if isinstance(policy.dead_letter, str) else f"dead-letter topic of {facts.subscription}"
@@ -171,7 +174,7 @@ def _retry(
 
 
 def _warn_if_past_limit(nack: Plan[SettlementAction], delivery: Delivery[Any], facts: Facts) -> Plan[SettlementAction]:
-    if facts.cap is None or delivery.attempt < facts.cap + 2:
+    if facts.cap is None or delivery.attempt < facts.cap + _WARN_PAST_LIMIT:
         return nack
     return attrs.evolve(nack, notice=Outlived(delivery.attempt, facts.cap))
 

@@ -40,7 +40,7 @@ from settlement.pubsub import CAP_RANGE, Acknowledge, Facts, Nack
 SPARE_DELIVERIES: Final = 20
 """How far the delivery limit is above `max_attempts`. More would allow more deploys, but also more crashes."""
 _TRUSTED_DELIVERIES: Final = 12
-"""How many deliveries of one message can be put down to deploys."""
+"""How often a message may be delivered, as by deploys, before it is suspected of killing processes."""
 
 
 @attrs.frozen
@@ -48,7 +48,7 @@ class Keep:
     """The settlement action that sends nothing: the link keeps the message leased, and hands it out again.
 
     Attributes:
-        delay: The seconds until then.
+        delay: The seconds until the link hands the message out again.
         attempt: The attempt of that next delivery.
     """
 

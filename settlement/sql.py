@@ -139,7 +139,7 @@ class AdvisoryLock:
     def __attrs_post_init__(self) -> None:
         if not isinstance(self.key, str) or not self.key or "\0" in self.key:
             raise ValueError(f"AdvisoryLock(key) must be a non-empty string without NUL characters, not {self.key!r}")
-        _ = self.parts
+        _ = self.parts  # Parsing the template validates it.
 
     @property
     def parts(self) -> tuple[str | Column, ...]:
@@ -228,7 +228,12 @@ class Delay:
     failure: FailureRecord | None = attrs.field(default=None, kw_only=True, repr=False)
 
     def __str__(self) -> str:
-        return f"due in {self.seconds:g} s" + (", attempt + 1" if self.count else ", uncounted" if self.refund else "")
+        due = f"due in {self.seconds:g} s"
+        if self.count:
+            return f"{due}, attempt + 1"
+        if self.refund:
+            return f"{due}, uncounted"
+        return due
 
 
 @attrs.frozen
@@ -403,7 +408,8 @@ def _with_custom_statement(
     plan: Plan[SettlementAction], outcome: Ending, facts: Facts, policy: Policy
 ) -> Plan[SettlementAction]:
     """Replace the plan's settlement action with the custom statement for its event, if there is one."""
-    delay = group = None
+    delay = None
+    group = None
     if plan.line is FinalStatus.DEAD_LETTERED:
         event = "dead_letter"
         group = policy.dead_letter_name
@@ -412,6 +418,7 @@ def _with_custom_statement(
         delay = outcome.delay
     else:
         event = {FinalStatus.ACKED: "ack", FinalStatus.DROPPED: "drop"}.get(plan.line, "retry")
+
     text = facts.custom.get(event)
     if text is None:
         return plan
@@ -447,15 +454,18 @@ def postpone(delay: float) -> Plan[SettlementAction]:
 
 
 def with_retry_cause(plan: Plan[SettlementAction], failure: FailureRecord, facts: Facts) -> Plan[SettlementAction]:
-    """Make the plan of a retry store its cause. A handler that only postpones its message has not failed.
+    """Return a retry's plan that also stores `failure` in the row, unless the handler only postponed its message.
 
-    That needs a lease, which outlasts a statement that the table refuses, so that the retry can do without its cause.
+    The failure is stored only under a lease. A lease outlasts a statement that the table refuses, so the retry can then
+    be repeated without the failure.
     """
     action = plan.verb
     if not isinstance(facts.claim, Lease) or not isinstance(action, PutBack | Delay):
         return plan
-    if isinstance(action, Delay) and action.refund and not (action.seconds and failure.error_type):
-        return plan
+    if isinstance(action, Delay) and action.refund:
+        waits_after_error = action.seconds and failure.error_type
+        if not waits_after_error:
+            return plan
     return attrs.evolve(plan, verb=attrs.evolve(action, failure=failure))
 
 
@@ -465,7 +475,7 @@ def cause_of(action: SettlementAction) -> FailureRecord | None:
 
 
 def without_cause(action: SettlementAction) -> SettlementAction:
-    """Return the same retry, but leaving the row's headers alone."""
+    """Return a settlement action without its failure record, so that a retry leaves the row's headers alone."""
     return attrs.evolve(action, failure=None) if isinstance(action, PutBack | Delay) else action
 
 
@@ -480,6 +490,7 @@ def _delayed_retry(outcome: RetryAfter, facts: Facts) -> Plan[SettlementAction]:
 def _dead_letter(
     delivery: Delivery[Any], facts: Facts, policy: Policy, max_attempts: int | None
 ) -> Plan[SettlementAction]:
+    """Return the plan that dead-letters a row. `max_attempts` is None unless the retry limit is the reason."""
     to = policy.dead_letter
     if to is None:
         raise ValueError("DeadLetter() requires Policy(dead_letter=...)")
@@ -487,7 +498,8 @@ def _dead_letter(
     if to == facts.dead_at:
         return Plan(FinalStatus.DEAD_LETTERED, MarkDead(), notice=notice)
     if isinstance(to, str):
-        return Plan(FinalStatus.DEAD_LETTERED, MoveToGroup(to) if facts.has_group else MoveToTable(to), notice=notice)
+        move = MoveToGroup(to) if facts.has_group else MoveToTable(to)
+        return Plan(FinalStatus.DEAD_LETTERED, move, notice=notice)
     return Plan(
         FinalStatus.DEAD_LETTERED,
         Finish(),
@@ -504,7 +516,7 @@ Verb: TypeAlias = SettlementAction
 
 
 def id_change(old: str, new: str) -> bytes:
-    """Return the value of `ID_HEADER`."""
+    """Return the value of `ID_HEADER`, which records that a dead letter's row id has changed from `old` to `new`."""
     return f"{old} -> {new}".encode()
 
 
