@@ -8,7 +8,7 @@ The members come in three tiers, in this order within each class:
 * Every transport implements the abstract methods, and should consider `Link.give_back`, `forget`, `until_broken` and
   `degraded`, and `Source.check`.
 * Each capability has a few members of its own: leases, confirmation, returns that use no attempt, handler transactions,
-  stored delays, and delivery at most once. So have jobs (`JobQueue`, `Creation`) and the tools (`QueueAdmin`).
+  stored delays, and delivery at most once. Jobs need `JobQueue` and `Creation`, and the operator tools `QueueAdmin`.
 * `Link.spreads`, `pipelines`, `settle_alone`, `overlap_from` and `prefetch` only tune the speed.
 
 Each async method documents the effect of cancelling it. A link may shield only three operations from cancellation, each
@@ -529,19 +529,20 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
         return attrs.evolve(plan, before=recording(plan.before), after=recording(plan.after))
 
     def _with_retry_cause(self, plan: Plan[Any], failure: FailureRecord) -> Plan[Any]:  # noqa: ARG002 -- for overrides
-        """Make the plan of a retry keep its cause with the waiting message, if the transport can. For the runtime."""
+        """For the runtime: make a retry's plan store `failure` with the waiting message, if the transport can."""
         return plan
 
     def _unpublished(self, plan: Plan[Any], delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
-        """Return what replaces a plan whose publish was given up, under `Link.broker_dead_letters`. For the runtime.
+        """For the runtime: return the plan for a dead letter that could not be published, and is left to the broker.
 
-        By default it counts as a retry does, so as a dead letter only on the last attempt.
+        This applies under `Link.broker_dead_letters`. By default the delivery gets the final status that a retry would,
+        so it is recorded as a dead letter only on the last attempt.
         """
         retry = self.decide(Retry(), delivery, policy)
         return Plan(retry.line, plan.instead, notice=retry.notice)
 
     def _check_within(self, within: float) -> None:
-        """Raise `ValueError` if a handler cannot keep its delivery for so many seconds. For `App`."""
+        """For `App`: raise `ValueError` if a handler cannot keep its delivery for `within` seconds."""
 
     @property
     def place(self) -> Hashable:
@@ -577,7 +578,7 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
     # --- handler transactions
 
     def _guarded(self, handler: F) -> F:
-        """Wrap the handler, or a middleware, so that its writes are undone unless it acknowledges. For the runtime."""
+        """For the runtime: wrap a handler or middleware, so that its writes are undone unless it acknowledges."""
         return handler
 
     # --- stored delays
@@ -617,6 +618,9 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
 class Publisher(InheritsKeywordAliases, ABC):
     """A sender of messages to one address. It can also serve as `Policy.dead_letter`, even on another transport.
 
+    Applications call `publish` and `publish_many`, or `send` if they have an `OutgoingMessage`. A transport has to
+    implement only `send`.
+
     Attributes:
         broker: The broker to publish to.
         name: The address to show in errors and logs. It never contains credentials.
@@ -625,7 +629,11 @@ class Publisher(InheritsKeywordAliases, ABC):
     broker: Broker
     name: str
     _pipelines_keys = False
-    """Whether a failure also fails the later messages of its key, if their `_start_publish` calls were consecutive."""
+    """For transports: whether `publish_many` may have several unconfirmed messages with the same key.
+
+    Set it if a failure also fails the later messages of its key, provided that their `_start_publish` calls were
+    consecutive.
+    """
 
     async def publish(
         self, body: bytes, headers: Mapping[str, bytes] = NO_HEADERS, *, key: str | None = None
@@ -696,13 +704,20 @@ class Publisher(InheritsKeywordAliases, ABC):
         await publish_in_rounds(self._start_publish, messages, pipelines_keys=self._pipelines_keys)
 
     async def _start_publish(self, message: OutgoingMessage) -> Confirmation | None:
-        """Send a message. Return the wait for its confirmation, or None if it has one. Cancellation: as for `send`."""
+        """For transports: send one message of `publish_many`, if possible without waiting for its confirmation.
+
+        Return an async function that waits for the confirmation, or None if the message is confirmed already.
+        Cancellation: the message may or may not have been published.
+        """
         await self.send(message)
         return None
 
 
 class SchedulingPublisher(Publisher):
-    """A publisher that `actors.Schedule` can use. Its methods wait and raise in the same way as `publish`.
+    """A publisher that `actors.Schedule` can use.
+
+    Applications use it like any other `Publisher`. The members that it adds are for the runtime, and they wait and
+    raise in the same way as `publish`.
 
     Attributes:
         place: A value that is equal for the publishers to one queue, whose schedules then share reads. Optional.
@@ -712,7 +727,7 @@ class SchedulingPublisher(Publisher):
 
     @abstractmethod
     async def current_time(self) -> datetime:
-        """Read the clock that decides when messages are due.
+        """For the runtime: read the clock that decides when messages are due.
 
         Returns:
             A timezone-aware time.
@@ -723,7 +738,7 @@ class SchedulingPublisher(Publisher):
 
     @abstractmethod
     async def publish_ahead(self, unique_key: str, message: OutgoingMessage, due: datetime) -> bool:
-        """Publish a message that is due later, unless one with its key is in the queue.
+        """For the runtime: publish a message that is due later, unless one with its key is in the queue.
 
         If `due` is not in the future once the key has been taken, nothing is published. An earlier message with the
         same key and due time cannot have been consumed before then, so there is never a second.
@@ -741,7 +756,7 @@ class SchedulingPublisher(Publisher):
         """
 
     async def list_ticks(self, names: Sequence[str]) -> Sequence[str] | None:  # noqa: ARG002 -- for overrides
-        """List the ticks that are waiting or running. Edited schedules and `overlap=False` need this.
+        """For the runtime: list the ticks that are waiting or running. Edited schedules and `overlap=False` need this.
 
         Args:
             names: The names of the schedules, or none for all.
@@ -756,7 +771,7 @@ class SchedulingPublisher(Publisher):
         return None
 
     async def cancel_tick(self, unique_key: str) -> bool:
-        """Remove a tick that is not due yet. Implement this together with `list_ticks`.
+        """For the runtime: remove a tick that is not due yet. Implement this together with `list_ticks`.
 
         Args:
             unique_key: A result of `list_ticks`.
@@ -864,7 +879,10 @@ class QueueAdmin:
         return await publisher.broker.admin(publisher).resolved()
 
     async def browser(self) -> Browser | None:
-        """Start a pass without a link. With None, the default, messages are received and later released."""
+        """Return a `Browser` that reads the queue without a link.
+
+        With None, the default, messages are received through a link and later released.
+        """
         return None
 
     async def publisher(self) -> Publisher:
@@ -888,9 +906,10 @@ class QueueAdmin:
         return None
 
     async def begin_replay(self, dead: QueueAdmin, prefetch: int) -> str | None:  # noqa: ARG002 -- for overrides
-        """Prepare `room`, once `dead` is being read. Return why nothing can be sent safely, if that is so.
+        """Prepare this queue for a replay, once `dead` is being read. Return why nothing can be sent safely, or None.
 
-        `prefetch` is the number of messages that one consumer of this queue may hold, and later return to it.
+        This is called before `room`. `prefetch` is the number of messages that one consumer of this queue may hold, and
+        later return to it.
         """
         return None
 
@@ -899,11 +918,14 @@ class QueueAdmin:
         return len(batch)
 
     async def discarded(self, sent: int) -> int:  # noqa: ARG002 -- for overrides
-        """Return how many messages this queue is seen to have discarded since `room`, having confirmed `sent`."""
+        """Return how many messages this queue is seen to have discarded since the last call of `room`.
+
+        `sent` is the number of replayed messages that the broker has confirmed meanwhile.
+        """
         return 0
 
     def identify(self, delivery: Delivery[Any]) -> str:
-        """Return an id that is the same in every pass."""
+        """Return an id for a message that stays the same each time that the queue is read."""
         return delivery.id
 
     def origin(self, delivery: Delivery[Any]) -> str | None:
@@ -984,15 +1006,20 @@ class Creation:
 class Broker(InheritsKeywordAliases, ABC):
     """A client for one server, which creates sources and publishers and manages their connection.
 
-    Constructing a broker does no I/O. `actors.open_runtime`, `actors.connected` or `connect` opens it.
+    Applications pass a broker to `actors.App`, or call `publisher` and the transport's methods that create sources,
+    such as `queue`. They can watch the connection with `state`, `is_open`, `connection_count` and `until_up`.
+
+    Constructing a broker does no I/O. An app, `actors.open_runtime` or `actors.connected` opens it, and reconnects
+    after a failure. `connect` opens it too, but does not reconnect. The other methods of this base class are for the
+    runtime and for transports.
 
     Attributes:
         name: The URL without credentials, to show in errors and logs.
         state: The current `ConnectionState`.
         connection_count: The number of times that the broker has connected.
-        job_options: The options that `actors.App` may use on this transport; it refuses the others by name. `table`,
-            `unique_key`, `priority` and `ordered` are passed to `job_queue`. `delay`, `due` and `priority` are passed
-            to the publisher's `publish`, and `unique_key` to its `publish_unique`.
+        job_options: For the runtime: the options that `actors.App` may use on this transport; it refuses the others by
+            name. `table`, `unique_key`, `priority` and `ordered` are passed to `job_queue`. `delay`, `due` and
+            `priority` are passed to the publisher's `publish`, and `unique_key` to its `publish_unique`.
     """
 
     name: str
@@ -1014,7 +1041,7 @@ class Broker(InheritsKeywordAliases, ABC):
     async def run(
         self, close_timeout: float = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Connect once, and keep the connection until it fails or the task is cancelled.
+        """For the runtime: connect once, and keep the connection until it fails or the task is cancelled.
 
         After connecting, an implementation enters `with self.up():` and calls `task_status.started()` inside it.
 
@@ -1045,7 +1072,7 @@ class Broker(InheritsKeywordAliases, ABC):
         """
 
     def admin(self, queue: Source[Any] | Publisher) -> QueueAdmin:
-        """Return the hooks that `actors.admin` uses, without I/O. Overriding this is optional.
+        """For the runtime: return the hooks that `actors.admin` uses, without I/O. Overriding this is optional.
 
         Args:
             queue: A source or publisher of this broker.
@@ -1058,7 +1085,9 @@ class Broker(InheritsKeywordAliases, ABC):
         return QueueAdmin(queue)
 
     def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:  # noqa: ARG002
-        """Choose the queue of an `actors.Job`, without I/O. Override this to let jobs do without `source=`.
+        """For the runtime: choose the queue of an `actors.Job`, without I/O.
+
+        Override this to let jobs do without `source=`.
 
         Args:
             name: The job's name.
@@ -1076,7 +1105,9 @@ class Broker(InheritsKeywordAliases, ABC):
         return JobQueue(source, self.publisher(source.name), f"{source.name}.dead")
 
     def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:  # noqa: ARG002 -- for overrides
-        """List what must exist for a source, publisher or inbox of this broker, without I/O. Nothing by default.
+        """For the runtime: list what must exist for a source, publisher or inbox of this broker, without I/O.
+
+        The list is empty by default.
 
         Args:
             queue: The source, publisher or inbox.
@@ -1112,7 +1143,9 @@ class Broker(InheritsKeywordAliases, ABC):
 
     @contextmanager
     def opened(self) -> Generator[None, None, None]:
-        """Mark the broker as open for the duration of a `with` block. The caller is responsible for calling `run`.
+        """For the runtime: mark the broker as open for the duration of a `with` block.
+
+        The caller is responsible for calling `run`.
 
         Raises:
             RuntimeError: If the broker is already open, or if called outside trio.
@@ -1130,7 +1163,7 @@ class Broker(InheritsKeywordAliases, ABC):
 
     @contextmanager
     def up(self) -> Generator[None, None, None]:
-        """Mark the broker as connected for the duration of a `with` block. Implementations of `run` call this.
+        """For transports: mark the broker as connected for the duration of a `with` block inside `run`.
 
         Raises:
             RuntimeError: If the broker is not open, because the program has called `run` itself.
@@ -1176,7 +1209,7 @@ class Broker(InheritsKeywordAliases, ABC):
             await shared.changed()
 
     def check_same_run(self) -> None:
-        """Check that the caller is in the `trio.run` that opened this broker.
+        """For transports: check that the caller is in the `trio.run` that opened this broker.
 
         Raises:
             RuntimeError: If the caller is in another `trio.run`, or outside trio.

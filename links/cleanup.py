@@ -11,10 +11,11 @@ from typing import Final
 import trio
 
 _LIMITS: Final = ContextVar[tuple["CleanupLimit", ...]]("cleanup_limits", default=())
+"""The limits on the duration of shielded clean-up that apply to the current task."""
 
 
 class CleanupLimit:
-    """The most seconds that each `cleaning_up` block may take."""
+    """An adjustable limit on the seconds that each shielded `cleaning_up` block may take."""
 
     def __init__(self, seconds: float = math.inf) -> None:
         self.seconds = seconds
@@ -23,7 +24,8 @@ class CleanupLimit:
     @contextmanager
     def applied(self, *, alone: bool = False) -> Generator[None, None, None]:
         """Apply the limit during the block, and for good in the tasks that it starts. `alone` lifts any others."""
-        token = _LIMITS.set((self,) if alone else (*_LIMITS.get(), self))
+        outer = () if alone else _LIMITS.get()
+        token = _LIMITS.set((*outer, self))
         try:
             yield
         finally:
@@ -40,7 +42,8 @@ class CleanupLimit:
 def cleaning_up(seconds: float) -> Generator[trio.CancelScope, None, None]:
     """Shield the block for `seconds`, or less under a `CleanupLimit`, and then cancel it."""
     limits = _LIMITS.get()
-    with trio.move_on_after(min([seconds, *(each.seconds for each in limits)]), shield=True) as scope:
+    shortest = min([seconds, *(each.seconds for each in limits)])
+    with trio.move_on_after(shortest, shield=True) as scope:
         for each in limits:
             each.running.add(scope)
         try:

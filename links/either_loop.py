@@ -31,7 +31,8 @@ _BLOCKED_AFTER: Final = 30.0
 
 def current_loop() -> str | None:
     """Return "trio" or "asyncio", or None if the caller runs under neither."""
-    with suppress(KeyError, RuntimeError):  # first, because trio-asyncio runs asyncio's tasks inside a trio task
+    # asyncio is tested first, because trio-asyncio runs asyncio's tasks inside a trio task.
+    with suppress(KeyError, RuntimeError):
         if sys.modules["asyncio"].current_task() is not None:
             return "asyncio"
     return "trio" if trio.lowlevel.in_trio_task() else None

@@ -88,8 +88,9 @@ class PublishNotAccepted(LinkError):
 
 
 class SettlementError(LinkError):
-    """The base class for the failed settlement of one delivery. `Link.settle` returns these rather than raising
-    them.
+    """The base class for the failed settlement of one delivery.
+
+    `Link.settle` returns these errors rather than raising them.
     """
 
 

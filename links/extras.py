@@ -24,7 +24,10 @@ REQUIREMENTS: Final[Mapping[str, tuple[str, ...]]] = {
     "opentelemetry": ("opentelemetry-api>=1.27,<2",),
     "cli": ("click>=8.1", "rich>=13", "hypercorn>=0.17", "h11>=0.16"),
 }
-"""The extras of pyproject.toml; a test keeps the two equal. Package metadata does not exist in a plain checkout."""
+"""The requirements of each extra, as in pyproject.toml.
+
+They are repeated here because a plain checkout has no package metadata. A test keeps the two equal.
+"""
 
 
 def install_command(extra: str) -> str:

@@ -13,7 +13,10 @@ __all__ = ["Job"]
 T = TypeVar("T")
 
 _NAME: Final = re.compile(r"(?!dead_)[A-Za-z][A-Za-z0-9_-]{0,39}")
-"""Valid on every transport, with room for the names of indexes. `dead_<name>` is a table's dead-letter table."""
+"""Matches the job names that are valid on every transport, and leave room for the names of indexes.
+
+The prefix `dead_` is reserved, because `dead_<name>` is a table's dead-letter table.
+"""
 
 
 class Job(Generic[T]):
@@ -101,15 +104,22 @@ class Job(Generic[T]):
             raise TypeError(f"job {name!r}: broker must be a Broker, not a {type(broker).__name__}")
         if source is not None and not isinstance(source, Source):
             raise TypeError(f"job {name!r}: source must come from a broker, not be a {type(source).__name__}")
-        self.options: dict[str, Any] = {option: value for option, value in {**flags, "table": table}.items() if value}
-        if source is not None and (others := [*self.options, *(["broker"] if broker else [])]):
-            raise ValueError(
-                f"job {name!r} has a source, which decides {' and '.join(others)}; remove one or the other"
-            )
+
+        options = {**flags, "table": table}
+        self.options: dict[str, Any] = {option: value for option, value in options.items() if value}
+        if source is not None:
+            conflicting = [*self.options]
+            if broker:
+                conflicting.append("broker")
+            if conflicting:
+                raise ValueError(
+                    f"job {name!r} has a source, which decides {' and '.join(conflicting)}; remove one or the other"
+                )
         if table is not None and len(self.options) > 1:
             raise ValueError(f"job {name!r} has a table, so set {next(iter(self.options))} in its Table instead")
         if priority and ordered:
             raise ValueError(f"job {name!r} can have priority or ordered, but not both")
+
         self.name = name
         self.model = model
         self.source = source

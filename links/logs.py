@@ -11,6 +11,7 @@ __all__ = ["log", "log_fields"]
 
 _FIELDS = ("subscription", "delivery_id", "attempt")
 _CARRIER = "_trio_settlement_fields"
+"""The attribute of a log record that carries the values of the library's fields until a filter unpacks them."""
 
 
 def log_fields(subscription: str | None, delivery: Delivery[Any] | None = None) -> dict[str, object]:
@@ -27,10 +28,13 @@ def log_fields(subscription: str | None, delivery: Delivery[Any] | None = None) 
         A mapping to pass as `extra`.
     """
     # `logging` raises KeyError if `extra` repeats an attribute that the application's record factory has set.
-    return {_CARRIER: (subscription, None, None) if delivery is None else (subscription, delivery.id, delivery.attempt)}
+    if delivery is None:
+        return {_CARRIER: (subscription, None, None)}
+    return {_CARRIER: (subscription, delivery.id, delivery.attempt)}
 
 
 def _set_fields(record: logging.LogRecord) -> bool:
+    """Give a log record those of the library's fields that it lacks. As a logging filter, this passes every record."""
     attributes = vars(record)
     for name, value in zip(_FIELDS, attributes.pop(_CARRIER, (None, None, None)), strict=True):
         attributes.setdefault(name, value)

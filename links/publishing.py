@@ -18,8 +18,9 @@ Confirmation: TypeAlias = Callable[[], Awaitable[object]]
 """Waits until the broker has confirmed a message that was sent, or raises `LinkError`."""
 
 _ROUND_MESSAGES: Final = 4_000
-"""Enough to fill all the requests that Pub/Sub's sender makes at once."""
+"""The most messages that `publish_many` leaves unconfirmed. They fill all the concurrent requests to Pub/Sub."""
 _ROUND_BYTES: Final = 10_000_000
+"""The bytes of bodies and headers after which `publish_many` waits for its confirmations."""
 
 
 async def publish_in_rounds(
@@ -28,11 +29,16 @@ async def publish_in_rounds(
     *,
     pipelines_keys: bool,
 ) -> None:
-    """See `Publisher.publish_many`, also for cancellation. The other arguments are the publisher's private members."""
+    """Implement `Publisher.publish_many`: send a round of messages, wait for their confirmations, and repeat.
+
+    `start` sends one message. Unless `pipelines_keys` is set, a round has at most one message for each key.
+    Cancellation: any of the messages may have been published, but none without the earlier ones of its key.
+    """
     unconfirmed: dict[int, Confirmation] = {}
     failures: dict[int, LinkError] = {}
-    keys: set[bytes] = set()
-    started = size = 0
+    round_keys: set[bytes] = set()
+    started = 0
+    round_bytes = 0
 
     async def finish_round() -> None:
         for index, confirmation in unconfirmed.items():
@@ -41,27 +47,29 @@ async def publish_in_rounds(
             except LinkError as error:
                 failures[index] = error
         unconfirmed.clear()
-        keys.clear()
+        round_keys.clear()
         await trio.lowlevel.checkpoint()
 
     for each in messages:
         try:
             message = _checked(each)
             key = message.headers.get("partition-key") if message.key is None else message.key.encode(errors="replace")
-            if len(unconfirmed) >= _ROUND_MESSAGES or size >= _ROUND_BYTES or key in keys:
+            is_full = len(unconfirmed) >= _ROUND_MESSAGES or round_bytes >= _ROUND_BYTES
+            if is_full or key in round_keys:
                 await finish_round()
-                size = 0
+                round_bytes = 0
                 if failures:
                     break
-            if (confirmation := await start(message)) is not None:
+            confirmation = await start(message)
+            if confirmation is not None:
                 unconfirmed[started] = confirmation
         except LinkError as error:
             failures[started] = error
             break
         started += 1
-        size += len(message.body) + sum(map(len, message.headers.values()))
+        round_bytes += len(message.body) + sum(map(len, message.headers.values()))
         if key is not None and not pipelines_keys:
-            keys.add(key)
+            round_keys.add(key)
     await finish_round()
     if failures:
         raise _summary(failures, started)
@@ -77,12 +85,19 @@ def _checked(each: OutgoingMessage | bytes) -> OutgoingMessage:
 
 
 def _summary(failures: Mapping[int, LinkError], started: int) -> LinkError:
-    """Return the error of the whole call. It is `LinkBroken` if any message is in doubt."""
+    """Combine the failures of a `publish_many` call into one error, which is `LinkBroken` if a message is in doubt."""
     doubtful = [index for index, each in failures.items() if not isinstance(each, PublishNotAccepted | NotConnected)]
     first = min(doubtful or failures)
     cause = failures[first]
     confirmed = frozenset(index for index in range(started) if index not in failures)
-    kind = LinkBroken if doubtful else NotConnected if isinstance(cause, NotConnected) else PublishNotAccepted
+
+    kind: type[LinkError]
+    if doubtful:
+        kind = LinkBroken
+    elif isinstance(cause, NotConnected):
+        kind = NotConnected
+    else:
+        kind = PublishNotAccepted
     error = kind(
         f"publish_many() failed at message {first + 1}: {cause}. The broker confirmed {len(confirmed)} message(s), "
         f"whose indexes are in this error's `confirmed`. The others "

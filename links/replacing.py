@@ -68,13 +68,14 @@ class Replacement:
             _ENCLOSING.set(outer)  # `reset` would fail if a fixture is torn down in another context.
 
     def refuse(self, text: str) -> NoReturn:
-        """Report and raise a `RuntimeError`."""
+        """Refuse the use of a replaced broker: pass a `RuntimeError` with this text to `on_refusal`, and raise it."""
         error = RuntimeError(text)
         self.on_refusal(error)
         raise error
 
 
 _ACTIVE: Final[list[Replacement]] = []
+"""The replacements of brokers that tests have in force anywhere in the process."""
 _ENCLOSING: Final[ContextVar[tuple[Replacement, ...]]] = ContextVar("trio_settlement.replacements", default=())
 """The replacements whose blocks enclose the current task, or the task that started it."""
 

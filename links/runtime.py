@@ -33,19 +33,25 @@ _TRIO_FUNCTION: Final = "_settlement_trio_function"
 
 
 def connection_of(broker: Broker) -> SharedConnection:
-    """Code that accepts any broker reads its state here, because a subclass may have its own `state`."""
+    """Return a broker's shared connection.
+
+    Code that accepts any broker reads the state from there, because a subclass may have its own `state`.
+    """
     return broker._shared_connection  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 def adopt(broker: Broker, queue: object) -> object:
-    """See `Broker._adopt`."""
+    """Return `broker`'s equivalent of another broker's source or publisher, or None if that is unclear."""
     return broker._adopt(queue)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 def using(
     broker: Broker, close_timeout: float, waiting: AbstractContextManager[None]
 ) -> AbstractAsyncContextManager[None]:
-    """Do what `Broker.connect` does; see `SharedConnection.visit`."""
+    """Keep a broker open during an `async with` block, without reconnecting, as `Broker.connect` does.
+
+    `waiting` encloses any wait for an earlier user of the broker to connect it.
+    """
     return connection_of(broker).visit(close_timeout, waiting)
 
 
@@ -57,51 +63,60 @@ def adapt_lost_callback(lost: Callable[..., None]) -> Lost:
 
 
 LINK: Final = "the link"
-"""The name under which a link's failure is reported. A link passes it to `degraded` with None when the server
-says that it has nothing. The runtime would otherwise wait for a delivery, or a minute, to believe that it works."""
+"""The name of the operation under which a link's failure is reported.
+
+A link calls `degraded(LINK, None)` when the server replies that it has no messages. The runtime would otherwise wait
+for a delivery, or for a minute, before it counts the link as working.
+"""
 
 READING_POLICY: Final = Policy()
 """The policy of a link that only reads dead letters, to which advice about retries does not apply."""
 
 CHECKING: ContextVar[dict[object, Any] | None] = ContextVar("checking", default=None)
-"""Set while `check` attaches a link that never receives. A transport that allows one consumer per queue
-registers the link here, so that it conflicts only with the other links of that check."""
+"""The links of the running `actors.admin.check`, which never receive, or None outside a check.
+
+A transport that allows one consumer per queue registers its link here, so that it conflicts only with the other links
+of that check.
+"""
 
 OPEN_BROKER: ContextVar[Callable[[Broker], None] | None] = ContextVar("open_broker", default=None)
-"""In a handler, makes its runtime keep one more broker connected until it stops."""
+"""In a handler, a function that makes the runtime keep one more broker connected until the runtime stops."""
 
 
 def keep_open(broker: Broker) -> None:
-    """In a handler, use `OPEN_BROKER`. Elsewhere, and if another `trio.run` has the broker, do nothing."""
+    """Make the calling handler's runtime keep a broker connected until the runtime stops.
+
+    This does nothing outside a handler, or if another `trio.run` has the broker open.
+    """
     if (open_broker := OPEN_BROKER.get()) is not None:
         with suppress(RuntimeError):
             open_broker(broker)
 
 
 class Problems(Protocol):
-    """The operations that make a subscription degraded."""
+    """The record of a subscription's failing operations, which make it degraded."""
 
     def degrade(self, operation: str, reason: object, reporter: object) -> None:
         """Note that an operation is failing for `reporter`."""
 
     def withdraw(self, operation: str, reporter: object) -> None:
-        """Note that `reporter` no longer attempts it."""
+        """Note that `reporter` no longer attempts an operation that it has reported as failing."""
 
     def recover(self, operation: str) -> None:
-        """Note that it works again."""
+        """Note that a failing operation works again."""
 
     def linger(self, operation: str, reason: object, seconds: float) -> None:
-        """Note that it is failing for `seconds`, unless it recovers sooner. A reason that is known already is kept."""
+        """Count an operation as failing for `seconds`, unless it recovers sooner. An earlier reason is kept."""
 
     def unavailable(self, operation: str, reason: object) -> None:
-        """Note that it has failed for lack of a connection. The runtime stops if that lasts for `outage_timeout`."""
+        """Note that an operation got no connection. The runtime stops if that lasts for `outage_timeout`."""
 
     def available(self, operation: str) -> None:
-        """Note that it has had a connection."""
+        """Note that an operation got a connection, so that its earlier failures no longer count as an outage."""
 
 
 PROBLEMS: ContextVar[Problems | None] = ContextVar("problems", default=None)
-"""In a handler, lets the library say why it is waiting."""
+"""In a subscription's tasks, its record of failing operations, where library code can report why a handler waits."""
 
 
 class Resource(Hashable, Protocol):
@@ -109,33 +124,33 @@ class Resource(Hashable, Protocol):
 
     @property
     def broker(self) -> Broker:
-        """The broker that has it."""
+        """The broker whose database has the table."""
         ...
 
     def review(self, source: Source[Any], limit: int, size: int) -> None:
-        """Raise `ValueError` if it cannot serve a subscription with `limit` deliveries in flight, `size` per call."""
+        """Raise `ValueError` if the table cannot serve `limit` deliveries in flight, with `size` per handler call."""
 
     async def check(self) -> None:
         """Wait for the broker, and raise `LinkRefused` if the table is unsuitable. Cancellation: no effect."""
 
 
 def guarded(source: Source[Any], handler: F) -> F:
-    """See `Source._guarded`."""
+    """Let a source wrap a handler or middleware, so that its database writes are undone unless it acknowledges."""
     return source._guarded(handler)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 def unpublished(source: Source[Any], plan: Plan[Any], delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
-    """See `Source._unpublished`."""
+    """Return a source's plan for a dead letter that could not be published, and is left to the broker."""
     return source._unpublished(plan, delivery, policy)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 def with_retry_cause(source: Source[Any], plan: Plan[Any], failure: FailureRecord) -> Plan[Any]:
-    """See `Source._with_retry_cause`."""
+    """Make a retry's plan store `failure` with the waiting message, if the source can."""
     return source._with_retry_cause(plan, failure)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 def check_within(source: Source[Any], within: float) -> None:
-    """See `Source._check_within`."""
+    """Raise `ValueError` if a handler cannot keep a delivery from this source for `within` seconds."""
     source._check_within(within)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
@@ -151,13 +166,15 @@ def is_trio_function(handler: object) -> bool:
 
 
 def resources_of(handler: object) -> tuple[Resource, ...]:
-    """Return what a handler needs. `functools.partial` and `functools.wraps` preserve that."""
+    """Return the tables that a handler needs, such as an inbox, also through `functools.partial` and `wraps`."""
     found: tuple[Resource, ...] = getattr(handler, "__dict__", {}).get(_RESOURCES, ())
-    return found or (resources_of(cast("Any", handler).func) if isinstance(handler, partial) else ())
+    if not found and isinstance(handler, partial):
+        return resources_of(cast("Any", handler).func)
+    return found
 
 
 def with_resources(handler: F, resources: Sequence[Resource]) -> F:
-    """Return a handler for which `resources_of` returns these."""
+    """Return a handler that calls `handler` and is marked as needing these tables, which `resources_of` reads."""
     if not resources:
         return handler
 

@@ -1,12 +1,25 @@
 """The connection of a broker, shared by the runtimes, `connected` blocks and operator calls that use it.
 
-The broker is open while it has a user, and the last user to leave closes it. Every user calls `hold`, which connects
-unless that is under way, and raises what ends the connection. So each hears of failures and applies its own
-limits, and whoever tries again first starts the next attempt for all. The exception is a user who *stands by*; see
-`Role`.
+These *users* come and go in any order, and each has its own limits on reconnecting, but there is only one connection.
 
-Users come and go in any order, so no user's nursery lasts long enough for `Broker.run`. It runs in a system task, which
-the last user cancels and waits for.
+The broker is open while it has a user. A user calls `join`, then `hold`, and finally `leave`. `hold` starts an
+*attempt*, which is one call of `Broker.run`, unless one is under way. It raises the error that ends the attempt. So
+each user hears of a failure and applies its own limits, and whoever calls `hold` again first reconnects for all.
+
+The exception is a user who *stands by*, as its `Role` decides. Its `hold` neither connects nor raises, but waits until
+the users to whom it gives way have left.
+
+No user's nursery lasts long enough for `Broker.run`. It therefore runs in a system task, which the last user to leave
+cancels and waits for.
+
+For example:
+
+1. A `connected` block with default limits joins as `DEFERS`. That opens the broker, and its `hold` connects.
+2. A runtime joins as `SUPERVISES`, and its `hold` follows the same attempt. The block now stands by.
+3. An operator call joins as `VISITS`. It stands by too, because it is not the earliest user.
+4. The connection is lost. Only the runtime's `hold` raises. The runtime backs off and calls it again, which reconnects.
+5. The operator call and the runtime leave. The connection stays up, and the block's `hold` would raise a failure.
+6. The block leaves. That cancels `Broker.run`, waits for it to end, and closes the broker.
 """
 
 from __future__ import annotations
@@ -29,8 +42,11 @@ from settlement.groups import leaves
 __all__ = ["ConnectionState", "Role", "SharedConnection"]
 
 _CLOSING_STEPS: Final = 3
-_SLACK: Final = 5.0
-"""Seconds. A busy machine needs some time to close a connection, however short the timeout."""
+"""How many steps a transport is allowed for closing its connection, each of which may take a whole close timeout."""
+_CLOSING_SLACK: Final = 5.0
+"""Extra seconds to wait for a connection to close. A busy machine needs some time, however short the timeout."""
+_CLEANUPS_PER_TIMEOUT: Final = 4
+"""How many shielded clean-ups must fit in one close timeout. Several cancelled statements may follow one another."""
 
 
 class ConnectionState(Enum):
@@ -50,13 +66,16 @@ class ConnectionState(Enum):
 
 
 class Role(Enum):
-    """When a user stands by, which means that it leaves connecting and failures to others.
+    """How much say one user of a shared connection has in reconnecting and in giving up.
+
+    A user who *stands by* leaves connecting and failures to the others.
 
     Attributes:
-        DECIDES: Never. The program has chosen its limits.
-        SUPERVISES: Never, but it does not give up while another user decides. A runtime with the default limits.
-        DEFERS: While another user decides or supervises.
-        VISITS: While there is an earlier user. It never reconnects.
+        DECIDES: A runtime or `connected` block with limits that the program has chosen. It never stands by.
+        SUPERVISES: A runtime with default limits. It never stands by, but does not give up while another user decides.
+        DEFERS: A `connected` block with default limits. It stands by while another user decides or supervises.
+        VISITS: An operator call or a `Broker.connect` block. It never reconnects, and stands by while there is a user
+            who joined earlier.
     """
 
     DECIDES = "decides"
@@ -66,6 +85,8 @@ class Role(Enum):
 
 
 class _Broker(Protocol):
+    """The members of `links.abc.Broker` that a shared connection uses. Importing that class would be circular."""
+
     name: str
 
     @property
@@ -76,7 +97,18 @@ class _Broker(Protocol):
 
 @attrs.define(eq=False)
 class _Attempt:
-    """One call of `Broker.run`, and its task status. It is `abandoned` if the last user did not wait for its end."""
+    """One call of `Broker.run`. This object also serves as that call's `task_status`.
+
+    Attributes:
+        close_timeout: The seconds allowed for closing by the user who started the call.
+        notify: Wakes the tasks that are waiting for a change of the connection.
+        scope: Encloses the call. The last user to leave cancels it.
+        cleanup: Limits the shielded clean-up that follows that cancellation.
+        connected: Whether the call has connected. This stays True after the connection has ended.
+        ended: Whether the call has ended.
+        abandoned: Whether the last user stopped waiting before the call had ended.
+        error: The exception that ended the call, unless that was a cancellation.
+    """
 
     close_timeout: float
     notify: Callable[[], None]
@@ -93,8 +125,12 @@ class _Attempt:
 
     @property
     def bug(self) -> BaseException | None:
-        errors = [] if self.error is None else leaves(self.error)
-        return None if all(isinstance(each, LinkError) for each in errors) else self.error
+        """The exception that ended `Broker.run`, or None if there is none or it consists only of `LinkError`s."""
+        if self.error is None:
+            return None
+        if all(isinstance(each, LinkError) for each in leaves(self.error)):
+            return None
+        return self.error
 
 
 class SharedConnection:
@@ -107,9 +143,14 @@ class SharedConnection:
         self._broker = broker
         self._changed = trio.Event()
         self._users: dict[object, Role] = {}
+        """The role of each user of the connection, in the order in which they joined."""
         self._opened: ExitStack | None = None
-        """None while the broker is closed, or open because a program has called `Broker.opened` itself."""
+        """The `Broker.opened` block that the first user entered. Closing this stack marks the broker as closed.
+
+        It is None while the broker is closed, or open because a program has called `Broker.opened` itself.
+        """
         self._attempt: _Attempt | None = None
+        """The current call of `Broker.run`. One that has failed stays until a user raises its error, or all leave."""
 
     @property
     def is_open(self) -> bool:
@@ -127,12 +168,15 @@ class SharedConnection:
         return self._attempt is not None and not (self._attempt.ended or self._attempt.scope.cancel_called)
 
     def become(self, state: ConnectionState) -> None:
-        """Change the state."""
+        """Set the state of the connection, and wake the tasks that are waiting for a change."""
         self.state = state
         self._notify()
 
     async def changed(self) -> None:
-        """Wait for the next change. Cancellation: no effect."""
+        """Wait until the connection's state or its call of `Broker.run` changes, or a user leaves.
+
+        Cancellation: no effect.
+        """
         await self._changed.wait()
 
     async def until(self, condition: Callable[[], object]) -> None:
@@ -159,24 +203,30 @@ class SharedConnection:
 
     def stands_by(self, user: object) -> bool:
         """Return whether this user leaves the connection to others, as all do if the program runs the broker itself."""
+        if self._opened is None:
+            return True
         role = self._users.get(user)
-        return (
-            self._opened is None
-            or (role is Role.DEFERS and not {Role.DECIDES, Role.SUPERVISES}.isdisjoint(self._users.values()))
-            or (role is Role.VISITS and next(iter(self._users)) is not user)
-        )
+        if role is Role.DEFERS:
+            roles = self._users.values()
+            return Role.DECIDES in roles or Role.SUPERVISES in roles
+        if role is Role.VISITS:
+            earliest = next(iter(self._users))
+            return earliest is not user
+        return False
 
     def may_give_up(self, user: object) -> bool:
-        """Return whether this user's limits apply. Default limits yield to chosen ones."""
+        """Return whether this user may stop reconnecting at its own limits. Default limits yield to chosen ones."""
         yields = self._users.get(user) is Role.SUPERVISES and Role.DECIDES in self._users.values()
         return not (yields or self.stands_by(user))
 
     async def until_usable(self, user: object) -> None:
-        """Wait while this user stands by and the broker is not connected. Cancellation: no effect."""
+        """Wait until the broker is connected, or it falls to this user to connect it. Cancellation: no effect."""
         await self.until(lambda: self.state is ConnectionState.UP or not self.stands_by(user))
 
     async def hold(self, user: object, close_timeout: float, connected: Callable[[], None]) -> NoReturn:
-        """Connect unless that is under way, and raise what ends the connection while this user does not stand by.
+        """Connect unless that is under way, wait until the connection fails, and raise its error.
+
+        While this user leaves the connection to others (see `stands_by`), the call only waits.
 
         `connected` is called once the broker is connected, and may be called again for a later connection.
         Cancellation: the connection stays as it is.
@@ -189,7 +239,7 @@ class SharedConnection:
                 await self.until(lambda: not self.stands_by(user))
             attempt = await self._follow_attempt(close_timeout, connected)
             if attempt.error is not None and not self.stands_by(user):
-                if self._attempt is attempt:
+                if self._attempt is attempt:  # Another user may have started the next attempt already.
                     self._attempt = None
                 raise attempt.error
 
@@ -220,11 +270,19 @@ class SharedConnection:
             await self.leave(user, close_timeout)  # noqa: ASYNC102 -- it has its own shield
 
     async def _follow_attempt(self, close_timeout: float, connected: Callable[[], None]) -> _Attempt:
+        """Start a call of `Broker.run` unless there is one, and return it once it has ended.
+
+        `connected` is called if it connects. Cancellation: the connection stays as it is.
+        """
+        # A connection that its last user has cancelled must finish closing before the next one starts.
         await self.until(lambda: self._attempt is None or not self._attempt.scope.cancel_called)
-        if (attempt := self._attempt) is None:
-            attempt = self._attempt = _Attempt(close_timeout, self._notify)
+        attempt = self._attempt
+        if attempt is None:
+            attempt = _Attempt(close_timeout, self._notify)
+            self._attempt = attempt
             trio.lowlevel.spawn_system_task(self._run, attempt, name=self._broker.name, context=copy_context())
             self._notify()
+
         await self.until(lambda: attempt.connected or attempt.ended)
         if attempt.connected:
             connected()
@@ -232,6 +290,7 @@ class SharedConnection:
         return attempt
 
     async def _run(self, attempt: _Attempt) -> None:
+        """Run the connection as a system task. Its error is stored, because raising it would crash `trio.run`."""
         try:
             with attempt.scope, attempt.cleanup.applied(alone=True):
                 await self._run_broker(attempt)
@@ -274,16 +333,18 @@ class SharedConnection:
         del self._users[user]
         attempt = None if self._users else self._attempt
         if attempt is not None:
-            attempt.cleanup.lower(close_timeout / 4)  # several cancelled statements may follow one another
+            attempt.cleanup.lower(close_timeout / _CLEANUPS_PER_TIMEOUT)
             attempt.scope.cancel()
         self._tidy()
         if attempt is None:
             return
-        # `Broker.run` ends within the timeout that it was given, for each of its few steps.
-        given = attempt.close_timeout
-        with trio.move_on_after(
-            close_timeout if close_timeout < given else _CLOSING_STEPS * given + _SLACK, shield=True
-        ):
+
+        if close_timeout < attempt.close_timeout:
+            longest_wait = close_timeout
+        else:
+            # `Broker.run` ends within the timeout that it was given, for each of its few steps.
+            longest_wait = _CLOSING_STEPS * attempt.close_timeout + _CLOSING_SLACK
+        with trio.move_on_after(longest_wait, shield=True):
             await self.until(lambda: attempt.ended)
         attempt.abandoned = not attempt.ended
         if attempt.bug is not None:

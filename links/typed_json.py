@@ -1,4 +1,18 @@
-"""Typed JSON messages. pydantic converts its own types, and msgspec all others. Each is imported on first use."""
+"""Typed JSON messages. pydantic converts its own types, and msgspec all others. Each is imported on first use.
+
+Both libraries can write JSON that is undecodable or changes a value, which only the consumer would notice. Encoding
+therefore makes a *round trip*: it decodes the body again, and compares the result with the message part by part. A
+*part* is a field of a model, a value of a mapping, or a member of another container. Any difference is a `TypeError`,
+which names the part but not its value. A container may change its class within its *kind*, as a tuple does when it
+arrives as a list; see `_layout`.
+
+A job declares its type, so `encoder_for` uses the job's decoder. `to_json` has no declared type, so it decodes each
+value by its own class, and goes through plain containers to find those values.
+
+For example, take a dataclass `Order` with the field `prices: list[float | None]`. `Order(prices=(1.5, None))` is
+accepted. `Order(prices=[1.5, math.nan])` is written as `{"prices":[1.5,null]}`, and is refused because `$.prices[1]`
+would change from float to NoneType.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +39,11 @@ T = TypeVar("T")
 
 _TEXT: Final = (bytes, bytearray, str)
 _REPORTED_FIELDS: Final = 5
+"""The most invalid fields that the error of a pydantic decoder names."""
 _EXACT: Final = frozenset({str, int, bool, type(None)})
-"""The types whose values JSON always keeps."""
+"""The types whose values always come back from JSON unchanged."""
 _PLAIN: Final = _EXACT | {float, list, dict}
+"""The types that decoding JSON produces where no type is declared."""
 _SCALARS: Final = _EXACT | {float}
 _CONTAINERS: Final = frozenset({list, tuple, dict})
 _BULK_FROM: Final = 8
@@ -95,7 +111,8 @@ def to_json(message: object) -> bytes:
         ModuleNotFoundError: The message contains no pydantic model, and the `json` extra is not installed.
     """
     try:
-        dump = _dump_pydantic if "pydantic" in sys.modules and _has_pydantic_value(message) else _msgspec().json.encode
+        needs_pydantic = "pydantic" in sys.modules and _has_pydantic_value(message)
+        dump = _dump_pydantic if needs_pydantic else _msgspec().json.encode
         body = _write(message, dump)
         _check_undeclared(message, dump, body)
     except (_RoundTripError, RecursionError) as error:
@@ -109,7 +126,12 @@ def encoder_for(model: object, decode: _Decode) -> _Dump:
         dump: _Dump = partial(_adapter(model).dump_json, by_alias=True, round_trip=True, warnings=False)
     else:
         dump = _msgspec().json.encode
-    required = _layout(model)[0] if isinstance(model, type) and _layout(model)[1] is not None else object
+
+    required: type = object
+    if isinstance(model, type):
+        kind, names = _layout(model)
+        if names is not None:
+            required = kind
 
     def encode(message: object) -> bytes:
         if not isinstance(message, required):
@@ -125,7 +147,7 @@ def encoder_for(model: object, decode: _Decode) -> _Dump:
 
 
 def _class(value: object) -> Any:
-    """Like `type`, whose result type checkers do not take for hashable."""
+    """Return `type(value)` as `Any`, because type checkers do not accept the result of `type` as hashable."""
     return type(value)
 
 
@@ -179,10 +201,10 @@ def _pydantic_decoder(model: Any, lax: bool) -> Callable[[object], Any]:
                 return adapter.validate_json(message, strict=strict)
             return adapter.validate_python(message, strict=strict, from_attributes=True)
         except pydantic.ValidationError as error:  # its text quotes the input, which would end up in the log
-            problems = [
-                f"{each['msg']} - at `{'.'.join(map(str, ('$', *each['loc'])))}`"
-                for each in error.errors()[:_REPORTED_FIELDS]
-            ]
+            problems: list[str] = []
+            for each in error.errors()[:_REPORTED_FIELDS]:
+                path = ".".join(map(str, ("$", *each["loc"])))
+                problems.append(f"{each['msg']} - at `{path}`")
             raise ValueError(f"invalid {error.title}: {'; '.join(problems)}") from None
 
     return decode
@@ -239,34 +261,43 @@ class _RoundTripError(Exception):
     path = ""
 
     def inside(self, kind: type, key: object) -> _RoundTripError:
+        """Put the index, key or field name of the enclosing container or model before the path, and return `self`."""
         if kind is list:
             self.path = f"[{key}]{self.path}"
         elif kind is dict:
-            self.path = f"[{key!r}]{self.path}" if isinstance(key, str) and key.isidentifier() else f"[...]{self.path}"
-        else:  # the keys of a dict may be those of a TypedDict, but in a field they are part of its value
+            is_field_name = isinstance(key, str) and key.isidentifier()
+            shown = repr(key) if is_field_name else "..."
+            self.path = f"[{shown}]{self.path}"
+        else:
+            # A dict's keys may be the fields of a TypedDict. Inside a model's field they are data, so they are hidden.
             self.path = f".{key}" + re.sub(r"\['.*?'\]", "[...]", self.path)
         return self
 
     def __str__(self) -> str:
-        return f"{f'`${self.path}`' if self.path else 'it'} {self.args[0]}"
+        subject = f"`${self.path}`" if self.path else "it"
+        return f"{subject} {self.args[0]}"
 
 
 def _write(value: object, dump: _Dump) -> bytes:
+    """Encode a value as JSON, or raise a `_RoundTripError` that names the innermost part without a JSON form."""
     try:
         return dump(value)
     except (TypeError, ValueError, OverflowError) as error:  # its text may quote the value
-        declared = isinstance(dump, partial)  # an adapter cannot write the parts on their own
-        _each_part(value, partial(_write, dump=_dump_pydantic if declared else dump))
+        # A `partial` is the adapter of a job's declared type, which cannot write the parts on their own.
+        dump_part = _dump_pydantic if isinstance(dump, partial) else dump
+        _each_part(value, partial(_write, dump=dump_part))
         raise _RoundTripError(
             f"is of type {_name(type(value))}, and has no JSON form ({type(error).__name__})"
         ) from None
 
 
 def _read(body: bytes, decode: _Decode) -> object:
+    """Decode a body as a consumer would, or raise a `_RoundTripError` that quotes none of its values."""
     try:
         return decode(body)
     except Exception as error:  # noqa: BLE001 -- a consumer too counts any exception as undecodable
-        details = ", ".join(_WITHOUT_VALUES.findall(str(error))).replace(", at `", " at `") or type(error).__name__
+        safe_parts = _WITHOUT_VALUES.findall(str(error))
+        details = ", ".join(safe_parts).replace(", at `", " at `") or type(error).__name__
         raise _RoundTripError(
             f"would be undecodable ({details}); look for a value of the wrong type, a NaN or an infinity, an excluded "
             "field, or an alias, serializer or validator that works only one way"
@@ -274,7 +305,10 @@ def _read(body: bytes, decode: _Decode) -> object:
 
 
 def _check_undeclared(value: object, dump: _Dump, body: bytes | None = None) -> None:
-    """Check a value by its own class or, if that does not say how it will be decoded, check its parts."""
+    """Raise `_RoundTripError` if a value that has no declared type would not come back from JSON unchanged.
+
+    The value is decoded by its own class. If that does not say how it will be decoded, its parts are checked instead.
+    """
     cls = _class(value)
     if cls in _EXACT:
         return
@@ -283,7 +317,7 @@ def _check_undeclared(value: object, dump: _Dump, body: bytes | None = None) -> 
         try:
             received = _read(body or _write(value, dump), decode)
         except _RoundTripError:
-            if not generic:  # otherwise, its validators may need the type arguments
+            if not generic:  # The validators of a generic class may fail merely for lack of its type arguments.
                 raise
         else:
             _compare(value, received, dump if generic else None)
@@ -294,7 +328,9 @@ def _check_undeclared(value: object, dump: _Dump, body: bytes | None = None) -> 
 @lru_cache(maxsize=1024)
 def _own_decoder(cls: Any, pydantic: bool) -> tuple[_Decode | None, bool]:
     """Return a class's decoder, if it has one, and whether the class lacks type arguments, for which `Any` is used."""
-    if _layout(cls)[0] in (list, dict, set) and not hasattr(cls, "_fields"):
+    kind, _ = _layout(cls)
+    is_named_tuple = hasattr(cls, "_fields")
+    if kind in (list, dict, set) and not is_named_tuple:
         return None, False
     metadata = getattr(cls, "__pydantic_generic_metadata__", None)
     parameters = metadata["parameters"] if metadata else getattr(cls, "__parameters__", ())
@@ -308,9 +344,10 @@ def _own_decoder(cls: Any, pydantic: bool) -> tuple[_Decode | None, bool]:
 
 
 def _compare(sent: Any, received: Any, generic: _Dump | None = None) -> None:
-    """Raise `_RoundTripError` at the first difference. A model's `__eq__` may be missing, or may skip fields.
+    """Raise `_RoundTripError` at the first difference between a value and what its JSON was decoded to.
 
-    With `generic`, a part may have been decoded as `Any`. It is then checked by its own class.
+    Models are compared field by field, because their `__eq__` may be missing, or may skip fields. `generic` is the
+    encoder if a part may have been decoded as `Any`. Such a part is then checked by its own class.
     """
     if sent is received:
         return
@@ -323,8 +360,13 @@ def _compare(sent: Any, received: Any, generic: _Dump | None = None) -> None:
         with suppress(Exception):  # such as for a field that is not set; the comparison below decides
             if _same_in_bulk([sent], [received], set()):
                 return
+
     kind, names = _layout(_class(sent))
-    if (names is not None or kind in (list, dict)) and kind is _layout(_class(received))[0]:
+    compares_parts = False
+    if names is not None or kind in (list, dict):
+        received_kind, _ = _layout(_class(received))
+        compares_parts = kind is received_kind
+    if compares_parts:
         ours = _parts(sent)
         theirs = _parts(received)
         for key, part in ours.items():
@@ -340,6 +382,7 @@ def _compare(sent: Any, received: Any, generic: _Dump | None = None) -> None:
             return
     elif names is None and _equal(sent, received):
         return
+
     if received is _MISSING:
         raise _RoundTripError("would not arrive; declare it with its type, or leave it out")
     if type(sent) is not type(received):
@@ -354,10 +397,10 @@ def _compare(sent: Any, received: Any, generic: _Dump | None = None) -> None:
 
 
 def _same_in_bulk(sent: list[Any], received: list[Any], seen: set[int]) -> bool:
-    """Return True only if `_compare` would accept each pair of values. False proves nothing.
+    """Compare sent values with their decoded forms quickly. True means that all match, but False proves nothing.
 
-    This is quicker because it compares one field of all values at a time, in loops that run in C. `seen` collects the
-    ids of the containers that it has opened.
+    This is quicker than `_compare` because it takes one field of all values at a time, in loops that run in C. `seen`
+    collects the ids of the containers that it has opened.
     """
     classes: list[Any] = list(map(type, sent))
     if classes != list(map(type, received)):
@@ -377,15 +420,15 @@ def _same_in_bulk(sent: list[Any], received: list[Any], seen: set[int]) -> bool:
 
 
 def _same_members(sent: list[Any], received: list[Any], seen: set[int]) -> bool:
-    """Do `_same_in_bulk` for lists, tuples or dicts that are all of one class."""
+    """Compare the members of sent and decoded lists, tuples or dicts of one class in bulk. False proves nothing."""
     ids = set(map(id, filter(None, sent)))
-    if not seen.isdisjoint(ids):  # each lap of a cycle would multiply the values
+    if not seen.isdisjoint(ids):  # Following a reference cycle would multiply the values each time round.
         return False
     seen.update(ids)
     if list(map(len, sent)) != list(map(len, received)):
         return False
     if isinstance(sent[0], dict):
-        if _joined(sent) != _joined(received):  # the keys
+        if _joined(sent) != _joined(received):  # Iterating over dicts yields their keys.
             return False
         sent = list(map(dict.values, sent))
         received = list(map(dict.values, received))
@@ -401,7 +444,7 @@ def _joined(containers: list[Any]) -> list[Any]:
 
 
 def _columns(models: list[Any], names: Iterable[str]) -> list[list[Any]]:
-    """Return the `_parts` of models that have one class, as a list of values for each field."""
+    """Return the field values of models that have one class, as one list for each field."""
     if not hasattr(models[0], "__pydantic_extra__"):
         return [list(map(attrgetter(name), models)) for name in names]
     fields = list(map(vars, models))
@@ -410,7 +453,7 @@ def _columns(models: list[Any], names: Iterable[str]) -> list[list[Any]]:
 
 
 def _equal(sent: Any, received: Any) -> bool:
-    """Compare values that have no fields, keys or positions."""
+    """Return whether a value that has no fields, keys or positions equals its decoded form. NaN equals NaN."""
     cls = _class(sent)
     with suppress(Exception):  # what cannot be compared is not known to be equal
         if cls is _class(received) and cls.__eq__ is _NO_EQ and not isinstance(sent, Enum | type):
@@ -418,11 +461,14 @@ def _equal(sent: Any, received: Any) -> bool:
             return True
         if isinstance(sent, datetime):  # in an hour that the clocks repeat, times in different zones are never ==
             return not sent - received
-        if _layout(cls)[0] is set and sent != received:  # its members may have no __eq__
-            left = list(received - sent)
+        kind, _ = _layout(cls)
+        if kind is set and sent != received:  # its members may have no __eq__
+            unmatched = list(received - sent)
             for member in sent - received:
-                del left[next(index for index, other in enumerate(left) if _is_same(member, other))]
-            return not left
+                # Without a match, `next` raises StopIteration, and the result is False.
+                position = next(index for index, other in enumerate(unmatched) if _is_same(member, other))
+                del unmatched[position]
+            return not unmatched
         equal = sent == received
         if hasattr(equal, "all"):  # an array
             return bool(equal.all())
@@ -431,7 +477,10 @@ def _equal(sent: Any, received: Any) -> bool:
 
 
 def _is_validated_default(model: Any, name: str, received: object) -> bool:
-    """Allow for a default such as `path: Path = "/tmp"`, which pydantic validates only when it is decoded."""
+    """Return whether a field's decoded value is just its default, as pydantic's validators convert it.
+
+    pydantic validates a default such as `path: Path = "/tmp"` only when it is decoded.
+    """
     if hasattr(model, "model_fields_set") and name not in model.model_fields_set:
         with suppress(Exception):
             copy = model.__pydantic_validator__.validate_assignment(model.model_copy(), name, model.__dict__[name])
@@ -448,7 +497,10 @@ def _is_same(sent: object, received: object) -> bool:
 
 @lru_cache(maxsize=1024)
 def _layout(cls: Any) -> tuple[type, tuple[str, ...] | None]:
-    """Return the class that a value must keep, and the names of its fields if it is a model."""
+    """Return the class that a value must still have after decoding, and its field names if it is a model, or None.
+
+    All mappings count as `dict`, lists, tuples and deques as `list`, and sets and frozensets as `set`.
+    """
     if metadata := getattr(cls, "__pydantic_generic_metadata__", None):
         return metadata["origin"] or cls, tuple(cls.model_fields)
     if hasattr(cls, "__struct_fields__"):
@@ -463,18 +515,23 @@ def _layout(cls: Any) -> tuple[type, tuple[str, ...] | None]:
 
 
 def _parts(value: Any) -> Mapping[Any, Any]:
+    """Return a model's fields by name, or a container's members by key or position. Other values have no parts."""
     kind, names = _layout(_class(value))
     if names is None:
-        return (
-            value if kind is dict else dict(enumerate(cast("Iterable[object]", value) if kind in (list, set) else ()))
-        )
+        if kind is dict:
+            mapping: Mapping[Any, Any] = value
+            return mapping
+        if kind in (list, set):
+            return dict(enumerate(cast("Iterable[object]", value)))
+        return {}
     if hasattr(value, "__pydantic_extra__"):  # reading a deprecated field as an attribute would warn
         return {name: value.__dict__.get(name, _MISSING) for name in names} | (value.__pydantic_extra__ or {})
     return {name: getattr(value, name, _MISSING) for name in names}
 
 
 def _each_part(value: object, check: Callable[[object], object]) -> None:
-    kind = _layout(_class(value))[0]
+    """Call `check` with each field or member of a value, and add its place to the path of any `_RoundTripError`."""
+    kind, _ = _layout(_class(value))
     for key, part in _parts(value).items():
         try:
             if part is not _MISSING:

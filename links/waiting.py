@@ -116,11 +116,11 @@ class JobBrowser(ABC):
 
     @abstractmethod
     async def find(self, most: int) -> Sequence[Any] | None:
-        """Return the ids of the next jobs that may meet the query. There may be none before the end, which is None."""
+        """Return the ids of the next jobs that may meet the query, or None at the end. An empty list is not the end."""
 
     @abstractmethod
     async def load(self, ids: Sequence[Any]) -> Mapping[Any, WaitingJob]:
-        """Read those of these jobs that have not finished."""
+        """Read the jobs with these ids, and leave out any that have finished."""
 
     @abstractmethod
     async def change(
