@@ -25,6 +25,7 @@ from settlement.groups import leaves
 from settlement.outcomes import RetryAfter
 
 _TICKS_SHOWN: Final = 10
+"""The most ticks that the warning about ticks without a schedule lists."""
 
 
 @runtime_checkable
@@ -95,7 +96,7 @@ async def check_all(
 ) -> list[Finding]:
     """Internal. Implement `check` under trio, with further checks on the same connections. Cancellation: no effect."""
     findings: list[Finding] = []
-    name = ""
+    name = ""  # The loops below set this to what they are checking, and `add` lists each finding under it.
 
     def add(level: Literal["error", "warning"], text: str) -> None:
         for prefix in (f"{name}: ", f"subscription {name!r}: ", f"subscription {name!r}, ", f"schedule {name!r}: "):
@@ -116,7 +117,8 @@ async def check_all(
     with diverted_warnings(partial(add, "warning")), reporting("the check ended early: "):
         # The links stay attached together, because a broker can refuse a combination.
         async with AsyncExitStack() as stack:
-            stack.callback(CHECKING.reset, CHECKING.set({}))
+            token = CHECKING.set({})
+            stack.callback(CHECKING.reset, token)
             for subscription in (*consumers, *relays):
                 name = subscription.name
                 _review_policy(subscription)
@@ -127,17 +129,19 @@ async def check_all(
                     await _check_store(subscription, stack)
                 for resource in resources_of(subscription.handler):
                     with reporting():
-                        await _check_table(resource.broker, resource.check, stack)
+                        await _run_connected(resource.broker, resource.check, stack)
+
             schedules = [each for each in subscriptions if isinstance(each, Schedule)]
-            for table in (*_scheduler_checks(schedules), *extra):
-                name = table.name
+            for other in (*_scheduler_checks(schedules), *extra):
+                name = other.name
                 with reporting():
-                    await _check_table(table.broker, table.run, stack)
+                    await _run_connected(other.broker, other.run, stack)
+
             failed = {each.subscription for each in findings if each.level == "error"}
             for name, queue in tick_queues(subscriptions):
                 if name not in failed:
                     with reporting():
-                        await _check_table(queue.broker, partial(_review_ticks, queue, schedules), stack)
+                        await _run_connected(queue.broker, partial(_review_ticks, queue, schedules), stack)
     return list(dict.fromkeys(findings))
 
 
@@ -149,7 +153,8 @@ def _scheduler_checks(schedules: Sequence[Schedule]) -> list[ExtraCheck]:
     ]
 
 
-async def _check_table(broker: Broker, check: Callable[[], Awaitable[object]], stack: AsyncExitStack) -> None:
+async def _run_connected(broker: Broker, check: Callable[[], Awaitable[object]], stack: AsyncExitStack) -> None:
+    """Open a broker until `stack` is closed, and run one check on it with a time limit."""
     await stack.enter_async_context(using(broker, CLOSE_TIMEOUT, responding(broker)))
     with responding(broker):
         await check()
@@ -157,19 +162,23 @@ async def _check_table(broker: Broker, check: Callable[[], Awaitable[object]], s
 
 async def _review_ticks(queue: SchedulingPublisher, schedules: list[Schedule]) -> None:
     """Warn of the waiting ticks of schedules that were removed, renamed or moved to another queue."""
-    known = {each.name for each in schedules if isinstance(to := each.target, Publisher) and to.name == queue.name}
-    if keys := [tick_key(name, tick) for name, tick in await waiting_ticks(queue) if name not in known]:
+    known = {each.name for each in schedules if isinstance(each.target, Publisher) and each.target.name == queue.name}
+    keys = [tick_key(name, tick) for name, tick in await waiting_ticks(queue) if name not in known]
+    if keys:
+        shown = keys[:_TICKS_SHOWN]
+        if len(keys) > _TICKS_SHOWN:
+            shown.append("…")
         log.warning(
             "%d tick(s) will run although no schedule of %r has their name: %s; if a schedule was removed, run "
             "`trio-settlement cancel-ticks MODULE:APP NAME` once no process has it",
             len(keys),
             queue.name,
-            ", ".join([*keys[:_TICKS_SHOWN], "…"][: len(keys)]),
+            ", ".join(shown),
         )
 
 
 def _review_policy(subscription: AnySubscription) -> None:
-    """Warn now about what the runtime reports only once it has cost a message."""
+    """Warn of unsafe retry settings now. The runtime reports them only once they have cost a message."""
     policy = subscription.policy
     warn_of_default_drop(subscription)
     if policy.max_attempts is None:
@@ -186,9 +195,9 @@ def _retries_uncounted(subscription: AnySubscription) -> bool:
     """Return whether the settings ask for retries that use no attempt. What a handler returns cannot be known."""
     policy = subscription.policy
     actions = policy.on_error, policy.on_undecodable, *policy.failures.values()
-    return subscription.breaker is not None or any(
-        isinstance(each, RetryAfter) and not each.counted for each in actions
-    )
+    if subscription.breaker is not None:
+        return True
+    return any(isinstance(each, RetryAfter) and not each.counted for each in actions)
 
 
 async def _start(subscription: AnySubscription, stack: AsyncExitStack) -> bool:
@@ -211,7 +220,10 @@ async def _start(subscription: AnySubscription, stack: AsyncExitStack) -> bool:
 
 
 async def _check_dead_letters(subscription: AnySubscription, *, attached: bool) -> None:
-    """Test a destination that the source does not. It has validated a name, in `inspect` or when it attached."""
+    """Test a dead-letter destination that is a publisher, or that the broker chooses.
+
+    The source has already validated a destination that is given by name, in `inspect` or when it attached.
+    """
     source = subscription.source
     policy = subscription.policy
     to = policy.dead_letter
@@ -221,7 +233,8 @@ async def _check_dead_letters(subscription: AnySubscription, *, attached: bool) 
         # If the broker moves them, the runtime needs no permission on their queue, and asking about it may fail.
         tolerated = (ValueError, LinkBroken) if to is None else (ValueError,)
         with responding(source.broker), suppress(*tolerated):
-            await (await source.broker.admin(source).dead_letters(policy)).depth()  # raises if it is missing
+            dead = await source.broker.admin(source).dead_letters(policy)
+            await dead.depth()  # This raises if the queue is missing.
 
 
 async def _check_store(subscription: AnySubscription, stack: AsyncExitStack) -> None:

@@ -15,19 +15,26 @@ from links.runtime import Resource, check_not_replaced, resources_of
 def creations_of(
     subscriptions: Iterable[AnySubscription], schedules: Iterable[Schedule], pauses: PauseTable | None = None
 ) -> list[tuple[str, Creation]]:
-    """List everything once, in the order in which to create it, with the first subscription or schedule that needs it.
+    """List the tables, queues and topics that are needed, each with the name of its first subscription or schedule.
 
-    Sources come first, because they know more about a queue than a publisher to it does. This does no I/O.
+    Each is listed once, in the order in which to create them. Sources come first, because they know more about a queue
+    than a publisher to it does. This does no I/O.
     """
     subscriptions = [*subscriptions]
     needed = [(each.name, each.source.broker.creations(each.source, each.policy)) for each in subscriptions]
-    others: list[tuple[str, Publisher | Resource]]
-    others = [(each.name, to) for each in subscriptions if isinstance(to := each.policy.dead_letter, Publisher)]
-    others += [(each.name, resource) for each in subscriptions for resource in resources_of(each.handler)]
+
+    others: list[tuple[str, Publisher | Resource]] = []
+    for subscription in subscriptions:
+        dead_letter = subscription.policy.dead_letter
+        if isinstance(dead_letter, Publisher):
+            others.append((subscription.name, dead_letter))
+    for subscription in subscriptions:
+        others += [(subscription.name, resource) for resource in resources_of(subscription.handler)]
     others += [(each.name, each.target) for each in schedules if isinstance(each.target, Publisher)]
     needed += [(name, queue.broker.creations(queue, None)) for name, queue in others]
     if pauses is not None:
         needed.append((pauses.name, pauses.broker.creations(pauses, None)))
+
     found: dict[tuple[str, str, str], tuple[str, Creation]] = {}
     for name, creations in needed:
         for each in creations:
@@ -38,9 +45,9 @@ def creations_of(
 async def create_all(
     subscriptions: Iterable[AnySubscription], schedules: Iterable[Schedule], pauses: PauseTable | None
 ) -> None:
-    """Create what is missing, before a start-up that will refuse what still is. Raises refusals and lost connections.
+    """Create the missing tables, queues and topics before a start-up. Raises refusals and lost connections.
 
-    Cancellation: some things may have been created.
+    The start-up itself fails on anything that is still missing. Cancellation: some things may have been created.
     """
     wanted = [creation for _, creation in creations_of(subscriptions, schedules, pauses)]
     for creation in wanted:
@@ -48,14 +55,17 @@ async def create_all(
     for creation in await _without_existing(wanted):
         try:
             await creation.run()
-        except LinkBroken as error:  # as during an alarm, which only consuming may end
+        except LinkBroken as error:  # The broker may have an alarm, which perhaps only consuming can end.
             log.warning(
                 "could not check or create %s %r; going on in case it exists: %s", creation.kind, creation.name, error
             )
 
 
 async def _without_existing(wanted: Sequence[Creation]) -> list[Creation]:
-    """Leave out what exists, on the brokers that can check many things at once. Cancellation: no effect."""
+    """Return the creations that may still be needed, after asking the brokers that can check many at once.
+
+    Cancellation: no effect.
+    """
     brokers = {id(each.broker): each.broker for each in wanted}  # Another transport's objects need not be hashable.
     existing: set[int] = set()
     for broker in brokers.values():

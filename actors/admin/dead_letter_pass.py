@@ -1,4 +1,14 @@
-"""One pass over the dead letters: which are selected, and how they are replayed or deleted."""
+"""One pass over the dead letters: which are selected, and how they are replayed or deleted.
+
+Within one database, a replay moves rows in a transaction. Elsewhere it has to publish a copy and remove the original in
+two steps, and must neither lose a message nor reorder a key. So an original is removed only after its copy is
+confirmed, and only if the queue is not seen to have discarded anything. Copies with the same key are sent one after
+another, and once one is refused, the later ones are not sent.
+
+For example, take a1, a2 and a3 with the key "a", and b1 with the key "b". a1 and b1 are sent concurrently, and are
+confirmed. The broker refuses a2, so a3 is not sent. a1 and b1 are removed, and the report has `done=2` and `failed=2`.
+If the pass is cancelled before the removal, a1 and b1 are both in the queue and among the dead letters.
+"""
 
 from __future__ import annotations
 
@@ -21,26 +31,26 @@ from settlement.attempts import REPLAY_HEADER
 from settlement.failures import FailureRecord
 
 _ROOM_INTERVAL: Final = 0.05
-"""Seconds between two looks at a full queue."""
+"""The seconds between two checks of whether a full queue has room for replayed messages."""
 _Batch: TypeAlias = Sequence[Received[Any]]
 
 
 @attrs.define(kw_only=True)
 class DeadLetterPass(Pass[Received[Any]]):
-    """Reads through `browser` once, and applies a change to what is selected. See `DeadLetters` for cancellation.
+    """Reads a queue's dead letters once, and replays or deletes the selected ones. Cancellation: see `DeadLetters`.
 
     Attributes:
         browser: Reads and removes the dead letters.
         dead: The admin of their queue.
         target: The admin of the subscription's own queue.
-        select: Which to select.
-        visit: Called with each that is selected.
+        select: The filter that selects dead letters.
+        visit: Called with each dead letter that is selected.
         warn: Logs a warning.
         keeps_order: Whether a refused message holds back the later ones with its key.
         mark: A header value for the copies. If the total is unknown, it identifies those that fail again during the
             pass, which would otherwise be replayed forever.
         unmarked: The hashes of replayed bodies that had no room for the mark.
-        met: Which of "foreign" and "unknown" origins the pass has met.
+        origins_met: Which of "foreign" and "unknown" origins the pass has met.
         blocked: For each key, the id of the first message that was not replayed.
     """
 
@@ -53,7 +63,7 @@ class DeadLetterPass(Pass[Received[Any]]):
     keeps_order: bool
     mark: bytes = attrs.Factory(lambda: b"%x" % uuid.uuid4().int)
     unmarked: set[int] = attrs.Factory(set[int])
-    met: set[str] = attrs.Factory(set[str])
+    origins_met: set[str] = attrs.Factory(set[str])
     blocked: dict[str, str] = attrs.Factory(dict[str, str])
 
     async def _read(self, wanted: int) -> _Batch | None:
@@ -79,6 +89,7 @@ class DeadLetterPass(Pass[Received[Any]]):
         if self.unmarked and hash(delivery.body) in self.unmarked:
             self.report.incomplete = "skipped messages with the same body as one that was replayed; run it again"
             return False
+
         self.report.scanned += 1
         message = DeadMessage(
             id=self.dead.identify(delivery),
@@ -90,6 +101,7 @@ class DeadLetterPass(Pass[Received[Any]]):
             unreadable=None if received.unreadable is None else str(received.unreadable),
             failed_at=self.dead.failed_at(received),
         )
+
         foreign = not self.select.any_origin and self._is_foreign(message)
         if not self.select.matches(message):
             if not foreign and self.select.undecided(message):
@@ -103,43 +115,54 @@ class DeadLetterPass(Pass[Received[Any]]):
         return True
 
     def _is_foreign(self, message: DeadMessage) -> bool:
-        """Return whether a message is recorded as another queue's. Warn once if others have no record."""
+        """Return whether a dead letter is recorded as coming from another queue.
+
+        Warn once if the pass meets both such dead letters and ones whose origin is unknown.
+        """
         origin = message.origin
         failure = message.failure
         place = failure.place if failure and failure.source == origin else ""
-        if origin is not None and self.target.is_named(origin) and (not place or self.target.is_named(place)):
+        name_matches = origin is not None and self.target.is_named(origin)
+        if name_matches and (not place or self.target.is_named(place)):
             return False
+
         kind = "unknown" if origin is None else "foreign"
-        if self.met and kind not in self.met:
+        if self.origins_met and kind not in self.origins_met:
             self.warn(
                 f"{self.dead.name!r} holds dead letters of other queues, and some of unknown origin, which count as "
                 f"those of {self.target.name!r}; use a filter, and set record_failure=True for every queue"
             )
-        self.met.add(kind)
+        self.origins_met.add(kind)
         return kind == "foreign"
 
     def _refused(self, received: Received[Any], error: Exception) -> None:
         super()._refused(received, error)
-        if self.keeps_order and (key := received.delivery.key):
+        key = received.delivery.key
+        if self.keeps_order and key:
             self.blocked[key] = self._name(received)
 
     def _may_change(self, batch: _Batch) -> _Batch:
-        return [each for each in batch if not self._fails_in_turn(each)]
+        return [each for each in batch if not self._fail_if_blocked(each)]
 
-    def _fails_in_turn(self, received: Received[Any]) -> bool:
-        """Fail a message if replaying it would overtake an earlier one with its key."""
-        if (first := self.blocked.get(received.delivery.key or "")) is not None:
-            self._fail(received, f"it stays behind {first}, which has the same key and was not replayed")
-        return first is not None
+    def _fail_if_blocked(self, received: Received[Any]) -> bool:
+        """Return whether replaying a message would overtake an earlier one with its key. If so, count it as failed."""
+        first = self.blocked.get(received.delivery.key or "")
+        if first is None:
+            return False
+        self._fail(received, f"it stays behind {first}, which has the same key and was not replayed")
+        return True
 
     async def move(self, batch: _Batch) -> None:
-        """Replay within the transport's own transactions."""
+        """Replay a batch of dead letters by moving them in the transport's own transactions."""
         move = self.browser.rehearse if self.dry_run else self.browser.move
         await self.atomically(partial(move, target=self.target), batch)
 
-    async def republish(self, publisher: Publisher, patience: float, batch: _Batch) -> None:
-        """Replay in parts for which the queue has room. Stop the pass if it has none for `patience` seconds."""
-        deadline = trio.current_time() + patience
+    async def republish(self, publisher: Publisher, max_wait: float, batch: _Batch) -> None:
+        """Replay a batch by publishing copies, as many at a time as the queue has room for.
+
+        Stop the pass if the queue has no room for `max_wait` seconds.
+        """
+        deadline = trio.current_time() + max_wait
         while batch and not self.stopped:
             with responding(publisher.broker):
                 room = await self.target.room(batch)
@@ -147,7 +170,7 @@ class DeadLetterPass(Pass[Received[Any]]):
                 with self._reporting_interruption(batch[:room]):
                     await self._republish(publisher, batch[:room])
                 batch = batch[room:]
-                deadline = trio.current_time() + patience
+                deadline = trio.current_time() + max_wait
             elif trio.current_time() < deadline:
                 await trio.sleep(_ROOM_INTERVAL)
             else:
@@ -178,7 +201,7 @@ class DeadLetterPass(Pass[Received[Any]]):
         async def send_in_order(run: _Batch, *, task_status: trio.TaskStatus[None]) -> None:
             task_status.started()
             for received in run:
-                if self._fails_in_turn(received):
+                if self._fail_if_blocked(received):
                     continue
                 try:
                     await self._send(publisher, received)
@@ -190,10 +213,12 @@ class DeadLetterPass(Pass[Received[Any]]):
                     return
 
         for received in batch:
+            # A message without a key has no order to keep, so it gets a task of its own.
             by_key[received.delivery.key or received].append(received)
         async with trio.open_nursery() as nursery:
             for run in by_key.values():
                 await nursery.start(send_in_order, run)
+
         # After a failure, the queue cannot be asked what it kept, so its confirmations decide.
         if confirmed and (broken or await self._kept(confirmed)):
             try:
@@ -210,7 +235,8 @@ class DeadLetterPass(Pass[Received[Any]]):
     async def _kept(self, confirmed: _Batch) -> bool:
         """Return whether the queue kept all its messages. If not, stop the pass and fail those that were just sent."""
         with responding(self.target.queue.broker):
-            if not (discarded := await self.target.discarded(len(confirmed))):
+            discarded = await self.target.discarded(len(confirmed))
+            if not discarded:
                 return True
         self.stopped = (
             f"stopped because {self.target.name!r} lost {discarded} messages during the replay, probably to a filter "
@@ -223,7 +249,11 @@ class DeadLetterPass(Pass[Received[Any]]):
         return False
 
     async def _send(self, publisher: Publisher, received: Received[Any]) -> None:
-        """Publish a copy. If it needs the mark but is refused with it, send it without, and remember its body."""
+        """Publish the copy of a dead letter.
+
+        If the number of dead letters is unknown, the copy gets the header that marks it as replayed by this pass. If
+        the broker refuses that, the copy is sent without the header, and is remembered by the hash of its body.
+        """
         with responding(publisher.broker):
             if self.report.total is None:
                 with suppress(PublishNotAccepted):

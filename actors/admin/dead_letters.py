@@ -20,11 +20,12 @@ from settlement.policy import positive
 
 
 async def _warnings(dead: QueueAdmin, target: QueueAdmin, *, replay: bool, origins: bool = True) -> Sequence[str]:
-    found = (
-        await dead.read_warning(),
-        await target.replay_warning() if replay else None,
-        await dead.origin_warning(target) if origins else None,
-    )
+    """Return the warnings about reading the dead letters and, if asked, about replaying them and their origins."""
+    found = [await dead.read_warning()]
+    if replay:
+        found.append(await target.replay_warning())
+    if origins:
+        found.append(await dead.origin_warning(target))
     return [*filter(None, found)]
 
 
@@ -133,7 +134,8 @@ class DeadLetters:
 
     async def show(self, id: str) -> DeadMessage | None:  # noqa: A002 -- the field's name
         """Return the dead letter with this id, of any origin, or None if it was not found."""
-        return next(iter(await self.list(Filter(ids=[id], any_origin=True), limit=1)), None)
+        found = await self.list(Filter(ids=[id], any_origin=True), limit=1)
+        return next(iter(found), None)
 
     async def replay(
         self,
@@ -207,6 +209,7 @@ class DeadLetters:
         *,
         visit: Callable[[DeadMessage], object] = ignore,
     ) -> Report:
+        """Make one pass over the dead letters, and return its report. `"rehearse"` is the dry run of a replay."""
         select = checked_filter(select)
         if select.state is not None or select.unique_key is not None:
             raise ValueError(
@@ -218,6 +221,7 @@ class DeadLetters:
             for warning in await _warnings(dead, target, replay=action == "replay"):
                 if warning not in self._warned:
                     self._warn(warning)
+
             idle = self._idle or dead.idle
             async with browsing(dead, self._max_held, idle) as browser:
                 current = DeadLetterPass(
@@ -234,6 +238,7 @@ class DeadLetters:
                     warn=self._warn,
                     keeps_order=action != "delete",
                 )
+
                 if action == "rehearse" and browser.moves_to(target):
                     current.dry_run = True
                     await current.run(current.move, None)
@@ -246,7 +251,9 @@ class DeadLetters:
                 else:
                     with responding(target.queue.broker):
                         current.stopped = await target.begin_replay(dead, in_flight_limit(self._subscription))
-                    await current.run(partial(current.republish, await target.publisher(), idle), rate)
+                    publisher = await target.publisher()
+                    await current.run(partial(current.republish, publisher, idle), rate)
+
         if current.report.undecided:
             self._warn(f"the result is incomplete: {current.report.incomplete}")
         return current.report

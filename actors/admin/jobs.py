@@ -19,13 +19,13 @@ from links.runtime import on_either_loop
 from links.waiting import HasWaitingJobs, JobBrowser, JobChange, WaitingJob
 
 _JOBS_AT_ONCE: Final = 200
-"""The greatest size of a batch whose bodies are read into memory."""
+"""The most jobs in a batch whose bodies are read into memory."""
 _JOBS_AT_FIRST: Final = 10
-"""The size of the first such batch, which shows how large the bodies are."""
+"""How many jobs a pass reads into memory at first, to learn how large their bodies are."""
 _BYTES_AT_ONCE: Final = 8 * 2**20
-"""Later ones are sized so that their bodies come to about this much."""
+"""The approximate bytes of job bodies that a pass reads in one batch, once it knows how large they are."""
 _IDS_AT_ONCE: Final = 2000
-"""The size of a batch for which the server applies the whole filter."""
+"""The most jobs in a batch of which only the ids are read, because the server applies the whole filter."""
 
 
 def _broker_of(jobs: Jobs) -> Broker:
@@ -153,6 +153,7 @@ class Jobs:
         dry_run: bool = False,
         visit: Callable[[WaitingJob], object] = ignore,
     ) -> Report:
+        """Make one pass over the waiting jobs, and return its report. If `change` is None, the pass only reads."""
         select = checked_filter(select)
         most = check_limits(limit, rate)
         source = self._subscription.source
@@ -199,8 +200,8 @@ class _JobPass(Pass[Any]):
 
     Attributes:
         browser: Finds, reads and changes the jobs.
-        select: Which to select.
-        visit: Called with each that is selected, if the pass `loads` them.
+        select: The filter that selects jobs.
+        visit: Called with each job that is selected, if the pass `loads` them.
         loads: Whether to read the jobs. If not, all that the browser finds are selected.
         loaded: The jobs of the latest page.
     """
@@ -256,7 +257,7 @@ class _JobPass(Pass[Any]):
         return gaps
 
     async def change(self, change: JobChange, batch: Sequence[Any]) -> None:
-        """Change a batch. If that keeps workers from writing, leave them as much time again."""
+        """Change a batch of jobs. If that keeps workers from writing, then pause for as long as it took."""
         started = trio.current_time()
         await self.atomically(partial(self.browser.change, change, seen=self.loaded, dry_run=self.dry_run), batch)
         if self.browser.blocks_writers and not self.dry_run:

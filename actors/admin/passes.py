@@ -23,8 +23,9 @@ Change: TypeAlias = Callable[[Sequence[T]], Awaitable[Mapping[T, str] | None]]
 """Changes a batch, or raises `NotApplied` and changes nothing. It may return why it has left out some of the batch."""
 
 _MAX_ERRORS: Final = 100
+"""The most causes of failure that a report keeps. A pass also stops after this many refusals without a success."""
 _BATCHES_PER_SECOND: Final = 10
-"""Under a rate limit, batches are made small enough for this, so that the changes are spread evenly."""
+"""How many batches a second a pass aims for under a rate limit, so that its changes are spread evenly."""
 _TIME_TO_FINISH: Final = 5.0
 """The seconds for which a cancelled pass waits to learn the result of its last batch."""
 
@@ -133,9 +134,11 @@ class Pass(ABC, Generic[T]):
             size = max(1, min(size, int(rate / _BATCHES_PER_SECOND)))
         while report.matched < self.limit and not self.stopped:
             skipped = report.scanned - report.matched  # The more the filter skips, the further to read ahead.
-            page = await self._read(int(min(size, self.limit - report.matched + skipped)))
+            wanted = min(size, self.limit - report.matched + skipped)
+            page = await self._read(int(wanted))
             if page is None:
                 break
+
             selected = self._selected(page)
             while batch := list(islice(selected, size)):
                 if apply is None:
@@ -147,6 +150,7 @@ class Pass(ABC, Generic[T]):
                 await apply(batch)
                 self._notify()
             self._notify()
+
             if self.refusals >= _MAX_ERRORS and not report.done and not self.dry_run:
                 self.stopped = f"stopped because the first {report.failed} all failed"
 
@@ -175,16 +179,20 @@ class Pass(ABC, Generic[T]):
 
         Cancellation: a change that has begun gets a few seconds to finish. If it does not, the report says so.
         """
-        if not (batch := self._may_change(batch)):
+        batch = self._may_change(batch)
+        if not batch:
             return
         async with _time_to_finish():
-            is_settled = await self._try_change(change, batch)
-        if not is_settled:
+            is_counted = await self._try_change(change, batch)
+        if not is_counted:
             for message in batch:
                 await self.atomically(change, [message])
 
     async def _try_change(self, change: Change[T], batch: Sequence[T]) -> bool:
-        """Apply a change and count its result. Return False if any one of several messages may have been refused."""
+        """Apply a change to a batch, and count the result in the report.
+
+        Return False, and count nothing, if a batch of several was refused, so that each message must be tried alone.
+        """
         try:
             with responding(self.broker):
                 left_out = await change(batch) or {}

@@ -1,4 +1,4 @@
-"""Short-lived access to queues."""
+"""Opens brokers for the duration of an operator's call, limits the wait for their responses, and counts queues."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ from links.errors import LinkBroken
 from links.runtime import call_under_trio, using
 
 CLOSE_TIMEOUT: Final = 30.0
-"""Long enough to release a full window of held messages."""
+"""The seconds that an operator's call allows for closing. That is enough to release all messages that it holds."""
 RESPONSE_TIMEOUT: Final = 120.0
+"""The seconds that an operator's call waits for one response from a broker."""
 
 
 @asynccontextmanager

@@ -89,27 +89,43 @@ class Filter:
 
     def matches(self, message: DeadMessage | WaitingJob) -> bool:
         """Return whether a message meets the conditions, whatever its origin."""
-        return self._may_match(message) and not self._lacks(message) and (self.where is None or self.where(message))
+        if not self._may_match(message) or self._lacks(message):
+            return False
+        return self.where is None or self.where(message)
 
     def undecided(self, message: DeadMessage | WaitingJob) -> bool:
         """Return whether a message fails only for lack of a failure record or time. `where` is not called."""
         return self._lacks(message) and self._may_match(message)
 
     def _lacks(self, message: DeadMessage | WaitingJob) -> bool:
-        return (message.failure is None and (self.error_type, self.reason) != (None, None)) or (
-            _time(message) is None and (self.since, self.before) != (None, None)
-        )
+        """Return whether a message lacks a failure record or a failure time that the conditions need."""
+        needs_record = self.error_type is not None or self.reason is not None
+        if needs_record and message.failure is None:
+            return True
+        needs_time = self.since is not None or self.before is not None
+        return needs_time and _time(message) is None
 
     def _may_match(self, message: DeadMessage | WaitingJob) -> bool:
+        """Return whether a message meets the conditions, apart from `where` and those for which it lacks the data."""
+        if self.ids is not None and not any(each in self.ids for each in _spellings(message.id)):
+            return False
+
         failure = message.failure
+        if failure is not None:
+            if self.error_type not in (None, failure.error_type):
+                return False
+            if self.reason is not None and self.reason not in failure.reason:
+                return False
+
         time = _time(message)
+        if time is not None:
+            if self.since is not None and time < self.since:
+                return False
+            if self.before is not None and time >= self.before:
+                return False
+
         return (
-            (self.ids is None or any(each in self.ids for each in _spellings(message.id)))
-            and (failure is None or self.error_type in (None, failure.error_type))
-            and (failure is None or self.reason is None or self.reason in failure.reason)
-            and (time is None or self.since is None or time >= self.since)
-            and (time is None or self.before is None or time < self.before)
-            and self.contains in message.body
+            self.contains in message.body
             and all(message.headers.get(name) == value for name, value in self.headers.items())
             and self.key in (None, message.key)
             and self.unique_key in (None, getattr(message, "unique_key", None))
@@ -131,13 +147,16 @@ def checked_filter(select: Filter) -> Filter:
 def query_of(select: Filter) -> JobQuery:
     """Return the conditions that a server can apply to waiting jobs. Raises `TypeError` for a value's wrong type."""
     for name in ("key", "unique_key", "error_type", "reason"):
-        if not isinstance(value := getattr(select, name), str | None):
+        value = getattr(select, name)
+        if not isinstance(value, str | None):
             raise TypeError(f"{name} must be a string, not {value!r}; nothing was changed")
     if not all(isinstance(value, bytes) for value in select.headers.values()):
         raise TypeError("the values of headers must be bytes, such as {'tenant': b'acme'}; nothing was changed")
-    ids = None
+    ids: set[str] | None = None
     if select.ids is not None:
-        ids = {spelling for each in select.ids for spelling in _spellings(each)}
+        ids = set()
+        for each in select.ids:
+            ids.update(_spellings(each))
     return JobQuery(
         ids=ids, key=select.key, unique_key=select.unique_key, state=select.state, contains=bytes(select.contains)
     )

@@ -35,4 +35,7 @@ async def waiting_ticks(queue: SchedulingPublisher, names: Sequence[str] = ()) -
     if not ticks:
         return []
     now = await queue.current_time()
-    return sorted((name, tick) for name in {*names} or ticks for tick in ticks.get(name, ()) if tick > now)
+    waiting: list[tuple[str, datetime]] = []
+    for name in set(names or ticks):
+        waiting += [(name, tick) for tick in ticks.get(name, ()) if tick > now]
+    return sorted(waiting)
