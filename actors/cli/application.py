@@ -25,40 +25,53 @@ from settlement.callables import sync_call_problem
 
 Application: TypeAlias = App[Any] | Runtime | Sequence[AnySubscription | Schedule]
 _LIBRARIES: Final = {"actors", "links", "settlement", *sys.stdlib_module_names}
+"""The top-level packages that are skipped when looking for the line at which an application failed to load."""
 
 
 def load(reference: str) -> Any:
-    """Import an object, also from the current directory. A function is called. Raises `UsageError`."""
+    """Import the object that `MODULE:NAME` refers to, also from the current directory. Raises `UsageError`.
+
+    If it is a synchronous function that needs no arguments, call it and return the result.
+    """
     module, _, name = reference.partition(":")
-    if not all(part.isidentifier() for part in (*module.split("."), *name.split("."))) or module.endswith(".py"):
+    parts = (*module.split("."), *name.split("."))
+    if not all(part.isidentifier() for part in parts) or module.endswith(".py"):
         # The text is not repeated, because it may be a URL with a password.
         raise click.UsageError("expected MODULE:NAME, such as service:app for the variable app in service.py")
-    if (here := str(Path.cwd())) not in sys.path:
+
+    here = str(Path.cwd())
+    if here not in sys.path:
         sys.path.insert(0, here)
     try:
         found = attrgetter(name)(import_module(module))
-        return found() if callable(found) and not sync_call_problem(found) else found
+        if callable(found) and not sync_call_problem(found):
+            return found()
+        return found
     except Exception as error:
         raise click.UsageError(
             f"cannot load {reference}{_place(error)}: {type(error).__name__}: {error}; --debug shows the traceback"
         ) from error
     finally:
-        log.disabled = False  # dictConfig and fileConfig disable the loggers that exist, and the command made this one
+        # The application may have called dictConfig or fileConfig, which disable the loggers that exist already.
+        log.disabled = False
 
 
 def _place(error: Exception) -> str:
-    """Name the innermost line of the application's own code, or failing that of an installed package."""
-    lines = [
-        (Path(frame.f_code.co_filename), line)
-        for frame, line in traceback.walk_tb(error.__traceback__)
-        if str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES
-        if not frame.f_code.co_filename.startswith("<")  # generated code
-    ]
-    own = [each for each in lines if not {"site-packages", "dist-packages"} & {*each[0].parts}] or lines
-    if not own:
+    """Name the file and line at which the application's own code, or else an installed package, raised an error."""
+    lines: list[tuple[Path, int]] = []
+    for frame, line in traceback.walk_tb(error.__traceback__):
+        package, _, _ = str(frame.f_globals.get("__name__")).partition(".")
+        is_generated = frame.f_code.co_filename.startswith("<")
+        if package not in _LIBRARIES and not is_generated:
+            lines.append((Path(frame.f_code.co_filename), line))
+    if not lines:
         return ""
-    path, line = own[-1]
-    return f" ({path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path}, line {line})"
+
+    own = [(path, line) for path, line in lines if {"site-packages", "dist-packages"}.isdisjoint(path.parts)]
+    path, line = own[-1] if own else lines[-1]
+    if path.is_relative_to(Path.cwd()):
+        path = path.relative_to(Path.cwd())
+    return f" ({path}, line {line})"
 
 
 def _application(reference: str) -> Application:
@@ -85,7 +98,7 @@ def runtime_of(application: Application, **options: Any) -> Runtime:
 
 
 def inventory_of(application: Application) -> Inventory:
-    """List what the application knows. Raises `ValueError` if that is nothing, and for duplicate names."""
+    """List an application's subscriptions, jobs and schedules. Raises `ValueError` for none, or for duplicate names."""
     if not isinstance(application, App):
         runtime = runtime_of(application)
         return Inventory(runtime.subscriptions, runtime.schedules)
@@ -120,7 +133,8 @@ def with_application(function: Callable[..., int]) -> Callable[..., None]:
         consumes = function.__name__ == "run"
         with terminal.reporting():
             try:
-                with nullcontext() if consumes else redirect_stdout(sys.stderr):  # keep results parsable
+                # What the application prints while it is imported must not get into a result that a program parses.
+                with nullcontext() if consumes else redirect_stdout(sys.stderr):
                     application = _application(reference)
             except KeyboardInterrupt:
                 terminal.note("warning", "stopped while importing the application, before anything was changed")

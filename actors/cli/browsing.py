@@ -25,16 +25,19 @@ Operation: TypeAlias = Callable[..., Awaitable[Report]]
 """A method of `DeadLetters` or `Jobs` that makes a pass."""
 
 _PREVIEW: Final = 60
+"""The most characters of a body or a cause that a list shows."""
 _MAX_BYTES_PER_CHARACTER: Final = 4
 _LISTED: Final = 100
+"""How many messages a list shows without `--limit`."""
 _SHOWN_ERRORS: Final = 10
+"""The most messages whose reason for being skipped is written, unless the output is JSON."""
 
 
 class View(NamedTuple):
     """How one kind of message is shown.
 
     Attributes:
-        noun: What one is called.
+        noun: What such a message is called, such as "dead letter".
         headings: The headings of a list.
         row: Returns a message's cells in a list.
         fields: Returns the labels and values that `show` writes above the headers and the body.
@@ -49,14 +52,14 @@ class View(NamedTuple):
 
 
 class Action(NamedTuple):
-    """The words for a change.
+    """The words with which a command reports a change to messages, such as deleting them.
 
     Attributes:
         name: The command's name, which is also its `action` in JSON.
         verb: As in "Would delete".
         past: As in "Deleted 3".
         failed: As in "2 failed".
-        would_fail: The same in a dry run.
+        would_fail: As in "2 would fail", in a dry run.
     """
 
     name: str
@@ -99,7 +102,9 @@ class Browsing:
         limit = self.options["limit"]
         if limit is None and not self.options["summary"]:
             limit = _LISTED
-        report = run_pass(terminal, "Reading", partial(scan, visit, filter_of(self.options), limit=limit or None))
+        operation = partial(scan, visit, filter_of(self.options), limit=limit or None)
+        report = run_pass(terminal, "Reading", operation)
+
         if terminal.as_json:
             for group in summary.groups():
                 self._json(group)
@@ -158,10 +163,13 @@ class Browsing:
                 self._write_counts(latest, action)
                 self._conclude(latest)
             raise
+
         self._write_counts(report, action)
         code = self._conclude(report)
         expected = len(set(options["ids"]))
-        if report.matched < min(expected, options["limit"] or expected):
+        if options["limit"]:
+            expected = min(expected, options["limit"])
+        if report.matched < expected:
             self.terminal.note("error", f"not every --id matched a {self.view.noun}")
             return code or FAILED
         return code
@@ -176,11 +184,12 @@ class Browsing:
         else:
             text = f"{action.past} {report.done} of {report.scanned} examined"
         if report.failed:
-            text += f"; {report.failed} {action.would_fail if dry_run else action.failed}"
+            failed = action.would_fail if dry_run else action.failed
+            text += f"; {report.failed} {failed}"
         self.terminal.line(f"{text}.")
 
     def _conclude(self, report: Report) -> int:
-        """Write what a pass has skipped or may have missed."""
+        """Write which messages a pass has skipped or may have missed, and return the exit code."""
         terminal = self.terminal
         errors = report.errors if terminal.as_json else report.errors[:_SHOWN_ERRORS]
         for error in errors:
@@ -205,7 +214,10 @@ class Browsing:
 def choose(
     subscriptions: Sequence[AnySubscription], name: str | None, defaults: Sequence[AnySubscription] = ()
 ) -> AnySubscription:
-    """Return the subscription with a name, or without one the only one among `defaults` or all. Raises `UsageError`."""
+    """Return the subscription that `--subscription` names, or raise `UsageError`.
+
+    Without a name, there must be exactly one in `defaults` or, if that is empty, in `subscriptions`.
+    """
     if not subscriptions:
         raise click.UsageError("the application has no subscription or job; import the modules that declare them")
     found = defaults or subscriptions
@@ -299,4 +311,5 @@ def time_cell(time: datetime | None) -> str | None:
     """Return a time in UTC, to the second. One without a zone is shown as it is."""
     if time is None:
         return None
-    return f"{time - (time.utcoffset() or timedelta()):%Y-%m-%d %H:%M:%S}"
+    in_utc = time - (time.utcoffset() or timedelta())
+    return f"{in_utc:%Y-%m-%d %H:%M:%S}"

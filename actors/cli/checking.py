@@ -19,7 +19,10 @@ from actors.cli.terminal import FAILED, Terminal
 from links.abc import SchedulingPublisher, log
 
 _NEGLECTED_AFTER: Final = 300.0
-"""The seconds that a due message may wait while none is being handled, as during a deploy of its consumer."""
+"""The seconds that a scheduled job may wait, while none is running, before `check` warns that nothing handles it.
+
+A shorter wait may be due to a deploy of its consumer.
+"""
 
 
 @click.command()
@@ -34,10 +37,11 @@ def check(terminal: Terminal, application: Application, *, strict: bool) -> int:
     inventory = inventory_of(application)
     started = [*inventory.consumed, *inventory.schedules]
     if started:
-        runtime_of(application)  # to raise the errors of its options
+        runtime_of(application)  # Building the runtime validates the application's options.
     extra = _extra_checks(inventory)
     findings = trio.run(check_all, started, extra)
     errors = sum(each.level == "error" for each in findings)
+
     for name in _scheduled_without_handler(inventory):
         text = f"{name} is scheduled but has no handler here; unless another app handles it, its ticks pile up"
         terminal.note("info", text, subscription=name)
@@ -45,7 +49,8 @@ def check(terminal: Terminal, application: Application, *, strict: bool) -> int:
         if terminal.as_json:
             terminal.json({**attrs.asdict(each), "message": each.text})
         else:
-            terminal.line(f"{each.subscription}: {each.level}: {each.text}", "red" if each.level == "error" else "")
+            style = "red" if each.level == "error" else ""
+            terminal.line(f"{each.subscription}: {each.level}: {each.text}", style)
     if not terminal.as_json:
         terminal.line(f"{len(started) + len(extra)} checked: {errors} error(s), {len(findings) - errors} warning(s)")
     return FAILED if errors or (strict and findings) else 0
@@ -71,7 +76,10 @@ def _scheduled_without_handler(inventory: Inventory) -> list[str]:
 
 
 async def _check_unhandled(inventory: Inventory, name: str) -> None:
-    """Check a job with only a publisher's privileges. Nothing but its queue can tell whether another app handles it."""
+    """Check that a job without a handler here can be published, and warn if it is scheduled but its messages pile up.
+
+    This needs only a publisher's privileges. Nothing but the job's queue can tell whether another app handles it.
+    """
     job = inventory.unhandled[name]
     await check_access(job.publisher, "publish to")
     if name not in _scheduled_without_handler(inventory):

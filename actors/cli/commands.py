@@ -1,4 +1,4 @@
-"""The command group, with `cancel-ticks`."""
+"""The `trio-settlement` group, which collects all commands, and the `cancel-ticks` command."""
 
 from __future__ import annotations
 
@@ -62,7 +62,8 @@ def cancel_ticks(terminal: Terminal, application: Application, *, names: tuple[s
             for user, queue in queues:
                 with responding(queue.broker):
                     for name, tick in await waiting_ticks(queue, names):
-                        if not await queue.cancel_tick(key := tick_key(name, tick)):
+                        key = tick_key(name, tick)
+                        if not await queue.cancel_tick(key):
                             continue
                         missing.discard(name)
                         if terminal.as_json:

@@ -28,10 +28,12 @@ def create(terminal: Terminal, application: Application, *, dry_run: bool) -> in
         needed = creations_of(runtime.subscriptions, runtime.schedules)
     if not needed:
         terminal.note("info", "there is nothing to create on the application's brokers")
-    return max((_create(terminal, user, creation, dry_run=dry_run) for user, creation in needed), default=0)
+    codes = [_create(terminal, user, creation, dry_run=dry_run) for user, creation in needed]
+    return max(codes, default=0)
 
 
 def _create(terminal: Terminal, subscription: str, creation: Creation, *, dry_run: bool) -> int:
+    """Create one table, queue, topic or subscription, or describe it in a dry run. Return the exit code."""
     broker = creation.broker.name
     kind = creation.kind
     name = creation.name
@@ -41,8 +43,10 @@ def _create(terminal: Terminal, subscription: str, creation: Creation, *, dry_ru
         try:
             trio.run(creation.run)
         except (LinkError, ValueError) as failure:
-            code, error = BROKER if isinstance(failure, LinkError) else INCOMPLETE, str(failure)
+            code = BROKER if isinstance(failure, LinkError) else INCOMPLETE
+            error = str(failure)
             terminal.note("error", f"{subscription}: {error}")
+
     if terminal.as_json:
         place = {"subscription": subscription, "broker": broker, "kind": kind, "name": name}
         result = {"action": "create", "dry_run": dry_run, "sql": creation.sql if dry_run else None, "error": error}

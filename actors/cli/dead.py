@@ -45,9 +45,10 @@ _VIEW: Final = View("dead letter", ("ID", "Failed (UTC)", "Attempts", "Cause", "
 
 
 def _defaults(application: Application) -> Sequence[AnySubscription]:
-    """Return the subscriptions that a command without `--subscription` can mean.
+    """Return the subscriptions that a `dead` command without `--subscription` can mean.
 
-    Another app decides where the dead letters of a job without a handler go, so such a job counts only if all are so.
+    Another app decides where the dead letters of a job without a handler go. Such a job therefore counts only if the
+    application consumes nothing. Subscriptions with a dead-letter destination are preferred.
     """
     subscriptions = subscriptions_of(application)
     consumed = consumed_names(application)
@@ -61,38 +62,47 @@ def _open(
     """Choose the subscription, and locate its dead letters. Warn and ask first, while no connection is open."""
     subscriptions = subscriptions_of(application)
     subscription = choose(subscriptions, options["name"], _defaults(application))
-    source: Any = None if options["source"] is None else load(options["source"])
-    if options["source"] is not None and not issubclass(source.__class__, Source):
-        raise click.UsageError("--from must name a source, such as the result of broker.queue(…)")
+    source: Any = None
+    if options["source"] is not None:
+        source = load(options["source"])
+        if not issubclass(source.__class__, Source):
+            raise click.UsageError("--from must name a source, such as the result of broker.queue(…)")
     letters = DeadLetters(subscription, source=source, max_held=options["max_held"], idle=options["idle"])
+
     warnings = [*trio.run(partial(letters.warnings, replay=action == "replay", origins=action != "read"))]
     if action != "read" and source is None:
-        warnings += trio.run(_shared, subscription, subscriptions)
+        warnings += trio.run(_shared_destination_warnings, subscription, subscriptions)
     for warning in warnings:
         terminal.note("warning", warning)
+
     if action == "delete" and not options["yes"]:
         total = trio.run(letters.count)
         everything = filter_of(options) == Filter() and not options["limit"]
-        terminal.confirm(
-            f"Permanently delete {'ALL' if everything else 'the selected'} dead letters of {subscription.name!r}"
-            f"{'' if total is None else f' ({total} stored)'}?"
-        )
+        which = "ALL" if everything else "the selected"
+        stored = "" if total is None else f" ({total} stored)"
+        terminal.confirm(f"Permanently delete {which} dead letters of {subscription.name!r}{stored}?")
     elif warnings and not options["yes"]:
         terminal.confirm("Continue?")
     return Browsing(terminal, subscription.name, _VIEW, options), letters
 
 
-async def _shared(subscription: AnySubscription, subscriptions: Sequence[AnySubscription]) -> list[str]:
-    """Warn about other subscriptions whose dead letters cannot be told apart from this one's."""
+async def _shared_destination_warnings(
+    subscription: AnySubscription, subscriptions: Sequence[AnySubscription]
+) -> list[str]:
+    """Return a warning for each other subscription whose dead letters cannot be told apart from this one's."""
     name = subscription.policy.dead_letter_name
-    return [
-        f"{other.name!r} has the same dead-letter destination and no record_failure=True, so its dead letters may "
-        "be selected too; use a filter"
-        for other in subscriptions
-        if name and other is not subscription and other.policy.dead_letter_name == name
-        if not other.policy.record_failure
-        if await DeadLetters(other).location() == await DeadLetters(subscription).location()
-    ]
+    if not name:
+        return []
+    warnings: list[str] = []
+    for other in subscriptions:
+        if other is subscription or other.policy.dead_letter_name != name or other.policy.record_failure:
+            continue
+        if await DeadLetters(other).location() == await DeadLetters(subscription).location():
+            warnings.append(
+                f"{other.name!r} has the same dead-letter destination and no record_failure=True, so its dead letters "
+                "may be selected too; use a filter"
+            )
+    return warnings
 
 
 @click.group()

@@ -13,13 +13,15 @@ import click
 from actors.admin import Filter
 
 F = TypeVar("F", bound=Callable[..., Any])
-_UNITS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+_SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 def _time(text: str) -> datetime:
+    """Parse the value of `--since` or `--before`: an age such as `2h`, or an ISO time, which is in UTC by default."""
     try:
         if match := re.fullmatch(r"(\d+)([smhd])", text):
-            return datetime.now(UTC) - timedelta(seconds=int(match[1]) * _UNITS[match[2]])
+            number, unit = match.groups()
+            return datetime.now(UTC) - timedelta(seconds=int(number) * _SECONDS_PER_UNIT[unit])
         time = datetime.fromisoformat(text)
     except (ValueError, OverflowError):
         raise click.BadParameter("use an age such as 30m, 2h or 7d, or a time such as 2030-01-31T12:00") from None

@@ -72,7 +72,8 @@ class _StrictCommand(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         _, _, given = self.make_parser(ctx).parse_args(list(args))
         for option, count in Counter(given).items():
-            if count > 1 and isinstance(option, click.Option) and not (option.multiple or option.is_flag):
+            has_one_value = isinstance(option, click.Option) and not (option.multiple or option.is_flag)
+            if count > 1 and has_one_value:
                 raise click.UsageError(f"{option.opts[-1]} can be given only once; run one command for each value", ctx)
         return super().parse_args(ctx, args)
 

@@ -52,7 +52,9 @@ def resume(terminal: Terminal, application: Application, *, names: tuple[str, ..
     """
     inventory = inventory_of(application)
     table = _table_of(inventory)
-    _check_names(names, [*(each.name for each in inventory.subscriptions), *trio.run(table.paused)])
+    declared = [each.name for each in inventory.subscriptions]
+    paused = trio.run(table.paused)
+    _check_names(names, [*declared, *paused])
     for name in dict.fromkeys(names):
         changed = trio.run(table.resume, name)
         if terminal.as_json:
@@ -75,7 +77,7 @@ def _table_of(inventory: Inventory) -> PauseTable:
 
 
 def _check_names(names: Sequence[str], known: Sequence[str]) -> None:
-    """Refuse the whole command before it changes anything. Even an app's only job must be named."""
+    """Raise `UsageError` unless at least one job is named and all are known. Even an app's only job must be named."""
     available = ", ".join(dict.fromkeys(known))
     if not names:
         raise click.UsageError(f"name each job with -s NAME; nothing was changed; available: {available}")

@@ -30,6 +30,7 @@ _ESCALATION: Final = {
     "cannot be cancelled, so send a third signal to exit without it",
     3: "third signal: exiting now; unsettled messages will be redelivered, and waiting retry copies are lost",
 }
+"""The warning that `run` writes at a repeated signal, by the number of signals so far."""
 
 
 @click.command()
@@ -71,15 +72,19 @@ def run(
         raise click.UsageError("--grace does not apply to a Runtime; pass grace= when you create it")
     if (only or excepted) and isinstance(application, Runtime):
         raise click.UsageError("--only and --except do not apply to a Runtime; name an App or a list of subscriptions")
+
     status = None
     metrics = None if port is None else _metrics(application)
-    if metrics is not None and metrics not in (instruments := _instruments(application)):
-        options["instruments"] = [metrics, *instruments]
+    if metrics is not None:
+        instruments = _instruments(application)
+        if metrics not in instruments:
+            options["instruments"] = [metrics, *instruments]
     service = _service(application, Choice(only, excepted), options)
     runtime = cast("Runtime", service.runtime)
     if port is not None:
         status = StatusApp(metrics=metrics, depth_interval=depth_interval or None)
         add_instrument(runtime, status)
+
     terminal.serving = True
     code = trio.run(_serve, terminal, service, status, host, port or 0)
     _print_ledgers(terminal, runtime)
@@ -87,6 +92,7 @@ def run(
 
 
 def _service(application: Application, choice: Choice, options: dict[str, Any]) -> Service:
+    """Build the service that runs an application's schedules, and the subscriptions that `choice` selects."""
     if isinstance(application, App):
         return service_of(application, choice, **options)
     left_out: list[AnySubscription] = []
@@ -107,7 +113,8 @@ def _print_ledgers(terminal: Terminal, runtime: Runtime) -> None:
         if terminal.as_json:
             terminal.json({"subscription": name, **delivery_counts(ledger), **copy_counts(ledger)})
         else:
-            counts = [f"{ledger.received} received", *(f"{n} {key}" for key, n in ledger.deliveries.right if n)]
+            counts = [f"{ledger.received} received"]
+            counts += [f"{count} {status}" for status, count in ledger.deliveries.right if count]
             terminal.line(f"{name}: {', '.join(counts)}")
 
 
@@ -121,12 +128,17 @@ def _metrics(application: Application) -> Any:
         return None
     from actors.monitoring.metrics import Metrics  # noqa: PLC0415 -- an extra
 
-    own = next((each for each in _instruments(application) if isinstance(each, Metrics)), None)
-    return own if own is not None or isinstance(application, Runtime) else Metrics()
+    for instrument in _instruments(application):
+        if isinstance(instrument, Metrics):
+            return instrument
+    return None if isinstance(application, Runtime) else Metrics()
 
 
 async def _serve(terminal: Terminal, service: Service, status: StatusApp | None, host: str, port: int) -> int:
-    code, scope, runtime = 0, trio.CancelScope(), cast("Runtime", service.runtime)
+    """Consume, and serve any status page, until the runtime ends or signals stop it. Return the exit code."""
+    code = 0
+    scope = trio.CancelScope()
+    runtime = cast("Runtime", service.runtime)
 
     def drain(_exit_code: int) -> None:
         runtime.drain()
@@ -157,6 +169,9 @@ async def _serve(terminal: Terminal, service: Service, status: StatusApp | None,
                 except (OSError, ImportError) as error:
                     raise click.UsageError(f"cannot serve on {host} port {port}: {error}") from error
                 terminal.announce(logging.INFO, f"status page: {urls[0]}")
-            await (run_asyncio(consume) if service.loop == "asyncio" else consume())
+            if service.loop == "asyncio":
+                await run_asyncio(consume)
+            else:
+                await consume()
             nursery.cancel_scope.cancel()
     return code

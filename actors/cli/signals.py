@@ -1,7 +1,12 @@
-"""Reacts to SIGINT and SIGTERM in a thread of its own, so that a blocked event loop cannot make the command deaf.
+"""Reacts to SIGINT and SIGTERM in a thread of its own, so that they can end a command whose event loop is blocked.
 
 Python runs signal handlers only between the main thread's bytecodes. It writes each signal's number to the wakeup
-descriptor at once, however, and the thread reads that.
+descriptor at once, however, and the thread reads that. Each signal schedules the next of the caller's steps under trio.
+When no step is left, the thread ends the process itself. An immediate repeat of the first signal does not count.
+
+For example, with the steps `[drain, cancel]`, two SIGTERMs within 0.1 s count as one, and schedule `drain(143)`. A
+later SIGINT schedules `cancel(130)`. Neither step runs while a handler blocks the event loop, but a further SIGTERM
+still exits with the code 143.
 """
 
 from __future__ import annotations
@@ -19,7 +24,12 @@ from typing import Final
 import trio
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
+_EXIT_CODE_BASE: Final = 128
+"""The number that is added to a signal's number to give the exit code, as shells do."""
+_READ_SIZE: Final = 256
+"""The most waiting signal numbers, of one byte each, that are searched for repeats of the first signal."""
 _OUTPUT_TIMEOUT: Final = 1.0
+"""The seconds to wait for the report of a signal to be written, before acting on the signal anyway."""
 _REPEAT: Final = 0.1
 """The seconds within which a repeat of the first signal belongs to the same request."""
 
@@ -41,20 +51,24 @@ def escalating(
     def watch() -> None:
         count = 0
         for number in _requests(reader):
-            call: Callable[[], object] = int  # trio's own use of the descriptor is to be woken for any signal
-            if number in _SIGNALS:
-                count = count + 1
-                code = 128 + number
-                _briefly(partial(report, count))
-                if count > len(steps):
-                    os._exit(code)
-                call = partial(steps[count - 1], code)
-            token.run_sync_soon(call)
+            if number not in _SIGNALS:
+                # trio had set the wakeup descriptor in order to be woken by any signal, so it is woken here instead.
+                token.run_sync_soon(lambda: None)
+                continue
+            count += 1
+            code = _EXIT_CODE_BASE + number
+            _briefly(partial(report, count))
+            if count > len(steps):
+                os._exit(code)
+            token.run_sync_soon(steps[count - 1], code)
 
     def reclaim(number: int, _frame: object) -> None:
-        """Take the descriptor back if other code, such as asyncio, has replaced it."""
-        if os.getpid() == pid and signal.set_wakeup_fd(writer.fileno()) != writer.fileno():
-            writer.send(bytes([number]))
+        """Handle a signal by taking the wakeup descriptor back, if other code such as asyncio has replaced it."""
+        if os.getpid() != pid:
+            return
+        previous = signal.set_wakeup_fd(writer.fileno())
+        if previous != writer.fileno():
+            writer.send(bytes([number]))  # Python wrote this signal to the other descriptor.
 
     def forget() -> None:
         """Give a forked child the default actions, and keep its signals from counting as the command's."""
@@ -72,9 +86,11 @@ def escalating(
         thread.start()
         stack.callback(thread.join)
         stack.callback(writer.shutdown, socket.SHUT_WR)
-        stack.callback(signal.set_wakeup_fd, signal.set_wakeup_fd(writer.fileno()), warn_on_full_buffer=False)
+        previous_fd = signal.set_wakeup_fd(writer.fileno())
+        stack.callback(signal.set_wakeup_fd, previous_fd, warn_on_full_buffer=False)
         for number in _SIGNALS:
-            stack.callback(signal.signal, number, signal.signal(number, reclaim))
+            previous_handler = signal.signal(number, reclaim)
+            stack.callback(signal.signal, number, previous_handler)
         yield
 
 
@@ -89,19 +105,20 @@ def _requests(reader: socket.socket) -> Iterator[int]:
         if first and waiting[0] in _SIGNALS:
             first = False
             time.sleep(_REPEAT)
-            yield from waiting + reader.recv(256).replace(waiting, b"")
+            others = reader.recv(_READ_SIZE).replace(waiting, b"")
+            yield from waiting + others
         else:
             yield from reader.recv(1)
 
 
 def _briefly(write: Callable[[], object]) -> None:
-    """Wait only briefly for output, because a full pipe may be what blocks the process."""
+    """Call `write` in a thread, and wait only briefly for it, because a full pipe may be what blocks the process."""
 
     def attempt() -> None:
         with suppress(OSError):
             write()
 
-    with suppress(RuntimeError):  # no more threads
+    with suppress(RuntimeError):  # The process may be unable to start another thread.
         thread = threading.Thread(target=attempt, daemon=True)
         thread.start()
         thread.join(_OUTPUT_TIMEOUT)

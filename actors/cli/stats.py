@@ -23,10 +23,13 @@ from links.abc import Broker, Depth
 from links.errors import LinkError
 from settlement.groups import leaves
 
-PATIENCE: Final = 2.0
+STALLED_AFTER: Final = 2.0
 """The seconds without a new result after which the finished rows are shown, ahead of the others."""
 _COUNTS_PER_BROKER: Final = 8
-"""On AMQP each count takes a session, and on Artemis a temporary queue too. Brokers limit both."""
+"""The most queues that `stats` counts concurrently on one broker.
+
+On AMQP each count takes a session, and on Artemis a temporary queue too. Brokers limit both.
+"""
 _HEADINGS: Final = ("Subscription", "Ready", "Delayed", "In flight", "Oldest", "Dead")
 
 
@@ -90,15 +93,17 @@ class _Row:
 
 
 class _Survey:
-    """One run of the command. Its tasks fill in the rows, and put off showing them for as long as results arrive."""
+    """One run of `stats`. Its tasks fill in the rows, and put off showing them for as long as results arrive."""
 
     def __init__(self, terminal: Terminal, inventory: Inventory) -> None:
         self._terminal = terminal
         self._table = inventory.pauses
         self._rows = [_Row(each, each.name not in inventory.unhandled) for each in inventory.subscriptions]
         self._pauses: Mapping[str, datetime | None] | None = {} if self._table is None else None
+        """The time since which each paused job has been paused, by name. None until the table of pauses is read."""
         self._pauses_error: str | None = None
         self._waiting = trio.CancelScope()
+        """The scope at whose deadline the finished rows are shown. Each new result postpones that deadline."""
 
     @property
     def errors(self) -> list[str]:
@@ -161,7 +166,7 @@ class _Survey:
 
     def _finish(self, row: _Row) -> None:
         row.finished = True
-        self._waiting.deadline = trio.current_time() + PATIENCE
+        self._waiting.deadline = trio.current_time() + STALLED_AFTER
 
     async def _show_when_stalled(self) -> None:
         while True:

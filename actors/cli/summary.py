@@ -11,8 +11,9 @@ import attrs
 from actors.admin import DeadMessage, WaitingJob
 
 _MAX_REASONS: Final = 1000
-"""How many distinct reasons are counted apart."""
+"""The most groups of messages that a summary counts separately before it combines further failure reasons."""
 _SHOWN_REASONS: Final = 20
+"""The most groups of messages that a summary shows separately before it combines the rarer failure reasons."""
 _OTHER_REASONS: Final = "(other reasons)"
 _WORD: Final = re.compile(r"\w+")
 _DIGIT: Final = re.compile(r"\d")
@@ -45,7 +46,7 @@ class Summary:
         self._groups: dict[object, Group] = {}
 
     def add(self, message: DeadMessage | WaitingJob) -> None:
-        """Count a message."""
+        """Count a dead letter or waiting job in the group for its state and cause."""
         state = message.state if isinstance(message, WaitingJob) else "dead"
         group = Group(state, None, message.unreadable, 1, message.id)
         if message.failure is not None:

@@ -24,18 +24,27 @@ from links.abc import log
 from links.errors import LinkError
 from settlement.groups import leaves
 
+# The exit codes.
 FAILED = 1
 USAGE = 2
 BROKER = 3
 INCOMPLETE = 4
 INTERRUPTED = 130
-_UNLIMITED: Final = 10_000
+
+_PIPE_WIDTH: Final = 10_000
+"""The width in columns of output that does not go to a terminal. It is so large that tables are not wrapped."""
 
 
 def escape(value: object, *, lines: bool = False) -> str:
     """Make control characters, invisible formatting and invalid UTF-8 visible. With `lines`, keep line breaks."""
     text = value.decode(errors="backslashreplace") if isinstance(value, bytes) else str(value)
-    return "".join(c if c.isprintable() or (lines and c == "\n") else c.encode("unicode_escape").decode() for c in text)
+    shown: list[str] = []
+    for character in text:
+        if character.isprintable() or (lines and character == "\n"):
+            shown.append(character)
+        else:
+            shown.append(character.encode("unicode_escape").decode())
+    return "".join(shown)
 
 
 class Terminal(logging.Handler):
@@ -48,7 +57,7 @@ class Terminal(logging.Handler):
         self.serving = False
         """Whether the application has begun to run, so that a `ValueError` no longer means wrong usage."""
         self._threshold = logging.getLevelNamesMapping()[log_level.upper()]
-        self._out = Console(file=sys.stdout, width=None if sys.stdout.isatty() else _UNLIMITED)
+        self._out = Console(file=sys.stdout, width=None if sys.stdout.isatty() else _PIPE_WIDTH)
         self._err = Console(file=sys.stderr)
 
     def json(self, value: object) -> None:
@@ -61,19 +70,22 @@ class Terminal(logging.Handler):
 
     def table(self, headings: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
         """Write a table. The first column is never wrapped, so that ids can be copied."""
-        columns = [Column(each, overflow="fold", no_wrap=not index) for index, each in enumerate(headings)]
+        columns = [Column(each, overflow="fold", no_wrap=index == 0) for index, each in enumerate(headings)]
         table = Table(*columns, box=None, pad_edge=False, show_header=any(headings))
         for row in rows:
             table.add_row(*(Text("-" if cell is None else escape(cell)) for cell in row))
         self._out.print(table)
 
     def note(self, level: str, text: str, trace: str = "", *, prefix: str = "", **fields: object) -> None:
-        """Write a diagnostic."""
+        """Write an error, a warning or other information to standard error. `fields` appear only in JSON."""
         if self.as_json:
-            entry = {"level": level, "message": text, **fields, **({"traceback": trace} if trace else {})}
+            entry = {"level": level, "message": text, **fields}
+            if trace:
+                entry["traceback"] = trace
             click.echo(json.dumps(entry, default=str), file=self._err.file)
         else:
-            label = (f"{level.capitalize()}: ", {"error": "bold red", "warning": "yellow"}.get(level, "dim"))
+            style = {"error": "bold red", "warning": "yellow"}.get(level, "dim")
+            label = (f"{level.capitalize()}: ", style)
             below = escape(f"\n{trace}".rstrip(), lines=True)
             self._err.print(Text.assemble(prefix, label, escape(text), below), soft_wrap=True)
 
@@ -125,6 +137,7 @@ class Terminal(logging.Handler):
             sys.exit(max(self._report(error) for error in leaves(group)))
 
     def _report(self, error: BaseException) -> int:
+        """Write an exception that has ended the command, and return its exit code."""
         text = str(error)
         expected = True
         match error:
@@ -133,14 +146,19 @@ class Terminal(logging.Handler):
                 text = "interrupted"
             case BrokenPipeError():
                 raise error  # click exits quietly
-            case click.UsageError() | ValueError() if isinstance(error, click.UsageError) or not self.serving:
+            case click.UsageError():
+                code = USAGE
+            case ValueError() if not self.serving:
                 code = USAGE
             case LinkError() | LinkGaveUp():
                 code = BROKER
             case _:  # a bug in a handler or the library
                 code = FAILED
                 expected = False
-        self.note("error", text, "" if expected and not self.debug else "".join(traceback.format_exception(error)))
+        trace = ""
+        if self.debug or not expected:
+            trace = "".join(traceback.format_exception(error))
+        self.note("error", text, trace)
         return code
 
     @contextmanager
@@ -152,6 +170,7 @@ class Terminal(logging.Handler):
             log.setLevel(self._threshold)
             if self.as_json:
                 stack.enter_context(naming_calls())
+
             if not _has_handlers(root) and (exclusive or not _has_handlers(log)):
                 stack.callback(root.removeHandler, self)
                 root.addHandler(self)  # for the application's own records too
@@ -164,6 +183,7 @@ class Terminal(logging.Handler):
             elif not log.propagate and not _has_handlers(log):
                 stack.callback(log.removeHandler, self)
                 log.addHandler(self)
+
             if root.manager.disable >= logging.WARNING:
                 self.announce(
                     logging.WARNING,
