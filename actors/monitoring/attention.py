@@ -16,11 +16,13 @@ from actors.session.progress import OPERATION as PROGRESS
 from links.runtime import LINK
 
 _SHORTEST_PERIOD: Final = 60.0
+"""The fewest seconds of history over which a job's failures are judged, once there is that much."""
 _ENOUGH_DELIVERIES: Final = 5
-"""Failures are judged over the shortest period that has this many deliveries, so that a rare job is judged too."""
+"""The fewest deliveries by which a job's failures are judged. The period grows until it has this many, if it can."""
 _FEWEST_FAILURES: Final = 3
+"""How many recent deliveries must have failed before the status page calls a job failing."""
 _OLD_BACKLOG: Final = 300.0
-"""The seconds of waiting that need attention. The manual's Backlog alert has the same limit."""
+"""The age in seconds from which a backlog needs attention. The manual's Backlog alert has the same limit."""
 _UNITS: Final = ((86400, "d"), (3600, "h"), (60, "min"))
 
 
@@ -166,7 +168,7 @@ def _backlog(job: JobFacts) -> Concern | None:
 
 
 def _is_not_shrinking(job: JobFacts) -> bool:
-    """Judge a queue by its counts, for brokers that do not report the age of a message."""
+    """Return whether a backlog has not fallen for `_OLD_BACKLOG`, for brokers that do not report a message's age."""
     if job.queue.age is None or job.queue.age >= _OLD_BACKLOG:
         return False  # the readings repeat a single count
     readings = _covering(job.readings, _OLD_BACKLOG)

@@ -12,9 +12,9 @@ from actors.runtime import Runtime
 from settlement.ledger import Ledger
 
 STEP: Final = 10.0
-"""The seconds between two readings."""
+"""The seconds between two readings of each job's figures for the status page."""
 _KEPT_READINGS: Final = 61
-"""These span ten minutes."""
+"""How many readings of its figures are kept for each job. They span ten minutes."""
 
 
 class Totals(NamedTuple):
@@ -41,8 +41,8 @@ class Totals(NamedTuple):
         )
 
     def since(self, earlier: Totals) -> Totals:
-        """Return how much each number has grown."""
-        return Totals(*[max(now - then, 0) for now, then in zip(self, earlier, strict=True)])
+        """Return how much each count of deliveries has grown since the `earlier` totals."""
+        return Totals._make(max(now - then, 0) for now, then in zip(self, earlier, strict=True))
 
 
 class Reading(NamedTuple):
@@ -61,8 +61,9 @@ class History:
         self.runtime = runtime
         self._sampler = Sampler.of(runtime)
         self._now: Callable[[], float] = float
+        """Reads the runtime's clock from any thread. It returns 0.0 until `run` starts."""
         self._kept: dict[str, list[Reading]] = {}
-        """Other threads read this, so it is replaced and never changed."""
+        """Each job's past readings, oldest first. Other threads read this dict, so it is replaced, never changed."""
 
     async def run(self) -> None:
         """Keep a reading every `STEP` seconds. Cancellation: those that were kept remain."""

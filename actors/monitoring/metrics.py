@@ -29,8 +29,9 @@ except ModuleNotFoundError as error:
 __all__ = ["Metrics"]
 
 _Sample: TypeAlias = tuple[str, str, dict[str, str], float]
-"""The family, the suffix of the name, further labels, and the value."""
+"""One value of a metric: its key in `_FAMILIES`, the suffix of its name, further labels, and the number."""
 _BUCKETS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300)
+"""The default upper bounds, in seconds, of the histogram of handler durations."""
 _FAMILIES = {
     "received": ("counter", "Deliveries received."),
     "deliveries": ("counter", "Deliveries that reached a final status."),
@@ -59,10 +60,14 @@ _FAMILIES = {
     "dead_letters": ("gauge", "Messages at the dead-letter destination, of any origin."),
     "dead_letters_sample_age_seconds": ("gauge", "Time since the dead letters were counted."),
 }
+"""The Prometheus type and help text of each metric, by its name without the prefix."""
 
 
 class _Calls:
-    """The handler calls of one subscription. Only one thread writes, so the client's locks are not needed."""
+    """The durations and cancellations of one subscription's handler calls.
+
+    Only one thread writes them, so the locks of prometheus-client's own metrics are not needed.
+    """
 
     def __init__(self, buckets: int) -> None:
         self.counts = [0] * buckets
@@ -129,7 +134,8 @@ class Metrics(Instrument, Collector):
         """Return a handler that times each call of `handler`."""
         bounds = self._bounds
         clock: Callable[[], float] | None = None
-        calls = self._calls[subscription.name] = _Calls(len(bounds))
+        calls = _Calls(len(bounds))
+        self._calls[subscription.name] = calls
 
         async def timed(argument: object) -> object:
             nonlocal clock
@@ -152,7 +158,8 @@ class Metrics(Instrument, Collector):
     def bind(self, runtime: Runtime) -> None:
         """Start exporting the subscriptions and schedules of `runtime`."""
         self._schedules.update(running_schedules(runtime))
-        self._runtimes.update(dict.fromkeys(runtime.statistics(), (runtime, Sampler.of(runtime, self._depth_interval))))
+        sampler = Sampler.of(runtime, self._depth_interval)
+        self._runtimes.update(dict.fromkeys(runtime.statistics(), (runtime, sampler)))
 
     async def run_alongside(self, runtime: Runtime) -> None:
         """Count the queues of `runtime` from time to time. Cancellation: the counts become unknown."""
@@ -178,10 +185,12 @@ class Metrics(Instrument, Collector):
             samples = (*self._samples(name, runtime, statistics[runtime][name]), *_counts(name, sampler))
             for key, suffix, labels, value in samples:
                 families[key].add_sample(families[key].name + suffix, {"subscription": name, **labels}, value)
+
         for name, sampler in self._unconsumed.copy().items():
             if name not in runtimes:
                 for key, _, _, value in _counts(name, sampler):
                     families[key].add_sample(families[key].name, {"subscription": name}, value)
+
         degraded = families["schedule_degraded"]
         skipped = families["schedule_ticks_skipped"]
         for name, running in self._schedules.copy().items():
@@ -204,7 +213,8 @@ class Metrics(Instrument, Collector):
         yield "handler_cancellations", "_total", {}, calls.cancellations
         counts = list(accumulate(calls.counts))
         for bound, count in zip(self._bounds, counts, strict=True):
-            yield "handler_duration_seconds", "_bucket", {"le": "+Inf" if bound == math.inf else str(bound)}, count
+            label = "+Inf" if bound == math.inf else str(bound)
+            yield "handler_duration_seconds", "_bucket", {"le": label}, count
         yield "handler_duration_seconds", "_count", {}, counts[-1]
         yield "handler_duration_seconds", "_sum", {}, calls.seconds
         yield "in_flight", "", {}, ledger.in_flight
@@ -218,8 +228,12 @@ class Metrics(Instrument, Collector):
 
 
 def _counts(name: str, sampler: Sampler) -> list[_Sample]:
-    """Return the figures that are known. An unknown one has no series, so that it is not taken for 0."""
-    (depth, age), dead = sampler.sample(name), sampler.sample(name, dead=True)
+    """Return the samples for a subscription's queue depth and dead letters.
+
+    An unknown figure has no series, so that it is not taken for 0.
+    """
+    depth, age = sampler.sample(name)
+    dead = sampler.sample(name, dead=True)
     figures = {
         "queue_ready": depth.ready,
         "queue_delayed": depth.delayed,

@@ -21,10 +21,11 @@ from links.runtime import connection_of
 from settlement.outcomes import Duration, seconds
 
 INTERVAL: Final = 15.0
+"""The default for the least seconds between two counts of a queue."""
 
 
 class Sample(NamedTuple):
-    """A count, and the seconds since it began. Figures that are not known are None."""
+    """The latest count of a queue's messages, and the seconds since it began. Figures that are not known are None."""
 
     depth: Depth = Depth()
     age: float | None = None
@@ -36,11 +37,13 @@ class Sample(NamedTuple):
 
 
 class _Key(NamedTuple):
+    """Identifies what is counted: a subscription's queue or, with `dead`, its dead letters."""
+
     subscription: str
     dead: bool
 
 
-class _Turn(NamedTuple):
+class _NextCount(NamedTuple):
     """The next count of a queue. Of those that have been put off to the same time, the most overdue sorts first."""
 
     time: float
@@ -68,14 +71,16 @@ def _table_of(subscription: AnySubscription) -> str:
 
 
 class Sampler:
-    """The samples of one runtime, which its instruments share. They can be read from any thread."""
+    """Counts one runtime's queues, and keeps the results for its instruments. They can be read from any thread."""
 
     def __init__(self) -> None:
         self.requested: list[float] = []
-        """The intervals that instruments have set."""
+        """The values of `depth_interval`, in seconds, that instruments have set instead of the default."""
         self._samples: dict[_Key, tuple[Depth, float]] = {}
+        """The latest count of each queue, and the time at which that count began."""
         self._warned: set[Broker] = set()
         self._now: Callable[[], float] = float
+        """Reads the runtime's clock from any thread. It returns 0.0 until `run` starts."""
         self._running = False
 
     @staticmethod
@@ -94,28 +99,33 @@ class Sampler:
     def sample(self, subscription: str, *, dead: bool = False) -> Sample:
         """Return the latest count of a subscription's queue, or of its dead letters."""
         found = self._samples.get(_Key(subscription, dead))
-        return Sample() if found is None else Sample(found[0], self._now() - found[1])
+        if found is None:
+            return Sample()
+        depth, counted_at = found
+        return Sample(depth, self._now() - counted_at)
 
     async def run(self, runtime: Runtime) -> None:
-        """Count until the runtime drains, unless another task does. Cancellation: the samples are forgotten."""
+        """Count the queues until the runtime drains, unless another task does. Cancellation: the counts are lost."""
         await trio.lowlevel.checkpoint()
         if self._running or self.interval == math.inf:
             return
-        self._running, self._now = True, trio.lowlevel.current_clock().current_time
+        self._running = True
+        self._now = trio.lowlevel.current_clock().current_time
         try:
-            await self._count_in_turns(runtime)
+            await self._count_repeatedly(runtime)
             await trio.sleep_forever()  # the samples remain during the drain
         finally:
             self._running = False
             self._samples.clear()
 
-    async def _count_in_turns(self, runtime: Runtime) -> None:
+    async def _count_repeatedly(self, runtime: Runtime) -> None:
         subscriptions = {each.name: each for each in monitored(runtime)}
         pace = Pace(self.interval)
-        keys = [_Key(name, dead) for name in subscriptions for dead in (False, True)]
-        turns = sorted(_Turn(-math.inf, -math.inf, key) for key in keys)
-        while turns:  # a runtime may have only schedules
-            time, due, key = turns[0]
+        keys = [_Key(name, dead=False) for name in subscriptions]
+        keys += [_Key(name, dead=True) for name in subscriptions]
+        upcoming = sorted(_NextCount(-math.inf, -math.inf, key) for key in keys)
+        while upcoming:  # a runtime may have only schedules
+            time, due, key = upcoming[0]
             await trio.sleep_until(max(time, pace.earliest))
             if runtime.draining:
                 return
@@ -125,10 +135,11 @@ class Sampler:
             if start >= pace.earliest_for(table):
                 failed = await self._take(key, subscription)
                 due = pace.counted(key, table, start, trio.current_time(), failed=failed)
-            heapq.heapreplace(turns, _Turn(max(due, pace.earliest_for(table)), due, key))
+            allowed_at = max(due, pace.earliest_for(table))
+            heapq.heapreplace(upcoming, _NextCount(allowed_at, due, key))
 
     async def _take(self, key: _Key, subscription: AnySubscription) -> bool:
-        """Replace a sample, or else make it unknown. Return whether a count was tried and failed."""
+        """Count a queue and store the result, or else forget its old one. Return whether a count was tried in vain."""
         to = subscription.policy.dead_letter
         start = trio.current_time()
         depth = Depth()
@@ -165,15 +176,17 @@ class Sampler:
     def _warn(self, key: _Key, broker: Broker, error: Exception) -> None:
         if broker not in self._warned:
             self._warned.add(broker)
+            if isinstance(error, trio.TooSlowError):
+                cause = f"no result within {TIMEOUT:g} s"
+            else:
+                cause = str(error) or repr(error)
             log.warning(
                 "%s: cannot count its %s (%s), so monitoring shows the figure as unknown. Consuming is not affected, "
                 "and further failures on %s are not logged; `trio-settlement stats` shows them, and "
                 "depth_interval=None turns counting off",
                 key.subscription,
                 "dead letters" if key.dead else "queue",
-                f"no result within {TIMEOUT:g} s"
-                if isinstance(error, trio.TooSlowError)
-                else str(error) or repr(error),
+                cause,
                 broker.name,
                 extra=log_fields(key.subscription),
             )

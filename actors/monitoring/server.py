@@ -23,16 +23,21 @@ T = TypeVar("T")
 Application: TypeAlias = Callable[[Any, Any, Any], Awaitable[None]]
 
 _MAX_CONNECTIONS: Final = 64
-"""A further connection ends the oldest, so that idle clients cannot keep out a probe."""
+"""The most open HTTP connections. A further one ends the oldest, so that idle clients cannot keep out a probe."""
 _ACCEPT_INTERVAL: Final = 0.005
+"""The seconds to wait before accepting each connection, which limits their rate."""
+_ACCEPT_RETRY_DELAY: Final = 0.1
+"""The seconds to wait after accepting a connection has failed."""
 _BACKLOG: Final = 128
 _TIMEOUT: Final = 30.0
-"""The lifetime of a connection."""
+"""The most seconds for which an HTTP connection stays open."""
 _MAX_READS: Final = 32
+"""The most socket reads for one request, and again for discarding what the client sends after it."""
 _READ_SIZE: Final = 4096
 _MAX_HEAD: Final = 32_768
+"""The most bytes of an incomplete request line and headers that are buffered."""
 _REST: Final = 9
-"""After preparing a response for one second of CPU time, the next one for that path waits this many."""
+"""The seconds that the next response for a path waits, for each second of CPU time that the previous one took."""
 
 
 class _Pacer:
@@ -63,6 +68,7 @@ class Server:
     def __init__(self, application: Application) -> None:
         self._application = application
         self._connections: dict[trio.CancelScope, None] = {}
+        """The cancel scope of each open connection, oldest first."""
         self._pacers = defaultdict[str, _Pacer](_Pacer)
         self._warned = False
 
@@ -70,11 +76,13 @@ class Server:
         """Listen, and pass the URLs to `started`. Raises `OSError`. Cancellation: all sockets are closed at once."""
         listeners = await trio.open_tcp_listeners(port, host=host, backlog=_BACKLOG)
         with ExitStack() as stack:
-            addresses = [stack.enter_context(each.socket).getsockname()[:2] for each in listeners]
+            for listener in listeners:
+                stack.enter_context(listener.socket)
+            urls = [_url(listener) for listener in listeners]
             async with trio.open_nursery() as nursery:
                 for listener in listeners:
                     nursery.start_soon(self._accept, listener, nursery)
-                started([f"http://{f'[{ip}]' if ':' in ip else ip}:{number}" for ip, number in addresses])
+                started(urls)
 
     async def _accept(self, listener: trio.SocketListener, nursery: trio.Nursery) -> NoReturn:
         while True:  # until cancelled
@@ -83,13 +91,14 @@ class Server:
                 stream = await listener.accept()
             except OSError as error:  # such as a lack of file descriptors
                 self._warn(error)
-                await trio.sleep(0.1)
+                await trio.sleep(_ACCEPT_RETRY_DELAY)
                 continue
             if len(self._connections) >= _MAX_CONNECTIONS:
                 oldest = next(iter(self._connections))
                 del self._connections[oldest]
                 oldest.cancel()
-            self._connections[scope := trio.CancelScope(relative_deadline=_TIMEOUT)] = None
+            scope = trio.CancelScope(relative_deadline=_TIMEOUT)
+            self._connections[scope] = None
             nursery.start_soon(self._connection, stream, scope)
 
     async def _connection(self, stream: trio.SocketStream, scope: trio.CancelScope) -> None:
@@ -97,9 +106,8 @@ class Server:
             with stream.socket, scope, suppress(trio.BrokenResourceError, OSError):
                 await stream.send_all(await self._response(stream))
                 await stream.send_eof()
-                for _ in range(
-                    _MAX_READS
-                ):  # closing with unread data would reset the connection, and lose the response
+                # Closing with unread data would reset the connection, and lose the response.
+                for _ in range(_MAX_READS):
                     if not await stream.receive_some(_READ_SIZE):
                         break
         finally:
@@ -110,12 +118,12 @@ class Server:
         try:
             scope = _scope(await _request(connection, stream), stream)
         except (h11.RemoteProtocolError, ValueError) as error:
-            return _bare(getattr(error, "error_status_hint", HTTPStatus.BAD_REQUEST))
+            return _empty_response(getattr(error, "error_status_hint", HTTPStatus.BAD_REQUEST))
         try:
             return await self._call(connection, {**scope, "paced": self._paced})
         except Exception as error:  # noqa: BLE001 -- logged; it must not reach the consumer's nursery
             self._warn(error)
-            return _bare(HTTPStatus.INTERNAL_SERVER_ERROR)
+            return _empty_response(HTTPStatus.INTERNAL_SERVER_ERROR)
 
     async def _paced(self, path: str, function: Callable[[], T]) -> T:
         return await self._pacers[path].run(function)
@@ -147,10 +155,17 @@ class Server:
             )
 
 
+def _url(listener: trio.SocketListener) -> str:
+    ip, port = listener.socket.getsockname()[:2]
+    host = f"[{ip}]" if ":" in ip else ip
+    return f"http://{host}:{port}"
+
+
 async def _request(connection: h11.Connection, stream: trio.SocketStream) -> h11.Request:
     for _ in range(_MAX_READS):
         connection.receive_data(await stream.receive_some(_READ_SIZE))
-        if isinstance(event := connection.next_event(), h11.Request):
+        event = connection.next_event()
+        if isinstance(event, h11.Request):
             return event
         if event is not h11.NEED_DATA:
             break
@@ -175,5 +190,5 @@ def _scope(request: h11.Request, stream: trio.SocketStream) -> dict[str, Any]:
     }
 
 
-def _bare(code: int) -> bytes:
+def _empty_response(code: int) -> bytes:
     return f"HTTP/1.1 {code:d} {HTTPStatus(code).phrase}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n".encode()

@@ -141,7 +141,10 @@ def _consumer(subscription: AnySubscription, statistics: Statistics, ledger: Led
 
 
 def _history(job: JobFacts) -> dict[str, object]:
-    """Return the deliveries of each step, oldest first. The last step is not over yet."""
+    """Return how many of a job's deliveries succeeded and failed between each two readings, oldest first.
+
+    The last of these periods is not over yet.
+    """
     steps = [later.totals.since(earlier.totals) for earlier, later in pairwise(job.readings)]
     return {
         "seconds": job.readings[-1].time - job.readings[0].time,
@@ -156,12 +159,15 @@ def _schedule(running: RunningSchedule, health: Health) -> dict[str, object]:
     if health.state in ("starting", "running"):
         next_tick = running.schedule.next_tick(now)
     last_tick, result = running.last_tick or (None, None)
+    last_tick_age = None
+    if last_tick is not None:
+        last_tick_age = max((now - last_tick).total_seconds(), 0.0)  # The queue's clock may be ahead.
     return {
         "schedule": running.name,
         "degraded": running.problem is not None,
-        "next_tick": next_tick and next_tick.isoformat(),
-        "next_tick_in": next_tick and (next_tick - now).total_seconds(),
-        "last_tick": last_tick and last_tick.isoformat(),
-        "last_tick_age": last_tick and max((now - last_tick).total_seconds(), 0.0),  # the queue's clock may be ahead
+        "next_tick": None if next_tick is None else next_tick.isoformat(),
+        "next_tick_in": None if next_tick is None else (next_tick - now).total_seconds(),
+        "last_tick": None if last_tick is None else last_tick.isoformat(),
+        "last_tick_age": last_tick_age,
         "last_tick_result": result,
     }

@@ -29,6 +29,7 @@ _FILES = {
     "/elements.js": ("elements.js", "text/javascript"),
 }
 _COSTLY = ("/metrics", "/status.json")
+"""The paths whose responses the built-in server prepares in a thread, with a limit on their CPU time."""
 _HEADERS = {
     "allow": "GET, HEAD",
     "cache-control": "no-store",
@@ -126,6 +127,7 @@ class StatusApp(Instrument):
             await send({"type": "http.response.body", "body": b"" if scope["method"] == "HEAD" else body})
 
     def _respond(self, scope: Mapping[str, Any]) -> tuple[int, bytes, str]:
+        """Return the status code, body and content type of the response to an HTTP request."""
         path = scope["path"]
         root = scope.get("root_path", "")
         if path.startswith(f"{root}/"):  # some servers have already removed the prefix
@@ -136,11 +138,13 @@ class StatusApp(Instrument):
             return 200, *self._files[path]
         if path in ("/live", "/ready"):
             health = self._health()
-            return _json(200 if health[path[1:]] else 503, health)
+            passes = health[path.removeprefix("/")]
+            return _json(200 if passes else 503, health)
         if path == "/status.json":
             return _json(200, self._status())
         if path == "/metrics" and self._metrics is not None:
-            return 200, *self._metrics.render(dict(scope["headers"]).get(b"accept", b"").decode("latin-1"))
+            accept = dict(scope["headers"]).get(b"accept", b"").decode("latin-1")
+            return 200, *self._metrics.render(accept)
         return _json(404, {"error": "not found"})
 
     def _health(self) -> dict[str, object]:

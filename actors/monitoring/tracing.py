@@ -41,19 +41,23 @@ _OUTCOME: Final = "trio_settlement.outcome"
 _PUBSUB: Final = "pubsub:"
 _ORDERING_KEY: Final = "messaging.gcp_pubsub.message.ordering_key"
 
+# Pub/Sub's limits apply on every transport, because any message may be forwarded or dead-lettered there.
 _MAX_VALUE: Final = 1024
+"""The most bytes in the value of a trace header, which is Pub/Sub's limit for an attribute."""
 _MAX_HEADERS: Final = 100
-"""Pub/Sub's limits apply on every transport, because any message may be forwarded or dead-lettered there."""
+"""The most headers that Pub/Sub accepts on one message."""
 _SPARE_HEADERS: Final = 10
-"""Room for the headers that the outbox, retry copies and replays add later."""
+"""How many headers tracing leaves free for those that the outbox, retry copies and replays add later."""
 _LISTS: Final = ("baggage", "tracestate")
-"""The headers that stay valid when members are left out."""
+"""The trace headers that are comma-separated lists, and so stay valid when members are left out."""
 
 
 class _HeaderGetter(Getter[Mapping[str, bytes]]):
     def get(self, carrier: Mapping[str, bytes], key: str) -> list[str] | None:
         names = (key.lower(), f"googclient_{key.lower()}")  # Google's Pub/Sub clients add this prefix
-        value = carrier.get(key) or next((carrier[name] for name in carrier if name.lower() in names), None)
+        value = carrier.get(key)
+        if not value:
+            value = next((carrier[name] for name in carrier if name.lower() in names), None)
         return [value.decode(errors="replace")] if isinstance(value, bytes) else None
 
     def keys(self, carrier: Mapping[str, bytes]) -> list[str]:
@@ -114,7 +118,8 @@ class Tracing(Instrument):
         name = f"process {source.name}"
         common = self._attributes("process", source.broker, source.name)
         common["trio_settlement.subscription"] = subscription.name
-        if pubsub := source.broker.name.startswith(_PUBSUB):
+        pubsub = source.broker.name.startswith(_PUBSUB)
+        if pubsub:
             common["messaging.destination.subscription.name"] = source.name.rpartition("/")[2]
 
         def describe(delivery: Delivery[Any]) -> dict[str, str | int]:
@@ -131,7 +136,9 @@ class Tracing(Instrument):
             if batched:
                 parent = context.Context()
                 own = {"messaging.batch.message_count": len(argument)}
-                links = [link for each in argument for link in _links(self._extract(each.headers), describe(each))]
+                links: list[trace.Link] = []
+                for each in argument:
+                    links += _links(self._extract(each.headers), describe(each))
             else:
                 parent = self._extract(argument.headers)
                 own = describe(argument)
@@ -182,14 +189,17 @@ class Tracing(Instrument):
             span.set_attribute("messaging.message.id", message_id)
 
     def _inject(self, headers: Mapping[str, bytes]) -> Mapping[str, bytes]:
+        """Return a message's headers with as much of the current trace context added as fits."""
         text: dict[str, str] = {}
         try:
-            (self._propagator or propagate.get_global_textmap()).inject(text)  # pyright: ignore[reportArgumentType]
+            propagator = self._propagator or propagate.get_global_textmap()
+            propagator.inject(text)  # pyright: ignore[reportArgumentType]
         except Exception as error:  # noqa: BLE001 -- baggage comes from outside, and must not stop a message
             self._warn(f"the propagator raised {type(error).__name__}, so messages are sent with part of it or none")
         own = publishable(headers)
         added = {name: value.encode(errors="replace") for name, value in text.items()}
-        if (fitting := _fit(added, len(own))) != added:
+        fitting = _fit(added, len(own))
+        if fitting != added:
             self._warn(
                 f"what exceeds {_MAX_VALUE} bytes per header or {_MAX_HEADERS - _SPARE_HEADERS} headers per message is "
                 "left out; use less baggage or fewer headers"
@@ -205,7 +215,7 @@ class Tracing(Instrument):
             return context.Context()
 
     def _warn(self, problem: str) -> None:
-        """Log each problem once. It must not quote baggage, which can be confidential."""
+        """Log a problem with the trace context once. The text must not quote baggage, which can be confidential."""
         if problem not in self._warned:
             self._warned.add(problem)
             log.warning("the trace context is incomplete: %s", problem)
@@ -265,7 +275,10 @@ class TracedPublisher(Publisher):
     async def _traced(
         self, send: Callable[[Mapping[str, bytes]], Awaitable[str | None]], own: Mapping[str, bytes], key: str | None
     ) -> str | None:
-        """Call `send` with the headers to use. Cancellation: as for `publish`."""
+        """In a span, call `send` with the trace context added to the `own` headers, and without it if that is refused.
+
+        Cancellation: the span ends. The message may or may not have been published.
+        """
         with self._tracing.sending(self, own) as traced:
             span = trace.get_current_span()
             if key and self.broker.name.startswith(_PUBSUB):
@@ -294,8 +307,10 @@ def _fit(added: Mapping[str, bytes], existing: int) -> dict[str, bytes]:
     fitting: dict[str, bytes] = {}
     for name, value in added.items():
         kept = _shorten(value) if len(value) > _MAX_VALUE and name in _LISTS else value
+        # A message that has too many headers for Pub/Sub already loses nothing by getting more.
         has_room = existing + len(fitting) < _MAX_HEADERS - _SPARE_HEADERS or existing > _MAX_HEADERS
-        if has_room and (0 < len(kept) <= _MAX_VALUE or not value):
+        value_fits = not value or 0 < len(kept) <= _MAX_VALUE
+        if has_room and value_fits:
             fitting[name] = kept
     return fitting
 
@@ -304,7 +319,8 @@ def _shorten(members: bytes) -> bytes:
     """Keep the whole members of a comma-separated list that fit in a header, preferring the first."""
     kept = b""
     for member in members.split(b","):
-        if len(longer := kept + b"," + member if kept else member) <= _MAX_VALUE:
+        longer = kept + b"," + member if kept else member
+        if len(longer) <= _MAX_VALUE:
             kept = longer
     return kept
 
@@ -375,5 +391,6 @@ def _current(span: trace.Span) -> Generator[None, None, None]:
 
 
 def _links(origin: context.Context, attributes: Mapping[str, str | int] | None = None) -> list[trace.Link]:
+    """Return a list with a link to the span of a trace context, or an empty list if it has no valid span."""
     span = trace.get_current_span(origin).get_span_context()
     return [trace.Link(span, attributes)] if span.is_valid else []
