@@ -207,7 +207,7 @@ def test_check_and_stats_need_only_to_publish_and_to_read_the_pauses(backend, pa
 @every_server
 @pytest.mark.parametrize("locked", ["emails", "paused_jobs"])
 def test_stats_connects_once_and_shows_the_others_while_a_table_is_locked(backend, pauses, locked, monkeypatch):
-    monkeypatch.setattr("actors.cli.stats.PATIENCE", 0.1)
+    monkeypatch.setattr("actors.cli.stats.STALLED_AFTER", 0.1)
     app = worker(pauses.broker)
     invoke(app, "create", monkeypatch)
     trio.run(pauses.pause, ORDERS)
