@@ -7,7 +7,7 @@ message, because an extension that arrived later would undo the nack.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
@@ -33,6 +33,14 @@ _EXACTLY_ONCE_DEADLINE: Final = 60
 """Minimum ack deadline with exactly-once delivery, in seconds."""
 
 
+class _FailingCalls(NamedTuple):
+    """Consecutive transient failures of one gRPC method: when they began, and the time and status of the latest."""
+
+    since: float
+    latest_at: float
+    failure: Failure
+
+
 class AckBatcher:
     """Sends the acks, nacks and lease extensions of one link.
 
@@ -51,15 +59,18 @@ class AckBatcher:
         self._lease = lease
         self._outstanding = outstanding
         self._extending: set[MessageState] = set()
+        """The messages whose lease extension is in progress. Their nacks must wait for it."""
         self._extended = trio.Event()
-        self._failing: dict[Method, tuple[float, float, Failure]] = {}
-        """For each method whose latest call failed transiently: since when, when last, and with what status."""
+        self._failing: dict[Method, _FailingCalls] = {}
+        """The gRPC methods whose latest call failed transiently."""
 
     def problem(self, now: float) -> str | None:
         """Describe the calls that keep failing transiently, if any do. Their callers see only a delay."""
-        self._failing = {method: each for method, each in self._failing.items() if now - each[1] < _REPORT_FOR}
-        lasting = (failure for since, latest, failure in self._failing.values() if latest - since >= _REPORT_AFTER)
-        return next(map(str, lasting), None)
+        self._failing = {method: each for method, each in self._failing.items() if now - each.latest_at < _REPORT_FOR}
+        for calls in self._failing.values():
+            if calls.latest_at - calls.since >= _REPORT_AFTER:
+                return str(calls.failure)
+        return None
 
     async def acknowledge(self, batch: Sequence[Received[bytes]]) -> list[Verdict]:
         """Acknowledge the deliveries and return a verdict for each.
@@ -75,9 +86,11 @@ class AckBatcher:
         return await self._settle(batch, 0)
 
     async def _settle(self, batch: Sequence[Received[bytes]], seconds: int | None) -> list[Verdict]:
+        """Acknowledge the deliveries if `seconds` is None, or nack them if it is 0. Return a verdict for each."""
         verdicts: list[Verdict] = []
         for ids in chunks([received.token.ack_id for received in batch]):
-            verdicts += await self._settle_chunk(batch[len(verdicts) : len(verdicts) + len(ids)], ids, seconds)
+            start = len(verdicts)
+            verdicts += await self._settle_chunk(batch[start : start + len(ids)], ids, seconds)
         return verdicts
 
     async def _settle_chunk(
@@ -98,8 +111,12 @@ class AckBatcher:
     async def _call_with_retries(
         self, chunk: Sequence[Received[bytes]], ids: Sequence[str], seconds: int | None
     ) -> Failure | None:
-        """Retry while the whole call fails transiently and the leases last. Return the final failure, if any."""
-        deadline = max(min(received.expires or 0.0 for received in chunk), trio.current_time() + _MIN_RETRY_TIME)
+        """Send an ack or nack, and return the final failure, if any.
+
+        The call is repeated while it fails transiently as a whole, and the leases last.
+        """
+        first_expiry = min(received.expires or 0.0 for received in chunk)
+        deadline = max(first_expiry, trio.current_time() + _MIN_RETRY_TIME)
         failures = 0
         while (failure := await self._call(ids, seconds)) is not None:
             for received in chunk:
@@ -107,11 +124,8 @@ class AckBatcher:
                     received.token.ambiguous = True
             failures += 1
             wait = backoff(failures)
-            if (
-                failure.ids
-                or results_for(ids[:1], failure) != [AckResult.TRY_AGAIN]
-                or trio.current_time() + wait > deadline
-            ):
+            can_repeat_call = not failure.ids and results_for(ids[:1], failure) == [AckResult.TRY_AGAIN]
+            if not can_repeat_call or trio.current_time() + wait > deadline:
                 break
             await trio.sleep(wait)
         return failure
@@ -124,15 +138,18 @@ class AckBatcher:
         else:
             method = MODIFY_ACK_DEADLINE
             request = method.request(subscription=self._name, ack_ids=ids, ack_deadline_seconds=seconds)
+
         began = trio.current_time()
         failure = None
         try:
             await self._connection.call(method, request, within=_CALL_TIMEOUT)
         except CallFailed as error:
             failure = error.failure
+
         earlier = self._failing.pop(method, None)
         if failure is not None and failure.code in TRANSIENT_CODES:
-            self._failing[method] = (began if earlier is None else earlier[0], trio.current_time(), failure)
+            since = began if earlier is None else earlier.since
+            self._failing[method] = _FailingCalls(since, trio.current_time(), failure)
         return failure
 
     async def extend(self, batch: Sequence[Received[bytes]], *, once: bool = False) -> list[Received[bytes]]:
@@ -148,7 +165,8 @@ class AckBatcher:
         try:
             remaining = batch
             for ids in chunks([received.token.ack_id for received in batch]):
-                chunk, remaining = remaining[: len(ids)], remaining[len(ids) :]
+                chunk = remaining[: len(ids)]
+                remaining = remaining[len(ids) :]
                 lost += await self._extend(chunk, ids, once=once)
                 self._finish_extending(chunk)
         finally:
@@ -165,9 +183,13 @@ class AckBatcher:
     async def _extend(
         self, chunk: Sequence[Received[bytes]], ids: Sequence[str], *, once: bool
     ) -> list[Received[bytes]]:
+        """Extend as many leases as fit in one request, and return the deliveries whose lease was lost."""
         lost: list[Received[bytes]] = []
         failures = 0
-        seconds = max(int(self._lease), _EXACTLY_ONCE_DEADLINE if self.exactly_once else 0)
+        seconds = int(self._lease)
+        if self.exactly_once:
+            seconds = max(seconds, _EXACTLY_ONCE_DEADLINE)
+
         while True:
             sent_at = trio.current_time()
             failure = await self._call(ids, seconds)
@@ -175,6 +197,7 @@ class AckBatcher:
                 half = len(ids) // 2
                 lost += await self._extend(chunk[:half], ids[:half], once=once)
                 return lost + await self._extend(chunk[half:], ids[half:], once=once)
+
             results = results_for(ids, failure)
             for received, ack_id, result in zip(chunk, ids, results, strict=True):
                 token: MessageState = received.token
@@ -190,6 +213,7 @@ class AckBatcher:
                 )
             if AckResult.TRY_AGAIN not in results or once:
                 return lost
+
             self._finish_extending(chunk)  # allow nacks during the backoff; the retry skips nacked messages
             failures += 1
             await trio.sleep(backoff(failures))

@@ -22,6 +22,7 @@ MAX_IDS: Final = 2_500
 _MAX_BYTES: Final = 480 * 1024
 """Maximum size of the ack IDs per request, including encoding overhead. Pub/Sub's limit is 512 KiB."""
 _ID_OVERHEAD: Final = 4
+"""The bytes that are allowed for the protobuf encoding of each ack ID, in addition to its text."""
 _PERMANENT: Final = "PERMANENT_FAILURE_"
 _TRANSIENT: Final = "TRANSIENT_FAILURE_"
 NOT_SENT: Final = "NOT_SENT"
@@ -90,10 +91,12 @@ def results_for(ids: Sequence[str], failure: Failure | None) -> list[AckResult]:
         return [_classify(failure.ids[ack_id]) if ack_id in failure.ids else unlisted for ack_id in ids]
     if failure.malformed and len(ids) == 1:
         return [AckResult.REFUSED]
-    return [AckResult.TRY_AGAIN if failure.code in TRANSIENT_CODES else AckResult.FAILED] * len(ids)
+    result = AckResult.TRY_AGAIN if failure.code in TRANSIENT_CODES else AckResult.FAILED
+    return [result] * len(ids)
 
 
 def _classify(reason: str) -> AckResult:
+    """Convert the reason that Pub/Sub gives for one failed ack ID to an `AckResult`."""
     if reason.startswith(_TRANSIENT):
         return AckResult.TRY_AGAIN
     return AckResult.REFUSED if reason.startswith(_PERMANENT) else AckResult.FAILED
@@ -128,11 +131,13 @@ def chunks(ids: Sequence[str]) -> Iterator[Sequence[str]]:
     if 0 < len(ids) <= MAX_IDS and sum(map(len, ids)) + len(ids) * _ID_OVERHEAD <= _MAX_BYTES:
         yield ids
         return
+
     start = 0
     size = 0
     for index, ack_id in enumerate(ids):
         cost = len(ack_id) + _ID_OVERHEAD
-        if index > start and (index - start == MAX_IDS or size + cost > _MAX_BYTES):
+        is_full = index - start == MAX_IDS or size + cost > _MAX_BYTES
+        if index > start and is_full:
             yield ids[start:index]
             start = index
             size = 0

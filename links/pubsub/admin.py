@@ -30,7 +30,7 @@ from settlement.failures import FailureRecord
 from settlement.policy import Policy
 
 _FORWARDED: Final = "CloudPubSubDeadLetterSource"
-"""The prefix of the attributes that Pub/Sub adds when it moves a message."""
+"""The prefix of the attributes that Pub/Sub adds when it moves a message to a dead-letter topic."""
 
 
 async def _get(broker: BaseBroker, method: Method, name: str, *tolerated: str) -> Any:
@@ -39,10 +39,11 @@ async def _get(broker: BaseBroker, method: Method, name: str, *tolerated: str) -
 
 
 def _moved_from(delivery: Delivery[Any]) -> str | None:
-    """Return the subscription from which Pub/Sub moved a message, unless it was dead-lettered again with a record.
+    """Return the subscription from which Pub/Sub itself dead-lettered a message, or None.
 
-    Either kind of dead letter inherits the other's attributes. A current record was made just before this message was
-    published, and an inherited one just before the moved message was.
+    A message can be dead-lettered twice: by Pub/Sub, which adds attributes, and by this library, which adds a failure
+    record. It then has both, and the result is None if the library came last. In that case the record was made just
+    before this message was published. Otherwise it was made just before the message that Pub/Sub moved was published.
     """
     if failure := FailureRecord.from_headers(delivery.headers):
         with suppress(KeyError, ValueError, TypeError):
@@ -61,10 +62,11 @@ class TopicAdmin(QueueAdmin):
         self._topic = publisher.topic
 
     async def resolved(self) -> PubSubAdmin:
-        """Choose the subscription that is named like the topic, or else its only one."""
+        """Return the admin of the subscription that is named like the topic, or else of the topic's only one."""
         await self._broker.until_up()
         names = await list_subscriptions(self._broker.connection, self._topic) or []
-        if (namesake := self._topic.replace("/topics/", "/subscriptions/")) in names:
+        namesake = self._topic.replace("/topics/", "/subscriptions/")
+        if namesake in names:
             names = [namesake]
         if len(names) != 1:
             raise ValueError(f"dead-letter topic {self.name!r} has {len(names)} subscriptions, and none has its name")
@@ -87,24 +89,37 @@ class PubSubAdmin(QueueAdmin):
         """A warning about dead letters that may be in another topic."""
 
     async def _settings(self, *tolerated: str) -> Any:
+        """Fetch the protobuf `Subscription`, or return None if that fails with a `tolerated` status code."""
         return await _get(self._broker, GET_SUBSCRIPTION, self._source.subscription, *tolerated)
 
     async def inspect(self, subscription: str, policy: Policy) -> bool:
-        """Only ask. Attaching would receive messages, create resources and write the dead-letter policy."""
+        """Check the subscription, its dead-letter topic and this account's permissions, with read-only requests.
+
+        Return False, so that the caller does not attach. That would receive messages, create resources and write the
+        dead-letter policy.
+        """
         broker = self._broker
         creates = self._source.creates
-        settings = await self._settings("PERMISSION_DENIED", *["NOT_FOUND"] * creates)
+        tolerated = ["PERMISSION_DENIED"]
+        if creates:
+            tolerated.append("NOT_FOUND")
+        settings = await self._settings(*tolerated)
         if settings is None:
             why = "does not exist yet, or cannot be read" if creates else "cannot be read without roles/pubsub.viewer"
             log.warning("%s: Pub/Sub subscription %r %s, so it was not checked", subscription, self.name, why)
         elif isinstance(self._source, JobSource):
             self._source.check_order(subscription, ordered=settings.enable_message_ordering)
-        declared = policy.dead_letter_name and resource_name("topic", policy.dead_letter_name, broker.project)
+
+        declared = None
+        if policy.dead_letter_name:
+            declared = resource_name("topic", policy.dead_letter_name, broker.project)
         if settings is not None and isinstance(self._source, JobSource):
             declared = self._source.operators_topic(settings_of(settings), policy) or declared
-        current = settings and settings.dead_letter_policy
-        topic = declared or (current and current.dead_letter_topic)
-        if topic and not (creates and declared):
+        topic = declared
+        if not topic and settings is not None:
+            topic = settings.dead_letter_policy.dead_letter_topic
+        created_at_start = creates and declared
+        if topic and not created_at_start:
             await _get(broker, GET_TOPIC, topic, "PERMISSION_DENIED")
             if await lacks_subscription(broker.connection, topic):
                 log.warning("%s: dead-letter topic %r has no subscription to keep its messages", subscription, topic)
@@ -115,9 +130,11 @@ class PubSubAdmin(QueueAdmin):
                     subscription,
                     topic,
                 )
+
         if settings is not None or not creates:
             await self._require("pubsub.subscriptions.consume", "receive from", "roles/pubsub.subscriber")
-            await self._inspect_policy(subscription, None if settings is None else settings_of(settings), policy)
+            current = None if settings is None else settings_of(settings)
+            await self._inspect_policy(subscription, current, policy)
         return False
 
     async def _inspect_policy(self, subscription: str, settings: SubscriptionSettings | None, policy: Policy) -> None:
@@ -126,17 +143,20 @@ class PubSubAdmin(QueueAdmin):
         update = "pubsub.subscriptions.update"
         wanted = source._policy_to_write(settings, policy)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
         if wanted is not None:
+            # Only a job starts without the permission, and only if its dead letters still go to one topic.
             if not isinstance(source, JobSource) or settings is None or settings.conflicts_with(wanted):
                 await self._require(update, "set the dead-letter policy of", "roles/pubsub.editor")
                 return
             if not await lacks_permission(self._broker.connection, source.subscription, update):
                 return
+
         if not isinstance(source, JobSource) or settings is None or policy.max_attempts is None:
             return
         if warning := source.limit_warning(settings, policy.max_attempts):
             log.warning("%s: %s", subscription, warning)
 
     async def _require(self, permission: str, purpose: str, role: str) -> None:
+        """Raise `LinkRefused` if this account is known to lack a permission on the subscription."""
         if await lacks_permission(self._broker.connection, self._source.subscription, permission):
             raise LinkRefused(
                 f"this account cannot {purpose} Pub/Sub subscription {self.name!r}; check that it exists, and grant "
@@ -144,17 +164,24 @@ class PubSubAdmin(QueueAdmin):
             )
 
     async def dead_letters(self, policy: Policy) -> QueueAdmin:
-        """Fall back on the subscription's own dead-letter policy, which also overrides a job's default topic."""
+        """Return the admin of this subscription's dead letters.
+
+        The dead-letter policy in Pub/Sub gives the topic if `policy` names none, or only a job's default topic.
+        """
         if isinstance(self._source, JobSource):
             settings = await self._settings("PERMISSION_DENIED", "NOT_FOUND")
-            if settings is not None and (topic := self._source.operators_topic(settings_of(settings), policy)):
-                return await self._operators_dead_letters(topic, self._source.default_dead_letter)
-        if policy.dead_letter is None and (topic := (await self._settings()).dead_letter_policy.dead_letter_topic):
-            policy = Policy(dead_letter=topic)
+            if settings is not None:
+                topic = self._source.operators_topic(settings_of(settings), policy)
+                if topic:
+                    return await self._operators_dead_letters(topic, self._source.default_dead_letter)
+        if policy.dead_letter is None:
+            settings = await self._settings()
+            if topic := settings.dead_letter_policy.dead_letter_topic:
+                policy = Policy(dead_letter=topic)
         return await super().dead_letters(policy)
 
     async def _operators_dead_letters(self, topic: str, default: str) -> QueueAdmin:
-        """Return the admin for an operator's topic. It warns if the job's default topic exists too."""
+        """Return the admin of a dead-letter topic that an operator chose. It warns if the `default` one exists too."""
         admin = await TopicAdmin(self._broker, PubSubPublisher(self._broker, topic, topic)).resolved()
         unread = resource_name("topic", default, self._broker.project)
         if await _get(self._broker, GET_TOPIC, unread, "PERMISSION_DENIED", "NOT_FOUND") is not None:
@@ -165,14 +192,14 @@ class PubSubAdmin(QueueAdmin):
         return admin
 
     async def publisher(self) -> Publisher:
-        """Publish to the subscription's topic."""
+        """Return a publisher to the subscription's topic."""
         settings = await self._settings()
         if settings.detached or "/" not in settings.topic:
             raise LinkRefused(f"subscription {self.name!r} has no topic, so nothing was replayed; create it again")
         return self._broker.publisher(settings.topic)
 
     async def read_warning(self) -> str | None:
-        """Warn unless the subscription is known to have no retry limit and no retry policy."""
+        """Describe the harm of reading the subscription, unless it is known to have no retry limit or retry policy."""
         await self._broker.until_up()
         settings = await read_settings(self._broker.connection, self._source.subscription)
         self._ordered = settings is None or settings.ordered
@@ -182,15 +209,17 @@ class PubSubAdmin(QueueAdmin):
                 f"the retry policy of {self.name!r} hides the messages that a list or dry run has read from the next "
                 f"pass, for up to {settings.backoff:g} s; wait that long, or remove the policy"
             )
-        counted = await super().read_warning() if settings is None or settings.max_attempts else None
+        counted = None
+        if settings is None or settings.max_attempts:
+            counted = await super().read_warning()
         return "; ".join(filter(None, (counted, self._delay_warning, self.elsewhere))) or None
 
     async def missed(self) -> str | None:
-        """Name the retry policy that `read_warning` found, if any."""
+        """Return a warning that a retry policy may have hidden messages, if `read_warning` found such a policy."""
         return self._delay_warning
 
     async def replay_warning(self) -> str | None:
-        """Warn unless this is known to be its topic's only subscription."""
+        """Return a warning that a replay reaches all subscriptions of the topic, unless it is known to have one."""
         topic = (await self.publisher()).name
         listed = await list_subscriptions(self._broker.connection, topic, "PERMISSION_DENIED", enough=2)
         if listed is not None and len(listed) == 1:
@@ -198,22 +227,25 @@ class PubSubAdmin(QueueAdmin):
         return f"a replay reaches every subscription of topic {topic!r}, including those that handled the message"
 
     def origin(self, delivery: Delivery[Any]) -> str | None:
-        """Use what Pub/Sub recorded if it made the message a dead letter."""
+        """Return the name of the source of a dead letter. Pub/Sub's attributes decide if it moved the message."""
         return _moved_from(delivery) or super().origin(delivery)
 
     def failed_at(self, received: Received[Any]) -> datetime | None:
-        """Without a current failure record, use the time at which the dead letter was published."""
+        """Return when a message became a dead letter: the time of its current failure record, or its publish time."""
         recorded = None if _moved_from(received.delivery) else super().failed_at(received)
         return recorded or publish_time(received.delivery)
 
     def hides_later(self, delivery: Delivery[Any]) -> bool:
-        """Return whether the message has a key, unless `read_warning` found that ordering is off."""
+        """Return whether Pub/Sub may withhold later messages of this one's ordering key while it is unsettled.
+
+        Ordering is assumed to be on, unless `read_warning` found that it is off.
+        """
         return self._ordered and delivery.key is not None
 
     def clears(self, header: str) -> bool:
-        """Include the attributes that Pub/Sub adds."""
+        """Return whether a replay removes a header. That includes Pub/Sub's count and its dead-letter attributes."""
         return header == ATTEMPT_HEADER or header.startswith(_FORWARDED) or super().clears(header)
 
     def is_named(self, origin: str) -> bool:
-        """Accept the short name and the resource name."""
+        """Return whether `origin` is this subscription's short name or its resource name."""
         return origin in (self._source.subscription, self._source.subscription.rpartition("/")[2])

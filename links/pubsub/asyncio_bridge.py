@@ -146,8 +146,12 @@ class _ThreadBridge(AsyncioBridge):
         call = _Call(coroutine, trio.lowlevel.current_task())
 
         def abort(raise_cancel: Callable[[], NoReturn]) -> trio.lowlevel.Abort:
+            def cancel_task() -> None:
+                if call.task is not None:
+                    call.task.cancel()
+
             call.raise_cancel = raise_cancel
-            self.notify_asyncio(lambda: call.task is not None and call.task.cancel())
+            self.notify_asyncio(cancel_task)
             return trio.lowlevel.Abort.FAILED
 
         if not self.closing.is_set():
@@ -225,7 +229,8 @@ async def open_bridge(close_timeout: float) -> AsyncGenerator[AsyncioBridge, Non
     while (bridge := _CURRENT.get()) is not None and bridge.closing.is_set():
         await bridge.closed.wait()
     if bridge is None:
-        _CURRENT.set(bridge := _new_bridge())
+        bridge = _new_bridge()
+        _CURRENT.set(bridge)
     bridge.users += 1
     try:
         with resend_discarded_interrupts():
@@ -240,6 +245,7 @@ async def open_bridge(close_timeout: float) -> AsyncGenerator[AsyncioBridge, Non
 
 
 def _new_bridge() -> AsyncioBridge:
+    """Create a bridge to the enclosing trio-asyncio loop, or else to a new loop in a system task or a thread."""
     trio_asyncio = _import_trio_asyncio()
     if trio_asyncio is None:
         return _ThreadBridge()
@@ -249,7 +255,7 @@ def _new_bridge() -> AsyncioBridge:
 
 
 def _import_trio_asyncio() -> Any:
-    """Return the module, or None if it cannot run. The import patches asyncio, so it is done as late as possible."""
+    """Return `trio_asyncio`, or None if it cannot run. Its import patches asyncio, so it is as late as possible."""
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", DeprecationWarning)  # it uses child watchers, deprecated in Python 3.12

@@ -12,12 +12,15 @@ from links.pubsub.metadata import publish_time
 from settlement.delivery import Delivery
 
 _MAX_RECORDS: Final = 20_000
-"""Ten times what a link holds by default. A record stays behind if another process finishes its message."""
+"""The most failed messages that are remembered per job, which is ten times what a link holds by default.
+
+A limit is needed because a record stays behind if another process finishes its message.
+"""
 
 
 @attrs.frozen
 class Record:
-    """What a process knows about a message.
+    """What this process remembers about the failures of one message.
 
     Attributes:
         attempt: The attempt of its next delivery.
@@ -32,15 +35,16 @@ _NO_FAILURE: Final = Record()
 
 
 class Attempts:
-    """The records of the messages that have failed most recently."""
+    """The attempt counts of a job's messages, for those that have failed most recently in this process."""
 
     def __init__(self) -> None:
         self._records = OrderedDict[str, tuple[Hashable, Record]]()
+        """The publish time and the record of each failed message, by message ID, oldest first."""
         self.ids = self._records.keys()
         """The IDs of the messages that may have a record."""
 
     def get(self, delivery: Delivery[Any]) -> Record:
-        """Return the record of a message."""
+        """Return the record of a message's failures, or that of a first attempt if none is known."""
         published, record = self._records.get(delivery.id, (None, _NO_FAILURE))
         if published != publish_time(delivery):  # An emulator uses the same IDs again after a restart.
             return _NO_FAILURE
@@ -54,5 +58,5 @@ class Attempts:
             self._records.popitem(last=False)
 
     def discard(self, delivery: Delivery[Any]) -> None:
-        """Forget a message."""
+        """Forget the failures of a message."""
         self._records.pop(delivery.id, None)

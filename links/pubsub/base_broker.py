@@ -34,8 +34,9 @@ _DEFAULT_ENDPOINT: Final = "pubsub.googleapis.com:443"
 _SCOPES: Final = ("https://www.googleapis.com/auth/pubsub",)
 _EMULATOR_VARIABLE: Final = "PUBSUB_EMULATOR_HOST"
 _auth = cast("Any", google.auth)
-"""google-auth has few type annotations."""
+"""The `google.auth` package, typed as `Any` because it has few annotations."""
 _TARGET: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^\s/:@\[\]]+)(:[0-9]{1,5})?")
+"""Matches a host name or a bracketed IPv6 address, with an optional `:port`."""
 
 
 class BaseBroker(Broker):
@@ -56,15 +57,20 @@ class BaseBroker(Broker):
             self._from_environment = emulator is not None
         self._plaintext = emulator is not None
         if emulator is not None:
-            self._target = _parse_target(_EMULATOR_VARIABLE if self._from_environment else "emulator", emulator, None)
+            argument = _EMULATOR_VARIABLE if self._from_environment else "emulator"
+            self._target = _parse_target(argument, emulator, None)
+        elif endpoint is not None:
+            self._target = _parse_target("endpoint", endpoint, ":443")
         else:
-            self._target = _DEFAULT_ENDPOINT if endpoint is None else _parse_target("endpoint", endpoint, ":443")
+            self._target = _DEFAULT_ENDPOINT
+
         self._credentials = credentials
         self._declared: dict[str, list[object]] = {}
+        """The dead-letter policy of each attached link, by the resource name of its subscription."""
         self.connection: PubSubConnection
-        """The current or most recent connection. Available after `until_up` returns."""
+        """For the runtime: the current or most recent connection. Available after `until_up` returns."""
         self.sender: Sender
-        """Batches the messages published on `connection`. Available after `until_up` returns."""
+        """For the runtime: batches the messages published on `connection`. Available after `until_up` returns."""
         super().__init__(f"pubsub://{self._target}/{project}")
 
     def __repr__(self) -> str:
@@ -74,7 +80,7 @@ class BaseBroker(Broker):
     async def run(
         self, close_timeout: Duration = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Connect to Pub/Sub and keep the connection open until cancelled.
+        """For the runtime: connect to Pub/Sub and keep the connection open until cancelled.
 
         Once connected, a gRPC channel that fails or goes silent is replaced, so network failures do not end this call.
 
@@ -96,9 +102,10 @@ class BaseBroker(Broker):
             log.info(
                 "%s: connecting to an emulator instead of Google Cloud, because PUBSUB_EMULATOR_HOST is set", self.name
             )
-        credentials = (
-            None if self._plaintext else await trio.to_thread.run_sync(self._load_credentials, abandon_on_cancel=True)
-        )
+        credentials = None
+        if not self._plaintext:
+            credentials = await trio.to_thread.run_sync(self._load_credentials, abandon_on_cancel=True)
+
         async with open_bridge(close_timeout) as bridge:
             try:
                 async with trio.open_nursery() as nursery:
@@ -117,7 +124,7 @@ class BaseBroker(Broker):
 
     @contextmanager
     def declares(self, subscription: str, declared: object) -> Generator[None, None, None]:
-        """Register a link's dead-letter policy for the duration of the block. Called by `PubSubSource.attach`.
+        """For the runtime: register a link's dead-letter policy for the block. `PubSubSource.attach` calls this.
 
         Args:
             subscription: The subscription's resource name.
@@ -155,11 +162,8 @@ class BaseBroker(Broker):
             # Fetch the first token here, because gRPC reports every failure to do so as transient.
             scoped.before_request(request, "POST", f"https://{self._target}/", {})
         except GoogleAuthError as error:
-            if (
-                isinstance(error, TransportError)
-                or isinstance(error.__cause__, TransportError)
-                or cast("Any", error).retryable
-            ):
+            network_failed = isinstance(error, TransportError) or isinstance(error.__cause__, TransportError)
+            if network_failed or cast("Any", error).retryable:
                 raise ConnectionBroken(f"{self.name}: cannot fetch an access token: {error}") from error
             raise LinkRefused(
                 f"{self.name}: cannot load Google credentials: {error}; run `gcloud auth application-default login`, "
@@ -173,6 +177,10 @@ class BaseBroker(Broker):
 def _parse_target(argument: str, address: str, default_port: str | None) -> str:
     """Validate an address and return `host:port`. The port is required if `default_port` is None."""
     match = _TARGET.fullmatch(address) if isinstance(address, str) else None
-    if match is None or (match[2] is None and default_port is None):
-        raise ValueError(f"{argument} must be host:port, such as localhost:8085, not {address!r}")
-    return address if match[2] else address + (default_port or "")
+    if match is not None:
+        _, port = match.groups()
+        if port is not None:
+            return address
+        if default_port is not None:
+            return address + default_port
+    raise ValueError(f"{argument} must be host:port, such as localhost:8085, not {address!r}")

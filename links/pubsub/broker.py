@@ -23,6 +23,9 @@ __all__ = ["PubSubBroker"]
 class PubSubBroker(BaseBroker):
     """A broker for the topics and subscriptions of a Google Cloud project.
 
+    Applications pass it to `actors.App`, or call `subscription` and `publisher`. `run`, `admin`, `job_queue` and
+    `creations` are for the runtime.
+
     The constructor does no I/O. `actors.open_runtime` or `actors.connected` opens the connection.
 
     gRPC needs asyncio, so all brokers of one `trio.run` share an asyncio loop: the enclosing trio-asyncio loop if there
@@ -94,26 +97,6 @@ class PubSubBroker(BaseBroker):
             ack_deadline=ack_deadline,
         )
 
-    def admin(self, queue: Source[Any] | Publisher) -> QueueAdmin:
-        """Return the hooks that `actors.admin` uses; see `links.abc.Broker.admin`."""
-        if isinstance(queue, PubSubPublisher):
-            return TopicAdmin(self, queue)
-        return PubSubAdmin(self, queue) if isinstance(queue, PubSubSource) else super().admin(queue)
-
-    def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:
-        """Carry a job in a topic and a subscription of its name; see `links.abc.Broker.job_queue`."""
-        if source is None:
-            source = JobSource(self, name, **options)
-            return JobQueue(source, self.publisher(name), source.default_dead_letter)
-        if isinstance(source, PubSubSource):
-            source = JobSource(self, name, source)
-            return JobQueue(source, SubscriptionPublisher(self, source), source.default_dead_letter)
-        return super().job_queue(name, source, **options)
-
-    def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:
-        """List topics and subscriptions, those for dead letters first; see `links.abc.Broker.creations`."""
-        return creations(self, queue, policy)
-
     def publisher(self, to: str) -> PubSubPublisher:
         """Create a publisher for a topic. Does no I/O.
 
@@ -127,3 +110,26 @@ class PubSubBroker(BaseBroker):
             ValueError: The topic name is malformed.
         """
         return PubSubPublisher(self, to, resource_name("topic", to, self.project))
+
+    def admin(self, queue: Source[Any] | Publisher) -> QueueAdmin:
+        """For the runtime: return the hooks that `actors.admin` uses; see `links.abc.Broker.admin`."""
+        if isinstance(queue, PubSubPublisher):
+            return TopicAdmin(self, queue)
+        return PubSubAdmin(self, queue) if isinstance(queue, PubSubSource) else super().admin(queue)
+
+    def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:
+        """For the runtime: give a job the topic and the subscription of its name; see `links.abc.Broker.job_queue`."""
+        if source is None:
+            source = JobSource(self, name, **options)
+            return JobQueue(source, self.publisher(name), source.default_dead_letter)
+        if isinstance(source, PubSubSource):
+            source = JobSource(self, name, source)
+            return JobQueue(source, SubscriptionPublisher(self, source), source.default_dead_letter)
+        return super().job_queue(name, source, **options)
+
+    def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:
+        """For the runtime: list the topics and subscriptions that a queue needs; see `links.abc.Broker.creations`.
+
+        Those for dead letters come first.
+        """
+        return creations(self, queue, policy)

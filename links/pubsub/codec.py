@@ -24,21 +24,23 @@ __all__ = [
 ]
 
 MAX_BYTES: Final = 10_000_000
-"""Maximum size of a message, and of a publish request."""
+"""Maximum size of a message, and of a publish request, in bytes."""
 _MAX_ATTRIBUTES: Final = 100
 _MAX_NAME: Final = 256
+"""Maximum size of an attribute's name, in UTF-8 bytes."""
 _MAX_VALUE: Final = 1024
+"""Maximum size of an attribute's value, in UTF-8 bytes."""
 _MAX_KEY: Final = 1024
-"""Names, values and keys are measured in UTF-8 bytes."""
+"""Maximum size of an ordering key, in UTF-8 bytes."""
 
 KEY_HEADER: Final = "partition-key"
-"""Supplies the ordering key if the message has no `key`. Only a dead letter keeps it as an attribute."""
+"""The header that supplies the ordering key of a message without `key`. Only a dead letter keeps it."""
 ATTEMPT_HEADER: Final = "pubsub-delivery-attempt"
 """The header that holds the delivery attempt in decimal, if Pub/Sub counts attempts. It is never republished."""
 _SCHEMA_HEADERS: Final = ("googclient_schemaencoding", "googclient_schemaname", "googclient_schemarevisionid")
 """Headers that describe the schema of the original topic. Only a dead letter keeps them."""
 _CLIENT_PREFIX: Final = "googclient_"
-"""Google's clients use this prefix for tracing. No other attribute name may start with `goog`."""
+"""The prefix of the tracing attributes of Google's clients. No other attribute name may start with `goog`."""
 
 
 @attrs.frozen
@@ -63,7 +65,11 @@ def encode(message: OutgoingMessage, topic: str) -> Fields:
     `ValueError` if the message has fields of the wrong type.
     """
     check_message(message)
-    attributes, key = _attributes_and_key(message, topic) if message.headers else ({}, message.key)
+    if message.headers:
+        attributes, key = _attributes_and_key(message, topic)
+    else:
+        attributes = {}
+        key = message.key
     try:
         violation = find_violation(message.body, attributes, key or "")
     except UnicodeEncodeError as error:
@@ -80,7 +86,8 @@ def _attributes_and_key(message: OutgoingMessage, topic: str) -> tuple[dict[str,
     if message.original is None or not counted:  # a dead letter from Pub/Sub keeps all its attributes
         for name in _SCHEMA_HEADERS:
             headers.pop(name, None)
-        if (key_header := headers.pop(KEY_HEADER, None)) is not None and key is None:
+        key_header = headers.pop(KEY_HEADER, None)
+        if key_header is not None and key is None:
             key = _decode(key_header, KEY_HEADER, topic)
     return {name: _decode(value, name, topic) for name, value in headers.items()}, key
 

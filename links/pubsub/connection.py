@@ -47,14 +47,16 @@ _OPTIONS: Final = (
     ("grpc.max_reconnect_backoff_ms", 5_000),
     ("grpc.use_local_subchannel_pool", 1),  # otherwise another broker's backoff delays this one
 )
-"""Message sizes are left for Pub/Sub to check. The short backoff finds a restarted server within seconds. Despite its
+"""The options of every gRPC channel to Pub/Sub.
+
+Message sizes are left for Pub/Sub to check. The short backoff finds a restarted server within seconds. Despite its
 name, `min_reconnect_backoff_ms` is the time allowed for one connection attempt, including the TLS handshake.
 
 With exactly-once delivery, response metadata lists every failed ack ID. There can be thousands, of 200 bytes each.
 """
 
 _STREAMS_PER_CHANNEL: Final = 50
-"""Pub/Sub allows 100 concurrent calls per connection. The other half is left for acks and publishes."""
+"""The most streaming pulls on one channel. Pub/Sub allows 100 concurrent calls; half are for acks and publishes."""
 
 _READY: Final = grpc.ChannelConnectivity.READY
 
@@ -65,7 +67,10 @@ READY_TIMEOUT: Final = 5.0
 """Seconds that a call or stream waits for a reconnection before it counts as failed."""
 
 _PROBE: Final = "/grpc.health.v1.Health/Check"
-"""Any status is an answer, including `UNIMPLEMENTED`. Unlike a Pub/Sub method, this one names no resource."""
+"""The gRPC method that is called to find out whether a quiet channel still works.
+
+Any status is an answer, including `UNIMPLEMENTED`. Unlike a Pub/Sub method, this one names no resource.
+"""
 
 SILENT: Final = Failure("UNAVAILABLE", f"the connection did not answer a probe within {PROBE_TIMEOUT} s")
 """The failure of the calls and streams on a channel that has been replaced."""
@@ -80,7 +85,7 @@ class CallFailed(Exception):
 
 
 class _Users:
-    """Counts the open `with` blocks. Every publish enters one, so it allocates nothing."""
+    """Counts the `with` blocks that keep a connection open. Every publish enters one, so it allocates nothing."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -105,7 +110,7 @@ class Channel:
         pulls: The open streams.
         streams: The number of streams that are open or waiting to connect.
         quiet: The seconds for which something has waited since the last response. Set it to 0 on a response.
-        silent: Whether it has been given up.
+        silent: Whether it has left a probe unanswered for too long, and must be replaced.
     """
 
     def __init__(self, channel: Any) -> None:
@@ -118,22 +123,29 @@ class Channel:
         self.silent = False
         self._probe: Any = None
         self._probed_at: int | None = None
+        """The value that `quiet` had when the pending probe was sent, or None if there is no probe."""
 
     def review(self) -> None:
-        """Count one second, and send a probe or set `silent` if it is time to."""
+        """Probe the channel if it has been quiet, or set `silent` if the probe is overdue. Call this every second."""
         ready = self.grpc.get_state() is _READY  # otherwise gRPC is reconnecting, with a timeout of its own
-        if not ready or not self.quiet or (self._probe is not None and self._probe.done()):
+        probe_answered = self._probe is not None and self._probe.done()
+        if not ready or not self.quiet or probe_answered:
             if self._probe is not None:
                 self._probe.cancel()
             self.quiet = 0
             self._probe = None
             self._probed_at = None
-        if ready and (self.calls or self.streams or self._probe is not None):
+
+        awaits_response = self.calls or self.streams or self._probe is not None
+        if ready and awaits_response:
             self.quiet += 1
-            sizes = () if self._probe is None else (each.ByteSize() for each in self.calls.values())
-            step = next_step(self.quiet, self._probed_at, calling=bool(self.calls), largest=max(sizes, default=0))
+            largest = 0
+            if self._probe is not None:
+                largest = max((request.ByteSize() for request in self.calls.values()), default=0)
+            step = next_step(self.quiet, self._probed_at, calling=bool(self.calls), largest=largest)
             if step is Step.PROBE:
-                self._probe, self._probed_at = self.grpc.unary_unary(_PROBE)(b""), self.quiet
+                self._probe = self.grpc.unary_unary(_PROBE)(b"")
+                self._probed_at = self.quiet
             self.silent = step is Step.REPLACE
 
     async def close(self) -> None:
@@ -154,7 +166,7 @@ class PubSubConnection:
         """Whether the service has been seen to answer a stream's heartbeat. Older emulators never do."""
         self._new_channel = new_channel
         self._channels = [Channel(channel)]
-        """The first carries the unary calls. Changed only on the asyncio loop."""
+        """The open channels, of which the first carries the unary calls. Changed only on the asyncio loop."""
         self._users = _Users()
         self.closed = trio.Event()
         """Set when the connection no longer accepts calls."""
@@ -184,7 +196,7 @@ class PubSubConnection:
             raise CallFailed(Failure("CANCELLED", "the connection was closed")) from error  # noqa: ASYNC104 -- not trio's
 
     async def _call(self, method: Method, request: Any, within: float) -> Any:
-        """Make the call. Runs on the asyncio loop, as every use of the channel must."""
+        """Make a unary gRPC call. Runs on the asyncio loop, as every use of the channel must."""
         channel = self._channels[0]
         if (stub := channel.stubs.get(method)) is None:
             stub = channel.stubs[method] = channel.grpc.unary_unary(
@@ -195,6 +207,7 @@ class PubSubConnection:
         if channel.grpc.get_state() is not _READY:
             async with asyncio.timeout(READY_TIMEOUT):
                 await until_ready(channel.grpc)
+
         metadata = routing(method, method.resource_of(request))
         call = stub(request, metadata=metadata, timeout=within)
         channel.calls[call] = request
@@ -225,8 +238,10 @@ class PubSubConnection:
 
     async def _replace_silent(self) -> bool:
         """Review each channel, and return whether any was replaced. Runs on the asyncio loop."""
+        if self.closed.is_set():
+            return False
         silent: list[Channel] = []
-        for index, channel in enumerate(() if self.closed.is_set() else self._channels):
+        for index, channel in enumerate(self._channels):
             channel.review()
             if channel.silent:
                 silent.append(channel)
@@ -240,7 +255,8 @@ class PubSubConnection:
         """Reserve room for a stream, opening another channel if necessary. Call this on the asyncio loop."""
         channel = next((each for each in self._channels if each.streams < _STREAMS_PER_CHANNEL), None)
         if channel is None:
-            self._channels.append(channel := Channel(self._new_channel()))
+            channel = Channel(self._new_channel())
+            self._channels.append(channel)
         channel.streams += 1
         try:
             yield channel
@@ -316,6 +332,7 @@ async def connect(
 
 
 async def _open_channel(target: str, credentials: Any) -> Any:
+    """Create a gRPC channel. This is a coroutine so that the bridge can run it on the asyncio loop."""
     return _new_channel(target, credentials)
 
 

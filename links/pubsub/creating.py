@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import Final
 
 import attrs
 
@@ -26,9 +27,12 @@ from settlement.policy import Policy
 
 __all__ = ["creations"]
 
+_ACK_DEADLINE: Final = 60
+"""The ack deadline, in seconds, of a subscription that is created only to keep a topic's messages."""
+
 
 def creations(broker: BaseBroker, queue: object, policy: Policy | None) -> list[Creation]:
-    """See `links.abc.Broker.creations`."""
+    """List the topics and subscriptions that a source or publisher needs; see `links.abc.Broker.creations`."""
     ordered = True  # like `create_with_topic`
     if isinstance(queue, JobSource) and not queue.is_own:
         ordered = queue.ordered
@@ -39,7 +43,8 @@ def creations(broker: BaseBroker, queue: object, policy: Policy | None) -> list[
                 await create(broker.connection, resource)
 
         parent, _, name = resource.rsplit("/", 2)
-        return Creation(broker, kind, name if parent == f"projects/{broker.project}" else resource, run)
+        shown = name if parent == f"projects/{broker.project}" else resource
+        return Creation(broker, kind, shown, run)
 
     def destination(topic: str) -> list[Creation]:
         keep = partial(_keep_messages, ordered=ordered)
@@ -49,9 +54,15 @@ def creations(broker: BaseBroker, queue: object, policy: Policy | None) -> list[
         return destination(queue.topic)
     if not isinstance(queue, PubSubSource):
         return []
-    topic, declared = queue._topic, queue._dead_letter_policy(policy or Policy())  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
-    dead = [] if declared is None else destination(declared.dead_letter)
-    advice = None if declared is None else _grant_commands(queue.subscription, declared.dead_letter)
+
+    topic = queue._topic  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+    declared = queue._dead_letter_policy(policy or Policy())  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+    dead: list[Creation] = []
+    advice = None
+    if declared is not None:
+        dead = destination(declared.dead_letter)
+        advice = _grant_commands(queue.subscription, declared.dead_letter)
+
     if topic is None:
         return [*dead, attrs.evolve(creation("subscription", queue.subscription, _require), advice=advice)]
     subscribe = partial(
@@ -79,7 +90,7 @@ async def _keep_messages(connection: PubSubConnection, topic: str, *, ordered: b
     """Give a topic a subscription of its own name if it has none, because Pub/Sub would discard its messages."""
     if not await list_subscriptions(connection, topic, enough=1):
         name = topic.replace("/topics/", "/subscriptions/")
-        await create_dead_letter_subscription(connection, name, topic, deadline=60, ordered=ordered)
+        await create_dead_letter_subscription(connection, name, topic, deadline=_ACK_DEADLINE, ordered=ordered)
         if (await get_resource(connection, GET_SUBSCRIPTION, name)).topic != topic:
             raise ValueError(f"topic {topic!r} has no subscription, and {name!r} belongs to another topic; create one")
 

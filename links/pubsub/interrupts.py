@@ -56,7 +56,8 @@ def resend_discarded_interrupts() -> Generator[None, None, None]:
         yield
         return
     installed: object = sys.unraisablehook
-    sys.unraisablehook = hook = installed if isinstance(installed, _Hook) else _Hook()
+    hook = installed if isinstance(installed, _Hook) else _Hook()
+    sys.unraisablehook = hook
     hook.users += 1
     try:
         yield

@@ -1,7 +1,15 @@
 """The link of an app's job, which keeps failed messages for their retries. `settlement.pubsub_jobs` has the design.
 
-A message that waits for its retry, or for its turn as a suspect, is set aside in the link's buffer. Like any buffered
+Pub/Sub counts every delivery, even one that a deploy interrupts, so the process counts a job's attempts itself. A retry
+therefore sends no nack: the message is *set aside* in the link's buffer until its delay is over. Like any buffered
 message, it has its lease renewed, is nacked by a drain, and is unknown to the runtime and its ledger.
+
+A *suspect* is a message that Pub/Sub has delivered so often that it may be crashing its process. Unless this process
+has already survived it, it is set aside too, until `links.pubsub.suspects` lets it run apart from the other suspects.
+
+For example, message 7 fails, and is settled with `Keep(delay=30, attempt=2)`. After 30 s, `receive` returns it with
+attempt 2, while Pub/Sub still counts one delivery. If an extension shows at 10 s that its lease is lost, the link drops
+it. A redelivery to this process then has attempt 2, without the rest of the delay. Another process starts at 1.
 """
 
 from __future__ import annotations
@@ -20,14 +28,14 @@ from links.abc import Received, Settlement, Verdict, log, log_fields
 from links.errors import LeaseLost
 from links.pubsub.attempts import Attempts, Record
 from links.pubsub.link import PubSubLink
-from links.pubsub.suspects import Suspect, shared_turns
+from links.pubsub.suspects import Suspect, shared_suspect_queue
 from settlement.pubsub import CAP_RANGE, Acknowledge
 from settlement.pubsub_jobs import SPARE_DELIVERIES, GiveUp, Keep, deliveries, is_suspect
 
-_QUIET: Final = 5.0
-"""Seconds for which health still reports a lack of room, because retries keep leaving the buffer and returning."""
+_REPORT_NO_ROOM_FOR: Final = 5.0
+"""Seconds for which health goes on reporting that retries fill the buffer, since they keep leaving and returning."""
 _REPORT_SUSPECTS_AFTER: Final = 10.0
-"""Seconds for which a suspect waits before health says so."""
+"""Seconds for which a crash suspect may wait to be handled before the subscription is degraded."""
 _NO_ROOM: Final = (
     "the messages that wait for a retry in this process fill its room for them, so new ones may have to wait; fix "
     "what makes them fail, shorten their delays, or add workers"
@@ -46,16 +54,16 @@ class JobLink(PubSubLink):
         self._attempts = attempts
         self._isolate_crashes = isolate_crashes
         self._retries: list[tuple[float, int, str]] = []
-        """A heap of the due time, a sequence number and the ID of each kept message."""
+        """A heap of the due time, a sequence number and the ID of each message that waits for its retry."""
         self._numbers = count()
         self._kept: dict[str, int] = {}
-        """The sequence number of each message's latest entry. A lost lease leaves an earlier one behind."""
+        """The sequence number of each message ID's valid entry in `_retries`. A lost lease leaves an old entry."""
         self._crowded_until = -math.inf
-        self._turns = shared_turns()
+        self._suspect_queue = shared_suspect_queue()
         self._suspects: dict[Suspect, float] = {}
-        """The suspects of this link that wait for their turns, and since when."""
+        """The crash suspects of this link that wait to be handled, and since when."""
         self._explained_keys: set[str | None] = set()
-        """The ordering keys whose high counts are due to an earlier message, which has been left to Pub/Sub."""
+        """The ordering keys whose high delivery counts are due to an earlier message, nacked to be dead-lettered."""
 
     # --- handing out
 
@@ -63,6 +71,7 @@ class JobLink(PubSubLink):
         self._end_delays(now)
         failed = self._attempts.ids
         while taken := self.outstanding.take(limit, now):
+            # A first delivery that has not failed here needs none of the checks in `_admit`.
             admitted = [
                 each
                 for each in taken
@@ -75,10 +84,12 @@ class JobLink(PubSubLink):
     def _next_deadline(self) -> float:
         deadline = super()._next_deadline()
         if self._retries and not self._stopped:
-            return min(deadline, self._retries[0][0])
+            due, _, _ = self._retries[0]
+            return min(deadline, due)
         return deadline
 
     def _end_delays(self, now: float) -> None:
+        """Make the messages whose retries are due available to `receive`."""
         while self._retries and self._retries[0][0] <= now:
             _, number, message_id = heapq.heappop(self._retries)
             if self._kept.get(message_id) == number:
@@ -86,14 +97,16 @@ class JobLink(PubSubLink):
                 self.outstanding.bring_back(message_id)
 
     def _admit(self, received: Received[bytes], now: float) -> bool:
-        """Give its attempt to a message that has been delivered before. Return whether the runtime may have it now."""
+        """Set the attempt of a retried or redelivered message. Return whether the runtime may have it now."""
         delivery = received.delivery
         record = self._attempts.get(delivery)
         limit = self._retry_limit()
         self._kept.pop(delivery.id, None)
-        if record.given_up and 0 < deliveries(delivery) < (limit or CAP_RANGE[-1]):
+        assumed_limit = limit or CAP_RANGE[-1]
+        if record.given_up and 0 < deliveries(delivery) < assumed_limit:
             self._leave_to_pubsub(received, now, expect_redelivery=True)
             return False
+
         received.delivery = attrs.evolve(delivery, attempt=record.attempt)
         was_survived = delivery.id in self._attempts.ids
         if self._isolate_crashes and is_suspect(delivery, limit) and not was_survived:
@@ -118,12 +131,14 @@ class JobLink(PubSubLink):
         return Suspect(self._name, delivery.id, id(self))
 
     def _admit_suspect(self, received: Received[bytes], now: float) -> bool:
+        """Return whether a crash suspect may be handled now. If not, set it aside or have it nacked."""
         suspect = self._suspect_of(received)
         delivery = received.delivery
-        if suspect != self._turns.current:
+        if suspect != self._suspect_queue.current:
             self.outstanding.set_aside(received)
             self._suspects[suspect] = now
-            self._turns.join(suspect, deliveries(delivery), partial(self._start_turn, suspect, delivery.id), now)
+            start = partial(self._start_isolation, suspect, delivery.id)
+            self._suspect_queue.join(suspect, deliveries(delivery), start, now)
             return False
         if self._endangers_its_key(received):
             log.warning(
@@ -146,46 +161,50 @@ class JobLink(PubSubLink):
         )
         return True
 
-    def _start_turn(self, suspect: Suspect, message_id: str) -> None:
+    def _start_isolation(self, suspect: Suspect, message_id: str) -> None:
         del self._suspects[suspect]
         self.outstanding.bring_back(message_id)
         self._changed.unpark_all()
 
     def _endangers_its_key(self, received: Received[bytes]) -> bool:
-        """Return whether this is the last delivery of a message whose followers have shared its crashes."""
+        """Return whether this is a message's last delivery, and later messages of its key have shared its crashes."""
         delivered = deliveries(received.delivery)
         if delivered != self._retry_limit() or delivered <= SPARE_DELIVERIES:  # A few deploys can reach a low limit.
             return False
         return received.delivery.key not in self._explained_keys and self._has_followers(received)
 
     def _has_followers(self, received: Received[bytes]) -> bool:
+        """Return whether buffered messages wait behind this one for its ordering key."""
         key = received.delivery.key
         if key is None or not self.outstanding.ordered:
             return False
         return any(each.delivery.key == key for each in self.outstanding.waiting())
 
-    def _end_turn(self, suspect: Suspect) -> None:
+    def _end_isolation(self, suspect: Suspect) -> None:
         self._suspects.pop(suspect, None)
-        self._turns.leave(suspect, trio.current_time())
+        self._suspect_queue.leave(suspect, trio.current_time())
 
     def will_handle_again(self, received: Received[bytes]) -> None:
-        """Also pass on the turn, because a breaker needs other messages to find out whether the service is down."""
+        """Note that a failed delivery will be handled again, and let the next crash suspect start.
+
+        A circuit breaker needs other messages to find out whether the service is down.
+        """
         super().will_handle_again(received)
-        self._end_turn(self._suspect_of(received))
+        self._end_isolation(self._suspect_of(received))
 
     def _notify_removed(self) -> None:
         super()._notify_removed()
         if self._explained_keys:
             self._explained_keys &= {each.delivery.key for each in self.outstanding.held.values()}
-        self._end_finished_turns()
+        self._end_finished_isolations()
 
-    def _end_finished_turns(self) -> None:
-        """Pass on the turn, also past the suspects whose leases were lost while they waited."""
-        while (suspect := self._turns.current) is not None and self._has_finished(suspect):
-            self._end_turn(suspect)
+    def _end_finished_isolations(self) -> None:
+        """Start the next crash suspect if the current one is done. Skip any whose lease was lost while it waited."""
+        while (suspect := self._suspect_queue.current) is not None and self._has_finished(suspect):
+            self._end_isolation(suspect)
 
     def _has_finished(self, suspect: Suspect) -> bool:
-        """Return whether a suspect belongs to this link, and has no message left that needs the turn."""
+        """Return whether a crash suspect belongs to this link, and has no message left that must be isolated."""
         if suspect.link != id(self):
             return False
         if not suspect.is_key:
@@ -214,11 +233,14 @@ class JobLink(PubSubLink):
                 self._attempts.put(delivery, Record(delivery.attempt, given_up=True))
         if not kept:
             return await super().settle(settlements)
+
         sent = [each for each in settlements if each not in kept]
-        verdicts = kept | dict(zip(sent, await super().settle(sent), strict=True))
+        sent_verdicts = await super().settle(sent)
+        verdicts = kept | dict(zip(sent, sent_verdicts, strict=True))
         return [verdicts[each] for each in settlements]
 
     def _keep(self, received: Received[bytes], action: Keep) -> Verdict:
+        """Set a failed message aside until its retry is due, and record the attempt that it will then have."""
         now = trio.current_time()
         delivery = received.delivery
         self._attempts.put(delivery, Record(action.attempt))
@@ -228,7 +250,7 @@ class JobLink(PubSubLink):
         number = next(self._numbers)
         self._kept[delivery.id] = number
         heapq.heappush(self._retries, (now + action.delay, number, delivery.id))
-        self._end_turn(self._suspect_of(received))
+        self._end_isolation(self._suspect_of(received))
         self._flow.record_handled(1, now)
         # A message that moves between the runtime and the buffer could miss the renewals of both.
         self._renew_soon(received, now)
@@ -261,10 +283,10 @@ class JobLink(PubSubLink):
 
     def _review(self, now: float) -> None:
         super()._review(now)
-        self._turns.advance(now)
-        self._end_finished_turns()
+        self._suspect_queue.advance(now)
+        self._end_finished_isolations()
         if self._kept and self._flow.is_crowded():
-            self._crowded_until = now + _QUIET
+            self._crowded_until = now + _REPORT_NO_ROOM_FOR
         self.degraded("keeping retries", _NO_ROOM if now < self._crowded_until else None)
         waited = now - min(self._suspects.values(), default=now)
         self.degraded("crash isolation", _SUSPECTS_WAIT if waited > _REPORT_SUSPECTS_AFTER else None)
@@ -272,8 +294,8 @@ class JobLink(PubSubLink):
     async def close(self) -> None:
         """Let the suspects of other links go on, and close. Cancellation: shielded for up to the close timeout."""
         for suspect in [*self._suspects]:
-            self._end_turn(suspect)
-        current = self._turns.current
+            self._end_isolation(suspect)
+        current = self._suspect_queue.current
         if current is not None and current.link == id(self):
-            self._end_turn(current)
+            self._end_isolation(current)
         await super().close()

@@ -68,13 +68,16 @@ class JobSource(PubSubSource):
 
     @property
     def creates(self) -> bool:
-        """False by default, so that a worker needs no permission to create, and a mistyped project is noticed."""
+        """Whether attaching creates missing resources, which needs the job's own source with `create_with_topic`.
+
+        By default a worker thus needs no permission to create, and a mistyped project is noticed.
+        """
         return self.is_own and super().creates
 
     # --- outcomes
 
     def decide(self, outcome: Ending, delivery: Delivery[Any], policy: Policy) -> Plan[Any]:
-        """See `links.abc.Source.decide`."""
+        """Turn an outcome into a settlement plan. With `max_attempts`, a retry keeps the message in the process."""
         if policy.max_attempts is None:
             return super().decide(outcome, delivery, policy)
         topic = self._operators_topic or str(policy.dead_letter)
@@ -102,7 +105,10 @@ class JobSource(PubSubSource):
         return settings.dead_letter or None
 
     def _policy_to_write(self, settings: SubscriptionSettings | None, policy: Policy) -> DeadLetterPolicy | None:
-        """Leave alone whatever an operator may have set, unless the program has chosen another topic."""
+        """Return the dead-letter policy that start-up gives the job's subscription, or None to leave it as it is.
+
+        Whatever an operator may have set is left alone, unless the program has chosen another topic.
+        """
         wanted = super()._policy_to_write(settings, policy)
         if wanted is None or settings is None or self.operators_topic(settings, policy):
             return None
@@ -119,7 +125,10 @@ class JobSource(PubSubSource):
         wanted: DeadLetterPolicy,
         subscription: str,
     ) -> SubscriptionSettings | None:
-        """Go on without the permission, unless dead letters would then end up in two topics."""
+        """Set the subscription's dead-letter policy, and return the resulting settings.
+
+        A missing permission is tolerated, unless dead letters would then end up in two topics.
+        """
         assert settings is not None, "a policy that cannot be read is left alone"  # noqa: S101 -- internal invariant
         try:
             await set_dead_letter_policy(connection, self.subscription, wanted, "set that policy in Pub/Sub yourself")
@@ -175,7 +184,7 @@ class JobSource(PubSubSource):
     # --- checks
 
     def check(self, policy: Policy) -> None:
-        """Like `PubSubSource.check`, but accept any `max_attempts`."""
+        """Raise `ValueError` if Pub/Sub cannot enforce a job's policy. `max_attempts` need not be 5 to 100."""
         super().check(_for_pubsub(policy))
 
     def _check_within(self, within: float) -> None:
@@ -205,7 +214,7 @@ class JobSource(PubSubSource):
 
 
 def _for_pubsub(policy: Policy) -> Policy:
-    """Return a job's policy with the delivery limit in place of `max_attempts`."""
+    """Return a job's policy with Pub/Sub's limit on deliveries in place of `max_attempts`."""
     if policy.max_attempts is None or policy.dead_letter is None:
         return policy
     return attrs.evolve(policy, max_attempts=delivery_limit(policy.max_attempts))
@@ -222,15 +231,17 @@ class SubscriptionPublisher(Publisher):
         self._lookup = trio.Lock()
 
     async def send(self, message: OutgoingMessage) -> str:
-        """See `PubSubPublisher.send`. Cancellation: the message may or may not be published."""
-        return await (await self._to_topic()).send(message)
+        """Publish a message to the topic, and return its ID. Cancellation: it may or may not be published."""
+        publisher = await self._to_topic()
+        return await publisher.send(message)
 
     async def publish_many(self, messages: Sequence[OutgoingMessage | bytes]) -> None:
-        """See `Publisher.publish_many`. Cancellation: any of the messages may be published."""
-        await (await self._to_topic()).publish_many(messages)
+        """Publish several messages to the topic. Cancellation: any of them may be published."""
+        publisher = await self._to_topic()
+        await publisher.publish_many(messages)
 
     async def _to_topic(self) -> PubSubPublisher:
-        async with self._lookup:  # which is fair, so that the messages of a key stay in order
+        async with self._lookup:  # The lock is fair, so the messages of a key stay in order.
             if self._publisher is None:
                 await self._broker.until_up()
                 try:

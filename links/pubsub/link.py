@@ -1,13 +1,22 @@
 """A link session on a Pub/Sub subscription. `Reader` receives the messages and `Outstanding` tracks them.
 
-The runtime's lease keeper calls `extend` for messages that `receive` has returned. The link itself extends the leases
-of buffered messages, which are waiting for capacity or for their ordering key.
+Pub/Sub sends messages before the runtime asks for them, and redelivers any whose lease runs out. So every message needs
+someone who extends its lease. Until `receive` returns it, a message is *buffered*: it waits for capacity or for its
+ordering key, and the link extends its lease. After that, the runtime's lease keeper calls `extend` for it.
 
-The first extension after a message arrives is its *receipt*. With exactly-once delivery, `receive` returns a message
-only after Pub/Sub has confirmed the receipt.
+The first extension after a message arrives is its *receipt*, which the link sends in either state. Receipts wait for
+0.25 s, because messages that are settled by then need none. With exactly-once delivery they are sent at once, and
+`receive` returns a message only after Pub/Sub has confirmed its receipt.
 
 `stop` ends the stream and then nacks the buffered messages, since an open stream would receive them again. `close`
 nacks all remaining ones within the close timeout.
+
+For example, without exactly-once delivery:
+
+1. A, B and C arrive at 0 s, and `receive(2)` returns A and B at once.
+2. A is acknowledged at 0.1 s. At 0.25 s, one call sends the receipts of B and C.
+3. From then on, the lease keeper extends the lease of B, and `_maintain_buffer` that of C.
+4. `stop` is called, and C is nacked once the stream has ended. B can still be settled. If it is not, `close` nacks it.
 """
 
 from __future__ import annotations
@@ -34,9 +43,9 @@ from settlement.pubsub import Acknowledge
 __all__ = ["PubSubLink"]
 
 _RECEIPT_DELAY: Final = 0.25
-"""Seconds to wait before sending receipts. Messages that are settled in this time need none."""
+"""Seconds before the first lease extension of new messages. Those that are settled in this time need none."""
 _RECEIPT_RETRY_DELAY: Final = 0.5
-"""Seconds to wait before retrying a failed receipt."""
+"""Seconds to wait before retrying a message's first lease extension."""
 _STREAM_CLOSE_TIMEOUT: Final = 1.0
 """Maximum seconds that `close` waits for messages still in transit on the stream."""
 _OVERDUE_KEY: Final = (
@@ -44,10 +53,14 @@ _OVERDUE_KEY: Final = (
     "does not arrive within a minute"
 )
 _FLOW_INTERVAL: Final = 0.05
-"""Minimum seconds between reviews of the stream's allowance."""
+"""Minimum seconds between checks of whether the stream asks for the right number of messages."""
 _STEADY_FLOW_INTERVAL: Final = 0.25
-"""The same while the allowance cannot grow. Shrinking it is not urgent, because the rate is measured over a second."""
+"""Minimum seconds between checks of the flow control while the stream already asks for the most messages allowed.
+
+Asking for fewer is not urgent, because the handlers' rate is measured over a second.
+"""
 _PRUNE_THRESHOLD: Final = 1_000
+"""The number of abandoned deliveries above which a link forgets those whose leases have expired."""
 
 
 class PubSubLink(Link[bytes]):
@@ -81,6 +94,7 @@ class PubSubLink(Link[bytes]):
         self._name = name
         self._flow = flow
         self._load_changed = trio.Event()
+        """Wakes `_control_flow` when messages have arrived, left or been delayed."""
         self._subscription = subscription
         self._lease = lease
         self._batcher = AckBatcher(connection, name, lease, outstanding)
@@ -94,13 +108,15 @@ class PubSubLink(Link[bytes]):
         self._stale: list[Received[bytes]] = []
         """Messages that must not be handled now, as when they would be out of order. `_maintain_buffer` nacks them."""
         self._changed = trio.lowlevel.ParkingLot()
-        """`receive` waits here."""
+        """Where `receive` waits until a message may be ready or the link has failed."""
         self._buffer_changed = trio.Event()
+        """Wakes `_maintain_buffer` when it has leases to extend or messages to nack."""
         self._receipts_due = math.inf
         self._nacking_buffer = trio.Lock()
         """Held while buffered messages are being nacked."""
         self._stopped = False
         self._extend_error: str | None = None
+        """The text of the error with which lease extensions are failing, so that it causes only one warning."""
         self._error: LinkError | None = None
         self._broken = trio.Event()
         self._closed = trio.Event()
@@ -119,6 +135,7 @@ class PubSubLink(Link[bytes]):
         if self.reader.streaming:
             self._flow.record_response(now, delivered=bool(response.received_messages))
             self.prefetch = self._flow.allowance
+
         if fresh := self.outstanding.add(response.received_messages, now):
             if self._batcher.exactly_once:
                 self.outstanding.reserve(fresh)
@@ -136,7 +153,7 @@ class PubSubLink(Link[bytes]):
             self._buffer_changed.set()
 
     def _renew_soon(self, received: Received[bytes], now: float) -> None:
-        """Extend a lease together with the next receipts."""
+        """Have a message's lease extended shortly, in the same call as the leases of new arrivals."""
         received.token.confirmed = False
         self._schedule_receipts(now + _RECEIPT_DELAY)
 
@@ -163,8 +180,10 @@ class PubSubLink(Link[bytes]):
             if stale := self.outstanding.remove_stale(now):
                 self._stale += stale
                 self._buffer_changed.set()
-            if not self._stopped and (taken := self._take(limit, now)):
-                return taken
+            if not self._stopped:
+                taken = self._take(limit, now)
+                if taken:
+                    return taken
             with trio.move_on_at(self._next_deadline()):
                 await self._changed.park()
 
@@ -199,7 +218,10 @@ class PubSubLink(Link[bytes]):
         if self._closed.is_set():
             reason = f"the link to {self._name!r} closed before settlement; the message will be redelivered"
             return [LeaseLost(reason) for _ in settlements]
-        self._flow.record_handled(sum(not each.received.token.delayed for each in settlements), trio.current_time())
+
+        handled = sum(not each.received.token.delayed for each in settlements)
+        self._flow.record_handled(handled, trio.current_time())
+
         acks = [each.received for each in settlements if type(each.plan.verb) is Acknowledge]
         if len(acks) == len(settlements):
             return await self._acknowledge(acks)
@@ -210,9 +232,11 @@ class PubSubLink(Link[bytes]):
         return [verdicts[each.received] for each in settlements]
 
     async def _acknowledge(self, batch: Sequence[Received[bytes]]) -> list[Verdict]:
+        """Ack the deliveries and any redeliveries that arrive meanwhile. Keep those whose ack is `NotApplied`."""
         for received in batch:
             received.token.acking = True
         verdicts = await self._batcher.acknowledge(batch)
+
         while redelivered := [index for index, received in enumerate(batch) if received.token.redelivery is not None]:
             for index in redelivered:  # already handled, so acknowledge the redelivery too
                 token: MessageState = batch[index].token
@@ -221,6 +245,7 @@ class PubSubLink(Link[bytes]):
             later = await self._batcher.acknowledge([batch[index] for index in redelivered])
             for index, verdict in zip(redelivered, later, strict=True):
                 verdicts[index] = verdict
+
         finished = batch
         if any(verdicts):
             finished = [
@@ -242,12 +267,12 @@ class PubSubLink(Link[bytes]):
         now = trio.current_time()
         retry_limit = self._retry_limit()
         for received in batch:  # a message on its last attempt is dead-lettered, so its key must not wait
-            self.outstanding.finish(
-                [received], now, expect_redelivery=retry_limit is None or received.token.attempt < retry_limit
-            )
+            will_return = retry_limit is None or received.token.attempt < retry_limit
+            self.outstanding.finish([received], now, expect_redelivery=will_return)
         self._notify_removed()  # even if the call fails or is cancelled
+
         try:
-            if self._stopped:
+            if self._stopped:  # An open stream would receive the messages again.
                 await self.reader.ended.wait()
             verdicts = await self._batcher.nack(batch)
         except trio.Cancelled:
@@ -275,6 +300,7 @@ class PubSubLink(Link[bytes]):
         return lost + await self._batcher.extend(renewable)
 
     def _start_max_lease(self, held: Sequence[Received[bytes]], now: float) -> None:
+        """Start counting `max_lease` for each delivery whose handler has started, unless it is being counted."""
         for received in held:
             if received.started and received.token.lease_limit == math.inf:
                 # The lease keeper cancels a handler a tenth of a lease before expiry, so add that margin.
@@ -290,7 +316,10 @@ class PubSubLink(Link[bytes]):
         self._load_changed.set()
 
     def will_handle_again(self, received: Received[bytes]) -> None:
-        """Count `max_lease` from the next handler call, and prefetch past the message, which a breaker may keep."""
+        """Note that a failed delivery will be handled again, and count `max_lease` from that next call.
+
+        A circuit breaker may keep the message for a long time, so the link prefetches another in its place.
+        """
         token: MessageState = received.token
         token.lease_limit = math.inf
         token.delayed = True
@@ -330,7 +359,10 @@ class PubSubLink(Link[bytes]):
         while True:
             with trio.move_on_after(HORIZON):
                 await self._load_changed.wait()
-            await trio.sleep(_STEADY_FLOW_INTERVAL if self.reader.streaming and self._flow.at_limit else _FLOW_INTERVAL)
+            is_steady = self.reader.streaming and self._flow.at_limit
+            interval = _STEADY_FLOW_INTERVAL if is_steady else _FLOW_INTERVAL
+            await trio.sleep(interval)
+
             self._load_changed = trio.Event()
             now = trio.current_time()
             self._review(now)
@@ -349,22 +381,25 @@ class PubSubLink(Link[bytes]):
 
     @trio.lowlevel.enable_ki_protection
     async def _maintain_buffer(self) -> NoReturn:
-        """Send receipts and extend buffered messages, or nack them after `stop`. Runs until cancelled."""
+        """Extend the leases of new and buffered messages, or nack the buffer after `stop`. Runs until cancelled."""
         renewal = trio.current_time() + self._renewal()
         while True:
             with trio.move_on_at(min(renewal, self._receipts_due)):
                 await self._buffer_changed.wait()
             self._buffer_changed = trio.Event()
+
             if self._stale:
                 stale = self._stale
                 self._stale = []
-                with trio.move_on_after(self._renewal()), suppress(ConnectionBroken):  # or their leases expire
+                # If the nack fails, the messages return when their leases expire.
+                with trio.move_on_after(self._renewal()), suppress(ConnectionBroken):
                     await self._batcher.nack(stale)
             if self._stopped:
                 renewal = self._receipts_due = math.inf
                 async with self._nacking_buffer:
                     await self._nack(self.outstanding.remove_waiting())
                 continue
+
             if trio.current_time() >= min(renewal, self._receipts_due):
                 self._receipts_due = math.inf
                 if not await self._send_receipts():
@@ -375,7 +410,7 @@ class PubSubLink(Link[bytes]):
                 await self._extend_once([each for each in self.outstanding.waiting() if each.token.confirmed])
 
     async def _send_receipts(self) -> bool:
-        """Send receipts for new messages and return whether Pub/Sub confirmed all of them."""
+        """Extend the leases of new messages for the first time, and return whether Pub/Sub confirmed all of them."""
         new = self.outstanding.unconfirmed()
         await self._extend_once(new)
         remaining = [each for each in new if self.outstanding.holds(each)]
@@ -395,7 +430,8 @@ class PubSubLink(Link[bytes]):
                     lost += await self._batcher.extend(batch, once=True)
                     self._extend_error = None
                 except OperationFailed as error:
-                    repeated, self._extend_error = self._extend_error == str(error), str(error)
+                    repeated = self._extend_error == str(error)
+                    self._extend_error = str(error)
                     log.log(
                         logging.DEBUG if repeated else logging.WARNING,
                         "%s: cannot extend the leases of received messages (%s); retrying, but any whose lease "
@@ -404,6 +440,7 @@ class PubSubLink(Link[bytes]):
                         error,
                         extra=log_fields(self._subscription),
                     )
+
         for received in lost:
             self.outstanding.mark_lost(received, trio.current_time())
         if lost:
@@ -433,6 +470,7 @@ class PubSubLink(Link[bytes]):
     def stop(self) -> None:
         """Stop receiving, and nack the messages that are buffered or still in transit."""
         self._stopped = True
+        # Most of the close timeout is left for the nacks that follow.
         self.reader.stop(min(_STREAM_CLOSE_TIMEOUT, self._close_timeout / 3))
         self._buffer_changed.set()
 
@@ -442,7 +480,8 @@ class PubSubLink(Link[bytes]):
         try:
             with trio.move_on_after(self._close_timeout, shield=True):
                 await self.reader.ended.wait()
-                now, held = trio.current_time(), self.outstanding.held
+                now = trio.current_time()
+                held = self.outstanding.held
                 abandoned = [
                     each for each in self._abandoned if (each.expires or 0.0) > now and each.delivery.id not in held
                 ]

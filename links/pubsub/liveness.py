@@ -17,17 +17,23 @@ __all__ = ["MUTE_AFTER", "PROBE_TIMEOUT", "Step", "StreamRecord", "ends_session"
 
 PROBE_TIMEOUT: Final = 10
 """Seconds for which a probe may be unanswered before its connection is replaced."""
-_SLOWEST_LINK: Final = 25_000
-"""Bytes per second."""
+_SLOWEST_UPLOAD: Final = 25_000
+"""The slowest network that is allowed for, in bytes per second. A probe may have to wait behind a large request."""
 _PROBE_AFTER_CALL: Final = 2
 """Seconds without any response after which a connection is probed while a call waits."""
 _PROBE_AFTER_STREAM: Final = 12
-"""The same while only streams are open. A service that answers heartbeats is never quiet for that long."""
+"""Seconds without any response after which a connection is probed while only streams are open.
+
+A service that answers heartbeats is never quiet for that long.
+"""
 
 MUTE_AFTER: Final = 15.0
 """Seconds within which Pub/Sub answers a heartbeat, according to Google's clients."""
 _LONGEST_STEP: Final = 2.0
-"""The most seconds that count between two reviews of a stream. The process was blocked or frozen for the rest."""
+"""The most seconds that one check of a stream adds to the wait for a heartbeat's answer.
+
+If more time has passed since the previous check, the process was blocked or frozen for the rest.
+"""
 _HEALTHY_AFTER: Final = 1.0
 """Seconds for which a stream without messages must last in order to count as working."""
 _MAX_IDLE_OUTAGE: Final = 20.0
@@ -50,18 +56,21 @@ class Step(Enum):
 
 
 def next_step(quiet: int, probed_at: int | None, *, calling: bool, largest: int) -> Step:
-    """Decide after `quiet` seconds without a response. `probed_at` is the value that `quiet` had at the probe.
+    """Decide whether to probe or replace a connection that has given no response for `quiet` seconds.
 
-    The probe may have to wait behind the `largest` request in progress, which has that many bytes.
+    `probed_at` is the value that `quiet` had at the probe, if one was sent. `calling` means that a unary call is
+    waiting. The probe may have to wait behind the `largest` request in progress, which has that many bytes.
     """
     if probed_at is not None:
-        return Step.REPLACE if quiet - probed_at >= PROBE_TIMEOUT + largest // _SLOWEST_LINK else Step.WAIT
-    return Step.PROBE if quiet >= (_PROBE_AFTER_CALL if calling else _PROBE_AFTER_STREAM) else Step.WAIT
+        timeout = PROBE_TIMEOUT + largest // _SLOWEST_UPLOAD
+        return Step.REPLACE if quiet - probed_at >= timeout else Step.WAIT
+    probe_after = _PROBE_AFTER_CALL if calling else _PROBE_AFTER_STREAM
+    return Step.PROBE if quiet >= probe_after else Step.WAIT
 
 
 @attrs.define
 class StreamRecord:
-    """What one stream has shown.
+    """The signs of life that one streaming pull has given.
 
     Attributes:
         reviewed_at: The time of the latest review, or None until the stream has been opened.
@@ -80,7 +89,7 @@ class StreamRecord:
     silent: bool = False
 
     def review(self, now: float) -> None:
-        """Account for the time since the previous review."""
+        """Add the time since the previous call to the stream's age, and to the wait for a heartbeat's answer."""
         if self.reviewed_at is not None:
             elapsed = now - self.reviewed_at
             self.reviewed_at = now
@@ -97,18 +106,24 @@ class StreamRecord:
         """Return whether this stream, which has ended, was healthy. `replaced` means that the link ended it."""
         if self.silent or (failure is not None and failure.code == NOT_SENT):
             return False
-        if self.delivered or (replaced and (failure is None or failure.code == "CANCELLED")):
+        ended_on_request = replaced and (failure is None or failure.code == "CANCELLED")
+        if self.delivered or ended_on_request:
             return True
         if failure is None:
             return self.age > _HEALTHY_AFTER
         routine = failure.code == "UNAVAILABLE"  # how Pub/Sub ends a healthy stream
-        return self.responded and self.age > (_HEALTHY_AFTER if routine else MUTE_AFTER)
+        required_age = _HEALTHY_AFTER if routine else MUTE_AFTER
+        return self.responded and self.age > required_age
 
     def shows_recovery(self, failed: StreamRecord, *, answers_heartbeats: bool) -> bool:
         """Return whether this open stream has got clearly further than the one that `failed` before it."""
-        if self.delivered or (self.responded and (failed.silent or not failed.responded)):
+        was_unresponsive = failed.silent or not failed.responded
+        if self.delivered or (self.responded and was_unresponsive):
             return True
-        outlived = self.age > max(_HEALTHY_AFTER, 0.0 if failed.silent else 2 * failed.age)
+        required_age = _HEALTHY_AFTER
+        if not failed.silent:
+            required_age = max(required_age, 2 * failed.age)
+        outlived = self.age > required_age
         return outlived and (self.responded or not answers_heartbeats)
 
 
@@ -119,4 +134,5 @@ def ends_session(failure: Failure | None, failing_for: float, *, holding: bool, 
     """
     if holding:
         return failing_for > lease
-    return (failure is not None and failure.code == NOT_SENT) or failing_for > _MAX_IDLE_OUTAGE
+    unreachable = failure is not None and failure.code == NOT_SENT
+    return unreachable or failing_for > _MAX_IDLE_OUTAGE

@@ -13,7 +13,10 @@ _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
 class PublishedAt(int):
-    """A delivery's handle, in nanoseconds since the epoch. The protobuf field would keep its whole response alive."""
+    """A message's publish time in nanoseconds since the epoch, which is stored as its delivery's private handle.
+
+    The protobuf field would keep its whole response alive.
+    """
 
     __slots__ = ()
 

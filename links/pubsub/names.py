@@ -35,9 +35,10 @@ def resource_name(kind: Kind, name: str, project: str) -> str:
     if isinstance(name, str):
         if _ID.fullmatch(name):
             return f"projects/{project}/{kind}s/{name}"
-        parts = name.split("/")
-        if len(parts) == 4 and (parts[0], parts[2]) == ("projects", f"{kind}s"):  # noqa: PLR2004 -- unpacked below
-            _, project_id, _, resource_id = parts
-            if _PROJECT.fullmatch(project_id) and _ID.fullmatch(resource_id):
-                return name
+        match name.split("/"):
+            case ["projects", project_id, collection, resource_id] if collection == f"{kind}s":
+                if _PROJECT.fullmatch(project_id) and _ID.fullmatch(resource_id):
+                    return name
+            case _:
+                pass
     raise ValueError(f"invalid {kind} name {name!r}: use {_NAME_RULES.format(kind=kind)}")

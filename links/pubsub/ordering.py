@@ -1,9 +1,20 @@
 """Queue messages by ordering key, so that each key has at most one message in flight. No I/O.
 
-Pub/Sub sends a key's messages in order. After a nack or an expired lease, it redelivers that message and all later ones
-(https://cloud.google.com/pubsub/docs/ordering). The later messages stay queued and leased until then. If the redelivery
-does not arrive in time, the key has probably moved to another consumer. The later messages are then *stale*: the link
-nacks them, and Pub/Sub redelivers those that are still unacknowledged.
+Pub/Sub sends a key's messages in order, but several at once. After a nack or an expired lease, it redelivers that
+message and all later ones (https://cloud.google.com/pubsub/docs/ordering). The later ones that the link already has
+must not overtake it.
+
+So a *placeholder* keeps the position of the expected message, and those behind it stay queued and leased. If the
+redelivery does not arrive in time, the key has probably moved to another consumer. The later messages are then *stale*:
+the link nacks them, and Pub/Sub redelivers those that are still unacknowledged.
+
+For example, with `wait=60`, and the messages A, B and C of one key:
+
+1. `take` returns A. It returns nothing more for this key until `finish`.
+2. A is nacked at 5 s, so `finish` is called with `expect_redelivery`. B and C now wait behind A's placeholder.
+3. If A returns at 8 s, `add` puts it in the place of its placeholder, and `take` returns it again.
+4. If it does not, `has_overdue` is true from 15 s. At 65 s, `remove_stale` returns B and C, and `take` then discards
+   the placeholder.
 """
 
 from __future__ import annotations
@@ -11,6 +22,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections import OrderedDict, deque
+from collections.abc import Iterable
 from typing import Final, Generic, TypeVar
 
 import attrs
@@ -20,9 +32,9 @@ __all__ = ["ORDER_WAIT", "OrderingQueues"]
 T = TypeVar("T")
 
 ORDER_WAIT: Final = 60.0
-"""Seconds to wait for a redelivery, in addition to the subscription's retry backoff."""
+"""Seconds for which an ordering key waits for a redelivery, in addition to the subscription's retry backoff."""
 _OVERDUE_AFTER: Final = 10.0
-"""Seconds of that wait after which it is reported."""
+"""Seconds beyond the retry backoff after which an ordering key's wait for a redelivery is reported in health."""
 
 
 @attrs.frozen
@@ -37,16 +49,16 @@ class _KeyQueue(Generic[T]):
     """The messages of one ordering key."""
 
     waiting: OrderedDict[str, T | _Placeholder] = attrs.Factory(OrderedDict[str, "T | _Placeholder"])
-    """Keyed by message ID, in delivery order."""
+    """The key's queued messages, and placeholders for expected ones, by message ID and in delivery order."""
     in_flight: str | None = None
 
     @property
     def ready(self) -> bool:
-        return (
-            self.in_flight is None
-            and bool(self.waiting)
-            and not isinstance(next(iter(self.waiting.values())), _Placeholder)
-        )
+        """Whether the key has nothing in flight, and its first entry is a message instead of a placeholder."""
+        if self.in_flight is not None or not self.waiting:
+            return False
+        first = next(iter(self.waiting.values()))
+        return not isinstance(first, _Placeholder)
 
 
 class OrderingQueues(Generic[T]):
@@ -79,13 +91,15 @@ class OrderingQueues(Generic[T]):
 
     def reserve(self, key: str, message_id: str) -> None:
         """Keep the position of a message that has arrived but is not ready, until `add` or `mark_lost`."""
-        self._put(self._queues.setdefault(key, _KeyQueue()), message_id, _Placeholder(math.inf))
+        queue = self._queues.setdefault(key, _KeyQueue())
+        self._put(queue, message_id, _Placeholder(math.inf))
 
     def remove_stale(self, now: float) -> list[T]:
         """Remove and return the messages queued behind overdue redeliveries. Call this before `take`."""
         stale: list[T] = []
         if self._deadlines and self._deadlines[0][0] <= now:
-            for key in {key for deadline, key in self._deadlines if deadline <= now} & self._queues.keys():
+            due_keys = {key for deadline, key in self._deadlines if deadline <= now}
+            for key in due_keys & self._queues.keys():
                 waiting = self._queues[key].waiting
                 overdue = False
                 for message_id, item in list(waiting.items()):
@@ -100,7 +114,9 @@ class OrderingQueues(Generic[T]):
     def take(self, limit: int, now: float) -> list[T]:
         """Return up to `limit` messages, at most one per key, and mark them in flight."""
         while self._deadlines and self._deadlines[0][0] <= now:
-            self._expire_placeholders(heapq.heappop(self._deadlines)[1], now)
+            _, key = heapq.heappop(self._deadlines)
+            self._expire_placeholders(key, now)
+
         taken: list[T] = []
         while self._ready and len(taken) < limit:
             queue = self._queues.get(self._ready.popleft())
@@ -125,34 +141,38 @@ class OrderingQueues(Generic[T]):
     def mark_lost(self, key: str, message_id: str, now: float) -> T | None:
         """Replace a message whose lease was lost with a placeholder. Return it, or None if it was not queued."""
         queue = self._queues.get(key)
-        item = queue.waiting.get(message_id) if queue is not None else None
-        if queue is not None and item == _Placeholder(math.inf):
+        if queue is None:
+            return None
+        item = queue.waiting.get(message_id)
+        if item == _Placeholder(math.inf):  # The position from `reserve` now needs a deadline.
             self._add_placeholder(key, queue, message_id, now)
-        if queue is None or item is None or isinstance(item, _Placeholder):
+        if item is None or isinstance(item, _Placeholder):
             return None
         self._add_placeholder(key, queue, message_id, now)
         return item
 
     def waiting(self) -> list[T]:
         """Return all queued messages, grouped by key and in order."""
-        queues = self._queues.values()
-        return [item for queue in queues for item in queue.waiting.values() if not isinstance(item, _Placeholder)]
+        return _messages_in(self._queues.values())
 
     def blocked(self) -> list[T]:
         """Return the queued messages whose key is waiting for a redelivery."""
         if not self._deadlines:
             return []
         queues = [queue for queue in self._queues.values() if queue.in_flight is None and not queue.ready]
-        return [item for queue in queues for item in queue.waiting.values() if not isinstance(item, _Placeholder)]
+        return _messages_in(queues)
 
     def has_overdue(self, now: float) -> bool:
         """Return whether a message is queued behind a redelivery that should have arrived a while ago."""
+        # A deadline is `ORDER_WAIT` after the end of the backoff, so those up to this time are overdue.
         latest = now + ORDER_WAIT - _OVERDUE_AFTER
         if not self._deadlines or self._deadlines[0][0] > latest:
             return False
         for queue in self._queues.values():
-            head, *rest = queue.waiting.values() or [None]
-            late = queue.in_flight is None and isinstance(head, _Placeholder) and head.deadline <= latest
+            if queue.in_flight is not None or not queue.waiting:
+                continue
+            head, *rest = queue.waiting.values()
+            late = isinstance(head, _Placeholder) and head.deadline <= latest
             if late and not all(isinstance(item, _Placeholder) for item in rest):
                 return True
         return False
@@ -169,25 +189,34 @@ class OrderingQueues(Generic[T]):
         """Replace the message's entry or append a new one. Return the replaced message, if any."""
         previous = queue.waiting.get(message_id)
         queue.waiting[message_id] = item
-        self._size += (not isinstance(item, _Placeholder)) - (
-            previous is not None and not isinstance(previous, _Placeholder)
-        )
-        return None if isinstance(previous, _Placeholder) else previous
+        if not isinstance(item, _Placeholder):
+            self._size += 1
+        if previous is None or isinstance(previous, _Placeholder):
+            return None
+        self._size -= 1
+        return previous
 
     def _expire_placeholders(self, key: str, now: float) -> None:
         queue = self._queues.get(key)
         if queue is None:
             return
-        for each in [
+        expired = [
             message_id
             for message_id, item in queue.waiting.items()
             if isinstance(item, _Placeholder) and item.deadline <= now
-        ]:
-            del queue.waiting[each]
+        ]
+        for message_id in expired:
+            del queue.waiting[message_id]
         self._refresh(key, queue)
 
     def _refresh(self, key: str, queue: _KeyQueue[T]) -> None:
+        """After a key's queue has changed, offer the key to `take` if it is ready, or forget it if it is unused."""
         if queue.ready:
             self._ready.append(key)
         elif not queue.waiting and queue.in_flight is None:
             del self._queues[key]
+
+
+def _messages_in(queues: Iterable[_KeyQueue[T]]) -> list[T]:
+    """Return the messages that wait in these queues, in order and without the placeholders."""
+    return [item for queue in queues for item in queue.waiting.values() if not isinstance(item, _Placeholder)]

@@ -1,8 +1,18 @@
 """Track a link's messages from arrival to settlement. No I/O; callers pass the current time.
 
-A redelivery of an outstanding message is not passed to the runtime a second time. If the message is still buffered, the
-new delivery replaces the old one. If it is in flight, it takes over the new ack ID, so that a slow handler's settlement
-still takes effect.
+A message is *buffered* after `add`, available after `mark_ready`, *in flight* after `take`, and gone after `finish`. A
+job's link can also *set aside* a message in flight, which is then buffered but unavailable until `bring_back`.
+
+Pub/Sub can redeliver a message at any of these stages, with a new ack ID, and may then ignore the old ID. So there is
+one entry per message ID, and a redelivery is not passed to the runtime a second time:
+
+* If the message is buffered, the new delivery replaces the old one, in the same position.
+* If it is in flight, it takes over the new ack ID, so that a slow handler's settlement still takes effect.
+* If its ack is in progress, the redelivery is recorded, so that the link can acknowledge that too.
+
+For example, with `lease=60`, message 7 arrives at 0 s with the ack ID "a", and is taken. It arrives again at 50 s with
+the ack ID "b", as attempt 2. That `add` returns nothing. The handler still sees attempt 1, but the lease now ends at
+110 s, and the ack will use "b". If message 7 arrives once more after `finish`, it counts as new.
 """
 
 from __future__ import annotations
@@ -24,7 +34,7 @@ from settlement.delivery import NO_HEADERS, new_delivery
 __all__ = ["MessageState", "Outstanding"]
 
 _MAX_BACKOFF: Final = 600.0
-"""The longest retry backoff that Pub/Sub allows, which is assumed if the subscription's cannot be read."""
+"""The longest retry backoff that Pub/Sub allows, in seconds. It is assumed if the settings cannot be read."""
 
 
 @attrs.define(eq=False, weakref_slot=False)
@@ -75,16 +85,18 @@ class Outstanding:
         self.held: dict[str, Received[bytes]] = {}
         """Buffered and in-flight messages, by message ID."""
         self.size = 0
-        """Their total size in bytes."""
+        """The total size of the buffered and in-flight messages, in bytes."""
         self.aside: set[str] = set()
-        """The IDs of the buffered messages that wait for `bring_back`."""
+        """The IDs of the messages that wait for a retry or as crash suspects, until `bring_back` is called."""
         self._source = source
         self._lease = lease
         self._max_messages = messages
         self._max_bytes = size
         self._retry_header = retry_header
         self._ready = deque[Received[bytes]]()
+        """The available messages that need not wait for an ordering key, oldest first."""
         self._queues: OrderingQueues[Received[bytes]] | None = None
+        """The queue of each ordering key, or None if the subscription is not known to have message ordering."""
 
     # --- adding messages
 
@@ -101,6 +113,7 @@ class Outstanding:
             if previous is not None and previous.token.taken:
                 _record_redelivery(previous, each, expires)
                 continue
+
             body = message.data
             size = len(body)
             delivery_attempt = each.delivery_attempt
@@ -111,6 +124,7 @@ class Outstanding:
                 size += sum(map(len, headers)) + sum(map(len, headers.values()))
                 if not delivery_attempt:
                     attempts = attempt(header_count(headers, self._retry_header), None)
+            redelivery_count = delivery_attempt - 1 if delivery_attempt else None
             published = message.publish_time
             key = message.ordering_key or None
             delivery = new_delivery(
@@ -118,24 +132,27 @@ class Outstanding:
                 body,
                 headers,
                 attempts,
-                delivery_attempt - 1 if delivery_attempt else None,
+                redelivery_count,
                 source,
                 message_id,
                 key,
                 PublishedAt(published.seconds * 1_000_000_000 + published.nanos),
             )
+
             if previous is not None:
                 previous.delivery = delivery
                 previous.expires = expires
-                previous.token.ack_id, previous.token.attempt = each.ack_id, attempts
+                previous.token.ack_id = each.ack_id
+                previous.token.attempt = attempts
                 continue
-            held[message_id] = received = Received(delivery, MessageState(each.ack_id, size, attempts), expires)
+            received = Received(delivery, MessageState(each.ack_id, size, attempts), expires)
+            held[message_id] = received
             self.size += size
             fresh.append(received)
         return fresh
 
     def reserve(self, fresh: Iterable[Received[bytes]]) -> None:
-        """Fix the order of messages that may become ready in another order."""
+        """Keep the positions of new messages in their keys' queues, because they may become ready in another order."""
         for received in fresh:
             if self._queues is not None and received.delivery.key is not None:
                 self._queues.reserve(received.delivery.key, received.delivery.id)
@@ -207,7 +224,7 @@ class Outstanding:
         return [received for received in self.held.values() if not received.token.taken]
 
     def unconfirmed(self) -> list[Received[bytes]]:
-        """Return the messages that still need a receipt."""
+        """Return the messages that still need a confirmed lease extension, except those being acknowledged."""
         return [
             received for received in self.held.values() if not received.token.confirmed and not received.token.acking
         ]
@@ -282,11 +299,13 @@ class Outstanding:
 
         Those blocked by an expected redelivery do not count, or there might never be room for the redelivery.
         """
-        blocked = set(() if self._queues is None else self._queues.blocked())
+        if self._queues is None:
+            return list(self.held.values())
+        blocked = set(self._queues.blocked())
         return [received for received in self.held.values() if received not in blocked]
 
     def has_overdue_key(self, now: float) -> bool:
-        """See `OrderingQueues.has_overdue`."""
+        """Return whether messages of an ordering key wait behind a redelivery that is overdue."""
         return self._queues is not None and self._queues.has_overdue(now)
 
     def behind_busy_keys(self) -> int:
@@ -295,7 +314,7 @@ class Outstanding:
         return sum(each.delivery.key in busy and not each.token.delayed for each in self.waiting())
 
     def held_back(self) -> list[Received[bytes]]:
-        """Return the messages that are set aside, and those that wait for their ordering keys."""
+        """Return the messages that are set aside, and those that wait behind them for an ordering key."""
         held = self.held.values()
         aside = [each for each in held if each.delivery.id in self.aside]
         if not self.ordered:
@@ -305,7 +324,7 @@ class Outstanding:
 
     @property
     def full(self) -> bool:
-        """Whether the `counted` messages have reached either limit."""
+        """Whether the link has reached its limit of messages or bytes, without those that wait behind a redelivery."""
         counted = self.counted()
         return len(counted) >= self._max_messages or sum(each.token.size for each in counted) >= self._max_bytes
 

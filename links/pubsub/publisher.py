@@ -46,25 +46,6 @@ class PubSubPublisher(Publisher):
     def __repr__(self) -> str:
         return f"<PubSubPublisher to {self.name!r} on {self.broker.name}>"
 
-    async def check_access(self) -> None:
-        """Check, for `actors.admin.check`, that the topic exists and that this account may publish. Sends nothing.
-
-        This needs no role besides `roles/pubsub.publisher`. It warns if the topic is seen to have no subscription.
-
-        Raises:
-            LinkError: The topic is missing, the permission is missing, or Pub/Sub is unreachable.
-
-        Cancellation:
-            Has no effect on the topic.
-        """
-        await self._broker.until_up()
-        connection = self._broker.connection
-        await get_resource(connection, GET_TOPIC, self.topic, "PERMISSION_DENIED")
-        if await lacks_permission(connection, self.topic, "pubsub.topics.publish"):
-            raise LinkRefused(f"this account lacks roles/pubsub.publisher on {self.topic!r}")
-        if await lacks_subscription(connection, self.topic):
-            log.warning("topic %r has no subscription, so Pub/Sub discards its messages; create one", self.topic)
-
     async def publish(self, body: bytes, headers: Mapping[str, bytes] = NO_HEADERS, *, key: str | None = None) -> str:
         """Publish a message and wait for Pub/Sub to confirm it.
 
@@ -111,6 +92,26 @@ class PubSubPublisher(Publisher):
         """
         confirmation = await self._start_publish(message)
         return await confirmation()
+
+    async def check_access(self) -> None:
+        """For the runtime: check that the topic exists and that this account may publish. Sends nothing.
+
+        `actors.admin.check` calls this. It needs no role besides `roles/pubsub.publisher`, and warns if the topic is
+        seen to have no subscription.
+
+        Raises:
+            LinkError: The topic is missing, the permission is missing, or Pub/Sub is unreachable.
+
+        Cancellation:
+            Has no effect on the topic.
+        """
+        await self._broker.until_up()
+        connection = self._broker.connection
+        await get_resource(connection, GET_TOPIC, self.topic, "PERMISSION_DENIED")
+        if await lacks_permission(connection, self.topic, "pubsub.topics.publish"):
+            raise LinkRefused(f"this account lacks roles/pubsub.publisher on {self.topic!r}")
+        if await lacks_subscription(connection, self.topic):
+            log.warning("topic %r has no subscription, so Pub/Sub discards its messages; create one", self.topic)
 
     @trio.lowlevel.enable_ki_protection
     async def _start_publish(self, message: OutgoingMessage) -> Callable[[], Awaitable[str]]:

@@ -30,13 +30,13 @@ __all__ = ["Reader", "backoff"]
 _HEARTBEAT: Final = 10.0
 """Seconds between heartbeats. Google's clients wait 30 s, which would be too long to notice a silent stream."""
 _FIRST_HEARTBEAT: Final = 1.0
-"""Seconds until the first. Its answer would end start-up's wait for a refusal, so it is not sent at once."""
+"""Seconds until a stream's first heartbeat. An immediate answer would end start-up's wait for a refusal."""
 _STATUS_WAIT: Final = 0.01
 """Seconds to wait after the initial metadata, in case an error status follows."""
 _HALF_CLOSE_TIMEOUT: Final = 5.0
 """Seconds after which a half-closed stream is aborted."""
 _SETTINGS_WAIT: Final = 1.0
-"""The most seconds by which `before_reopen` may delay a stream."""
+"""The most seconds by which reading the subscription's settings again may delay the next stream."""
 _AUTHENTICATION_RETRIES: Final = 3
 """How often a link that has worked retries `UNAUTHENTICATED`, which an expired token can cause."""
 
@@ -54,10 +54,19 @@ _PERMANENT_CODES: Final = frozenset(
 """Status codes that reopening the stream would not fix."""
 _MUTE: Final = Failure("DEADLINE_EXCEEDED", f"the stream did not answer a heartbeat within {MUTE_AFTER:g} s")
 
+_FIRST_BACKOFF: Final = 0.1
+"""The retry delay of a call or stream, in seconds, before any doubling or jitter."""
+_MAX_BACKOFF: Final = 5.0
+"""The longest retry delay of a call or stream, in seconds."""
+_MAX_DOUBLINGS: Final = 10
+"""The limit on the exponent of the retry delay, which would otherwise overflow a float in a long outage."""
+
 
 def backoff(failures: int) -> float:
     """Return a retry delay that doubles from 0.1 s up to 5 s, with jitter to spread out retries."""
-    return float(min(0.1 * 2 ** min(failures, 10), 5.0) * random.uniform(0.5, 1.0))  # noqa: S311 -- jitter only
+    doublings = min(failures, _MAX_DOUBLINGS)
+    delay = min(_FIRST_BACKOFF * 2**doublings, _MAX_BACKOFF)
+    return float(delay * random.uniform(0.5, 1.0))  # noqa: S311 -- jitter only
 
 
 class Reader:
@@ -104,11 +113,13 @@ class Reader:
         """The stream whose failure is being reported, if any."""
         self._reason = ""
         self._abort = trio.CancelScope()
+        """The cancel scope of the current stream. Cancelling it makes the reader count that stream as silent."""
         self.streaming = False
         """Whether there is a stream that has not been asked to end."""
         self._resumed = trio.lowlevel.ParkingLot()
         self._half_close = asyncio.Event()
         self._scope = trio.CancelScope()
+        """The cancel scope around all streams, to which `stop` gives a deadline."""
 
     def review(self) -> None:
         """Report a recovery, or replace a stream that has left a heartbeat unanswered. Call this about every second."""
@@ -162,6 +173,7 @@ class Reader:
             self.ended.set()
 
     async def _read_streams(self) -> LinkError | None:
+        """Open one stream after another until `stop`. Return an error if a failure is permanent or lasts too long."""
         failures = 0
         authentication_retries = 0
         failing_since = 0.0
@@ -172,16 +184,20 @@ class Reader:
                 self._on_degraded(None)
                 await self._resumed.park()
                 continue
+
             stream = self._stream = StreamRecord()
-            self.streaming, self._half_close = True, asyncio.Event()
-            failure: Failure | None = _MUTE
+            self.streaming = True
+            self._half_close = asyncio.Event()
+            failure: Failure | None = _MUTE  # This remains if `review` aborts the stream.
             with trio.CancelScope() as self._abort:
                 failure = await self._connection.bridge.run(self._read(request))
             replaced = not self.streaming
             self.streaming = False
             if self._stopping:
                 break
-            stream.review(now := trio.current_time())
+
+            now = trio.current_time()
+            stream.review(now)
             stream.silent = failure is _MUTE or failure is SILENT
             worked = stream.worked(failure, replaced=replaced)
             unauthenticated = failure is not None and failure.code == "UNAUTHENTICATED"
@@ -191,6 +207,7 @@ class Reader:
                 authentication_retries -= 1
             elif failure is not None and failure.code in _PERMANENT_CODES:
                 return link_error(self._name, failure)
+
             if worked:
                 failures = 0
                 self._failed = None
@@ -198,14 +215,17 @@ class Reader:
                 if replaced:
                     continue
             else:
-                if not failures or (stream.silent and stream.responded):  # it worked until it went silent
+                worked_until_silent = stream.silent and stream.responded
+                if not failures or worked_until_silent:  # A new outage begins.
                     failures = 0
                     failing_since = now
                 failures += 1
-                self._failed, self._reason = stream, str(failure or "Pub/Sub closed the stream immediately")
+                self._failed = stream
+                self._reason = str(failure or "Pub/Sub closed the stream immediately")
                 self._on_degraded(self._reason)
                 if ends_session(failure, now - failing_since, holding=self._holding(), lease=self._lease):
                     return LinkBroken(f"cannot receive from {self._name!r} on {self._connection.name}: {self._reason}")
+
             await trio.sleep(backoff(failures))
             with trio.move_on_after(_SETTINGS_WAIT):
                 await self._before_reopen()
@@ -225,6 +245,7 @@ class Reader:
         await self._connection.bridge.call_trio(self._mark_started)
         if channel.silent:
             return SILENT
+
         call = self._connection.stream(channel.grpc, STREAMING_PULL, request.subscription)
         channel.pulls.add(call)
         writing = asyncio.ensure_future(self._write(call, request))
@@ -256,6 +277,7 @@ class Reader:
             await self._connection.bridge.call_trio(self.opened.set)
 
     def _deliver(self, response: Any) -> None:
+        """Record a response as a sign of life, and pass it to the link. Runs in trio's thread."""
         stream = self._stream
         if response.received_messages:
             stream.delivered = True

@@ -29,13 +29,13 @@ __all__ = ["Sender"]
 _MAX_BATCH_MESSAGES: Final = 1_000
 """Pub/Sub's limit on messages per request."""
 _MAX_BATCH_BYTES: Final = MAX_BYTES - 2_000
-"""Maximum size of the messages in a request. The remainder is reserved for the topic name."""
+"""Maximum bytes of the messages in a request. The rest of Pub/Sub's limit is reserved for the topic name."""
 _MESSAGE_OVERHEAD: Final = 16
 """Upper bound on the encoding overhead per message, in bytes."""
 _MAX_CONCURRENT_REQUESTS: Final = 4
 """Maximum concurrent requests per topic for messages without an ordering key."""
 _RESPONSE_TIMEOUT: Final = 60.0
-"""Seconds to wait for a response."""
+"""Seconds to wait for the response to a publish request."""
 _RETRY_TIME: Final = 600.0
 """Seconds for which a request that fails transiently is retried."""
 
@@ -75,6 +75,7 @@ class _SendQueue:
     key: str
     waiting: deque[_Batch] = attrs.Factory(deque[_Batch])
     senders: int = 0
+    """The number of tasks that are sending this queue's batches."""
 
 
 class Sender:
@@ -99,15 +100,18 @@ class Sender:
                 queue.waiting.popleft().fail(self._closed_error())
 
     async def publish(self, topic: str, message: Any) -> Callable[[], Awaitable[str]]:
-        """Queue a protobuf message, and return the wait for its ID. Other tasks do not run, once the sender is open.
+        """Queue a protobuf message, and return an async function that waits for its message ID.
 
-        See `PubSubPublisher.publish` for errors. Cancellation: the message may or may not be published.
+        Once the sender is open, no other task runs during this call. See `PubSubPublisher.publish` for errors.
+
+        Cancellation: the message may or may not be published.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
         if not self._opened.is_set():  # an unnecessary checkpoint would double the cost of this method
             await self._opened.wait()
         if self._connection.closed.is_set():
             raise self._closed_error()
+
         key = message.ordering_key
         size = message.ByteSize() + _MESSAGE_OVERHEAD
         if (queue := self._queues.get((topic, key))) is None:
@@ -118,13 +122,16 @@ class Sender:
         index = len(batch.messages)
         batch.messages.append(message)
         batch.size += size
-        if queue.senders < (1 if key else _MAX_CONCURRENT_REQUESTS):
+
+        max_senders = 1 if key else _MAX_CONCURRENT_REQUESTS
+        if queue.senders < max_senders:
             queue.senders += 1
             self._nursery.start_soon(self._send_all, queue)
         return partial(self._confirmed, batch, index)
 
     @trio.lowlevel.enable_ki_protection
     async def _confirmed(self, batch: _Batch, index: int) -> str:
+        """Wait for a batch's request, and return the ID of its message at `index`, or raise that message's error."""
         if not batch.done.is_set():  # a checkpoint for each message of a batch would be slow
             with self._connection.keep_open():
                 await batch.done.wait()
@@ -192,7 +199,10 @@ class Sender:
         return list(response.message_ids)
 
     async def _call_with_retries(self, request: Any) -> Any:
-        """Retry transient failures. Once an attempt may have taken effect, any final failure is ambiguous too."""
+        """Send a publish request, retrying transient failures, and return the response.
+
+        Once an attempt may have taken effect, any final failure is reported as ambiguous too.
+        """
         deadline = trio.current_time() + _RETRY_TIME
         failures = 0
         ambiguous: Failure | None = None
@@ -218,11 +228,10 @@ class Sender:
                 f"message not published to {queue.topic!r}: {self._connection.name} could not be reached for "
                 f"{_RETRY_TIME:g} s; check the network, and publish it again"
             )
-        remedy = _REMEDIES.get(failure.code)
-        return PublishNotAccepted(
-            f"message not published to {queue.topic!r} on {self._connection.name}: "
-            f"{failure}{f'; {remedy}' if remedy else ''}"
-        )
+        text = f"message not published to {queue.topic!r} on {self._connection.name}: {failure}"
+        if remedy := _REMEDIES.get(failure.code):
+            text += f"; {remedy}"
+        return PublishNotAccepted(text)
 
     def _closed_error(self) -> LinkError:
         return NotConnected(f"the connection to {self._connection.name} was closed; the message was not published")
@@ -243,5 +252,6 @@ class Sender:
             f"message not published to {queue.topic!r} on {self._connection.name}: an earlier message with ordering "
             f"key {queue.key!r} failed; publish the failed messages again in order"
         )
-        error.add_note("publishing only this message again would change the order")  # a traced publisher heeds notes
+        # A traced publisher sends a refused message again without its trace headers, unless the error has a note.
+        error.add_note("publishing only this message again would change the order")
         return error

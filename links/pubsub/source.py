@@ -45,7 +45,7 @@ __all__ = ["PubSubSource"]
 _DEADLINES: Final = (10, 600)
 """The shortest and longest ack deadline that Pub/Sub accepts, in seconds."""
 _LIKELY_REFUSAL_WAIT: Final = 3.0
-"""Replaces `_REFUSAL_WAIT` if reading the settings was denied, since the account may have no role at all."""
+"""Seconds that `attach` waits for a refusal if it may not read the settings, since the account may have no role."""
 _REFUSAL_WAIT: Final = 0.5
 """Seconds that `attach` waits for a refusal. Most servers do not confirm a stream until they have a message."""
 
@@ -95,7 +95,9 @@ class PubSubSource(Source[bytes]):
             MAX_PREFETCH if max_outstanding is None else positive("max_outstanding", max_outstanding)
         )
         self._adaptive = max_outstanding is None
+        """Whether the prefetch follows the handlers' rate, because `max_outstanding` was not given."""
         self._slots: int | None = None
+        """How many messages the handlers process at once, or None if the prefetch does not depend on that."""
         self._max_bytes = positive("max_bytes", max_bytes)
         self._facts = Facts(name, None, max_lease)
         self._spare = 0
@@ -225,12 +227,15 @@ class PubSubSource(Source[bytes]):
             link = self._link(connection, limit, close_timeout, subscription, policy)
             if settings is not None:
                 link.configure(exactly_once=settings.exactly_once, ordered=settings.ordered, backoff=settings.backoff)
-            link.pipelines = self._adaptive and not (settings is not None and settings.exactly_once)
+            exactly_once = settings is not None and settings.exactly_once
+            link.pipelines = self._adaptive and not exactly_once
+            refusal_wait = _LIKELY_REFUSAL_WAIT if settings is None else _REFUSAL_WAIT
+
             try:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(link.run)  # noqa: ASYNC113 -- `reader.opened` signals the start
                     try:
-                        with trio.move_on_after(_LIKELY_REFUSAL_WAIT if settings is None else _REFUSAL_WAIT):
+                        with trio.move_on_after(refusal_wait):
                             await link.reader.opened.wait()
                         link.check()
                         yield link
@@ -250,6 +255,7 @@ class PubSubSource(Source[bytes]):
         subscription: str,
         policy: Policy = Policy(),
     ) -> PubSubLink:
+        """Assemble a link with its buffer, flow control and stream reader. Does no I/O."""
         lease = self.lease or 0.0
         max_lease = self._facts.max_lease
         outstanding = Outstanding(
@@ -377,8 +383,10 @@ class PubSubSource(Source[bytes]):
             )
 
     def _warn_if_uncounted(self, messages: Any, subscription: str) -> None:
-        """Warn once if messages arrive without a count, although the subscription has a dead-letter policy."""
-        if self._facts.cap is None or self._warned_uncounted or not messages or messages[0].delivery_attempt:
+        """Warn once if messages arrive without a delivery count, although the subscription has a dead-letter policy."""
+        if self._facts.cap is None or self._warned_uncounted:
+            return
+        if not messages or messages[0].delivery_attempt:
             return
         self._warned_uncounted = True
         log.warning(
@@ -394,9 +402,7 @@ class PubSubSource(Source[bytes]):
         """Record the subscription's retry limit, and warn if it has changed or cannot be read."""
         declared = self._dead_letter_policy(policy)
         if settings is not None:
-            if self._facts.cap not in {None, settings.max_attempts} or (
-                settings.max_attempts is None and self._facts.cap is not None
-            ):
+            if self._facts.cap is not None and self._facts.cap != settings.max_attempts:
                 log.warning(
                     "%s: the retry limit of Pub/Sub subscription %r was changed from %s to %s; using the new setting",
                     subscription,

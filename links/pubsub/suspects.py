@@ -4,11 +4,12 @@ A crash adds a delivery to every message that the process held, and they return 
 trace, so a high count only makes a message a *suspect*. `actors.supervision.isolation` does not suit Pub/Sub, because
 it releases the other messages, and each release would count too.
 
-Instead, the suspects of a process take turns, while other messages are handled as usual. They go in the order of their
-names, which is reversed with each delivery. Suppose that B kills the process. At the 13th delivery the order is A, B,
-C, so A is acknowledged. At the 14th it is C, B. From then on B is the only suspect, until Pub/Sub moves it.
+Instead, a process *isolates* its suspects from each other: it handles one at a time, while other messages are handled
+as usual. They go in the order of their names, which is reversed with each delivery. Suppose that B kills the process.
+At the 13th delivery the order is A, B, C, so A is acknowledged. At the 14th it is C, B. From then on B is the only
+suspect, until Pub/Sub moves it.
 
-A message needs one turn per process. If its retries took turns too, the first names could keep the others waiting.
+A message is isolated once per process. If its retries were too, the first names could keep the others waiting.
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ from typing import Final, NamedTuple
 import trio
 
 _GATHERING: Final = 1.0
-"""Seconds for which the first suspect waits for those that return with it."""
-_LONGEST_TURN: Final = 600.0
-"""Seconds after which the next suspect starts anyway, because a job may be paused or stuck."""
+"""Seconds for which the first crash suspect waits, so that those redelivered with it can be sorted with it."""
+_LONGEST_ISOLATION: Final = 600.0
+"""Seconds after which the next crash suspect starts even if the current one, perhaps paused or stuck, is not done."""
 
 
 class Suspect(NamedTuple):
-    """A message, or all messages of an ordering key, which share a turn.
+    """A message that may be crashing its process, or all such messages of an ordering key, which are one suspect.
 
     Attributes:
         source: The name of the subscription.
@@ -41,54 +42,55 @@ class Suspect(NamedTuple):
     is_key: bool = False
 
 
-class Turns:
-    """The suspects of all jobs in one process. Callers pass the current time."""
+class SuspectQueue:
+    """Lets the crash suspects of all jobs in one process run one at a time. Callers pass the current time."""
 
     def __init__(self) -> None:
         self.current: Suspect | None = None
+        """The only crash suspect that may be handled now, if any."""
         self._waiting: dict[Suspect, Callable[[], None]] = {}
-        self._next_turn = math.inf
+        self._next_start = math.inf
         self._gathering = False
         self._most_deliveries = 0
-        """The highest count among the suspects that were gathered. It decides the direction."""
+        """The highest delivery count of the suspects that arrived together. If it is odd, low names go first."""
 
     def join(self, suspect: Suspect, deliveries: int, start: Callable[[], None], now: float) -> None:
-        """Add a suspect. `start` is called when it has the turn."""
+        """Queue a crash suspect. `start` is called when it may be handled."""
         if self.current is None and not self._waiting:
             self._gathering = True
             self._most_deliveries = 0
-            self._next_turn = now + _GATHERING
+            self._next_start = now + _GATHERING
         if self._gathering:
             self._most_deliveries = max(self._most_deliveries, deliveries)
         self._waiting[suspect] = start
 
     def leave(self, suspect: Suspect, now: float) -> None:
-        """Remove a suspect, and pass on the turn if it has it."""
+        """Remove a crash suspect. If it is the current one, start the next."""
         self._waiting.pop(suspect, None)
         if suspect == self.current:
             self.current = None
-            self._next_turn = now
+            self._next_start = now
             self.advance(now)
 
     def advance(self, now: float) -> None:
-        """Start the next turn if it is due. Call this about every second."""
-        if not self._waiting or now < self._next_turn:
+        """Start the next crash suspect if it is due. Call this about every second."""
+        if not self._waiting or now < self._next_start:
             return
         if self._most_deliveries % 2:
             self.current = min(self._waiting)
         else:
             self.current = max(self._waiting)
         self._gathering = False
-        self._next_turn = now + _LONGEST_TURN
+        self._next_start = now + _LONGEST_ISOLATION
         start = self._waiting.pop(self.current)
         start()
 
 
-_TURNS = trio.lowlevel.RunVar[Turns]("pubsub suspects")
+_QUEUE = trio.lowlevel.RunVar[SuspectQueue]("pubsub suspects")
 
 
-def shared_turns() -> Turns:
-    """Return the turns of the current `trio.run`."""
-    turns = _TURNS.get(Turns())
-    _TURNS.set(turns)
-    return turns
+def shared_suspect_queue() -> SuspectQueue:
+    """Return the queue of crash suspects that all links of the current `trio.run` share."""
+    queue = _QUEUE.get(SuspectQueue())
+    _QUEUE.set(queue)
+    return queue

@@ -58,7 +58,7 @@ _LONGEST_RETENTION: Final = 31 * 24 * 3600
 """The most seconds for which a subscription can keep a message. The default is 7 days."""
 _PAGE_SIZE: Final = 1_000
 _MAX_PAGES: Final = 1_000
-"""Ends a listing that would never end. A topic has at most 10,000 subscriptions."""
+"""The most pages of a listing to read, in case it never ends. A topic has at most 10,000 subscriptions."""
 
 
 @attrs.frozen
@@ -83,7 +83,7 @@ class SubscriptionSettings:
 
     @property
     def retry_policy(self) -> Backoff | None:
-        """About the delays with which Pub/Sub redelivers a nacked message, if it has any."""
+        """The approximate delays with which Pub/Sub redelivers a nacked message, or None if it does so at once."""
         if self.min_backoff <= 0:
             return None
         return Backoff(self.min_backoff, maximum=max(self.backoff, self.min_backoff), jitter=0)
@@ -123,9 +123,9 @@ async def read_settings(connection: PubSubConnection, subscription: str) -> Subs
 
 def settings_of(response: Any) -> SubscriptionSettings:
     """Extract the settings from a protobuf `Subscription`."""
-    max_attempts = (
-        response.dead_letter_policy.max_delivery_attempts if response.HasField("dead_letter_policy") else None
-    )
+    max_attempts = None
+    if response.HasField("dead_letter_policy"):
+        max_attempts = response.dead_letter_policy.max_delivery_attempts
     return SubscriptionSettings(
         max_attempts,
         response.dead_letter_policy.dead_letter_topic,
@@ -143,8 +143,9 @@ async def create_missing(
 
     Raises `LinkRefused` or `LinkBroken`. Cancellation: some of them may have been created.
     """
-    for each in (topic, *(() if declared is None else (declared.dead_letter,))):
-        await create_topic(connection, each)
+    await create_topic(connection, topic)
+    if declared is not None:
+        await create_topic(connection, declared.dead_letter)
     await create_subscription(connection, subscription, topic, declared, deadline, ordered=True)
     if declared is not None and await lacks_subscription(connection, declared.dead_letter):
         name = declared.dead_letter.replace("/topics/", "/subscriptions/")
@@ -188,7 +189,8 @@ async def list_subscriptions(
                 return None
             raise _read_error(topic, error.failure) from error
         names += response.subscriptions
-        if len(names) >= enough or not (token := response.next_page_token):
+        token = response.next_page_token
+        if len(names) >= enough or not token:
             return names
     raise LinkBroken(f"the list of the subscriptions of {topic!r} did not end after {_MAX_PAGES} pages; try again")
 
@@ -215,10 +217,8 @@ async def lacks_subscription(connection: PubSubConnection, topic: str) -> bool:
     Raises `LinkRefused` or `LinkBroken` after any other failure. Cancellation: has no effect.
     """
     with trio.move_on_after(_ADVICE_TIMEOUT):
-        return (
-            await list_subscriptions(connection, topic, "PERMISSION_DENIED", "NOT_FOUND", "UNIMPLEMENTED", enough=1)
-            == []
-        )
+        names = await list_subscriptions(connection, topic, "PERMISSION_DENIED", "NOT_FOUND", "UNIMPLEMENTED", enough=1)
+        return names == []  # None means that the answer is unknown.
     raise LinkBroken(f"Pub/Sub did not list the subscriptions of {topic!r} within {_ADVICE_TIMEOUT:g} s; try again")
 
 
@@ -242,13 +242,15 @@ async def create_subscription(
 
     Raises `LinkRefused` or `LinkBroken`. Cancellation: it may have been created.
     """
+    policy = None if declared is None else _policy(declared)
+    duration = None if retention is None else Duration(seconds=retention)
     create_request = CREATE_SUBSCRIPTION.request(
         name=subscription,
         topic=topic,
         ack_deadline_seconds=deadline,
         enable_message_ordering=ordered,
-        dead_letter_policy=None if declared is None else _policy(declared),
-        message_retention_duration=None if retention is None else Duration(seconds=retention),
+        dead_letter_policy=policy,
+        message_retention_duration=duration,
         expiration_policy=raw("ExpirationPolicy")(),  # without a TTL, it never expires
     )
     get_request = GET_SUBSCRIPTION.request(subscription=subscription)
@@ -336,4 +338,7 @@ def link_error(name: str, failure: Failure, remedy: str = "") -> LinkRefused | L
             "PERMISSION_DENIED": "grant roles/pubsub.subscriber on the subscription",
             "UNAUTHENTICATED": "check that the credentials are valid and have not expired",
         }.get(failure.code, "")
-    return LinkRefused(f"Pub/Sub refused the request for {name!r}: {failure}{f'; {remedy}' if remedy else ''}")
+    text = f"Pub/Sub refused the request for {name!r}: {failure}"
+    if remedy:
+        text += f"; {remedy}"
+    return LinkRefused(text)

@@ -22,7 +22,9 @@ __all__ = ["Backlog", "BacklogEntry", "Consumer"]
 
 _INVALID: Final = "PERMANENT_FAILURE_INVALID_ACK_ID"
 _PADDING: Final = "x" * 150
-"""Makes ack IDs about as long as real ones."""
+"""The filler that makes the embedded service's ack IDs about as long as real ones."""
+_MAX_DOUBLINGS: Final = 30
+"""The limit on the exponent of the retry backoff, which would otherwise overflow a float."""
 
 
 class _State(Enum):
@@ -120,6 +122,7 @@ class Backlog:
         self._faults = faults
         self._entries: dict[str, BacklogEntry] = {}
         self._ready = deque[tuple[BacklogEntry, int]]()
+        """The entries to deliver, each with the `generation` that it had when it was queued."""
         self._keys: dict[str, _Key] = {}
 
     def __len__(self) -> int:
@@ -140,7 +143,9 @@ class Backlog:
         """Add published messages, given as `(message, size)` pairs."""
         ordered = self.config.enable_message_ordering
         for message, size in messages:
-            key = self._keys.setdefault(message.ordering_key, _Key()) if ordered and message.ordering_key else None
+            key = None
+            if ordered and message.ordering_key:
+                key = self._keys.setdefault(message.ordering_key, _Key())
             entry = self._entries[message.message_id] = BacklogEntry(message, size, key)
             if key is not None:
                 key.entries.append(entry)
@@ -166,12 +171,16 @@ class Backlog:
                     continue
                 key.consumer = consumer
                 key.leased += 1
-            entry.state, entry.consumer, entry.deadline = _State.LEASED, consumer, now + seconds
+
+            entry.state = _State.LEASED
+            entry.consumer = consumer
+            entry.deadline = now + seconds
             entry.attempt += 1
             entry.ack_id = f"{entry.message.message_id}:{entry.attempt}:{_PADDING}"
             consumer.leased += 1
             consumer.bytes += entry.size
             taken.append(entry)
+
         self._ready.extendleft(reversed(skipped))
         if taken:
             self._scheduler.at(now + seconds, partial(self._expire, taken))
@@ -218,11 +227,14 @@ class Backlog:
     # --- internals
 
     def _expire(self, entries: Sequence[BacklogEntry], now: float) -> None:
+        """Redeliver the entries whose leases have expired, and schedule another check of those that were extended."""
         held = [entry for entry in entries if entry.state is _State.LEASED]
         for entry in held:
+            # Redelivering an earlier message of the same key may have ended this lease.
             if entry.deadline <= now and entry.state is _State.LEASED:
                 self._redeliver(entry, now)
-        if later := [entry for entry in held if entry.state is _State.LEASED and entry.deadline > now]:
+        later = [entry for entry in held if entry.state is _State.LEASED and entry.deadline > now]
+        if later:
             self._scheduler.at(min(entry.deadline for entry in later), partial(self._expire, later))
 
     def _redeliver(self, entry: BacklogEntry, now: float) -> None:
@@ -234,6 +246,7 @@ class Backlog:
             self._remove(entry)
             self._dead_letter(entry, now)
             return
+
         requeued = [entry]
         if entry.key is not None:
             requeued = list(entry.key.entries)
@@ -249,7 +262,9 @@ class Backlog:
             self._enqueue(requeued)
 
     def _end_backoff(self, entry: BacklogEntry, now: float) -> None:  # noqa: ARG002 -- the scheduler passes it
-        delayed = [entry] if entry.key is None else [each for each in entry.key.entries if each.state is _State.DELAYED]
+        delayed = [entry]
+        if entry.key is not None:
+            delayed = [each for each in entry.key.entries if each.state is _State.DELAYED]
         for each in delayed:
             each.state = _State.READY
         self._enqueue(delayed)
@@ -264,10 +279,10 @@ class Backlog:
         if not self.config.HasField("retry_policy"):
             return 0.0
         policy = self.config.retry_policy
-        minimum, maximum = (
-            each.seconds + each.nanos / 1e9 for each in (policy.minimum_backoff, policy.maximum_backoff)
-        )
-        return float(min(minimum * 2 ** min(attempt - 1, 30), maximum))
+        minimum = policy.minimum_backoff.seconds + policy.minimum_backoff.nanos / 1e9
+        maximum = policy.maximum_backoff.seconds + policy.maximum_backoff.nanos / 1e9
+        doublings = min(attempt - 1, _MAX_DOUBLINGS)
+        return float(min(minimum * 2**doublings, maximum))
 
     def _end_lease(self, entry: BacklogEntry) -> None:
         """End the entry's lease, if it has one."""

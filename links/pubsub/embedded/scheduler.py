@@ -20,10 +20,11 @@ class Scheduler:
         """Schedule a callback for `time` or soon after. It receives the time at which it runs."""
         heapq.heappush(self._due, (time, next(self._sequence), callback))
 
-    def tick(self, now: float) -> None:
+    def run_due(self, now: float) -> None:
         """Run the callbacks that are due."""
         while self._due and self._due[0][0] <= now:
-            heapq.heappop(self._due)[2](now)
+            _, _, callback = heapq.heappop(self._due)
+            callback(now)
 
     def next_time(self) -> float | None:
         """Return when the next callback is due, or None if there is none."""

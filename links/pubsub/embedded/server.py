@@ -27,7 +27,9 @@ _OPTIONS: Final = (
     ("grpc.http2.ping_timeout_ms", 10_000),
     ("grpc.http2.max_pings_without_data", 0),
 )
-"""The pings find a client that has gone silent. Its streams would otherwise go on taking messages."""
+"""The gRPC server's options. Its pings find a silent client, whose streams would otherwise go on taking messages."""
+_CLOSE_TIMEOUT: Final = 5.0
+"""Seconds allowed for stopping the server, and again for closing its asyncio loop."""
 
 
 class EmbeddedPubSub:
@@ -71,13 +73,13 @@ class EmbeddedPubSub:
         Cancellation:
             The server stops and aborts its connections, as it does on normal exit.
         """
-        async with open_bridge(5.0) as bridge:
+        async with open_bridge(_CLOSE_TIMEOUT) as bridge:
             self.service.bridge = bridge
             server, port = await bridge.run(_start_server(self.service, port))
             try:
                 yield f"127.0.0.1:{port}"
             finally:
-                with trio.move_on_after(5.0, shield=True):
+                with trio.move_on_after(_CLOSE_TIMEOUT, shield=True):
                     await bridge.run(server.stop(None))
                 self.service.close()
 

@@ -36,6 +36,7 @@ _RECEIVED: Final = raw("ReceivedMessage")
 _RESPONSE: Final = raw("StreamingPullResponse")
 _PROPERTIES: Final = _RESPONSE.SubscriptionProperties
 _DEADLINES: Final = range(10, 601)
+"""The ack deadlines that Pub/Sub accepts, in seconds."""
 _MAX_ID_BYTES: Final = 512 * 1024
 _MAX_PAGE: Final = 100
 _TRANSIENT: Final = "TRANSIENT_FAILURE_SERVICE_UNAVAILABLE"
@@ -46,7 +47,13 @@ _PERMISSIONS: Final = {
 }
 """The permissions that the caller is reported to lack while `Faults.denied` has their method."""
 _HEARTBEAT: Final = object()
-"""Among the confirmations of a stream, causes a response even if there is nothing else to send."""
+"""A marker in a stream's pending confirmations. It answers a heartbeat by causing a response, even an empty one."""
+_PULL_WAIT: Final = 1.0
+"""Seconds for which a unary `Pull` waits for a message."""
+_LONGEST_SLEEP: Final = 3600.0
+"""Seconds to sleep at a time when a muted call or an idle stream has no deadline."""
+_TIMER_MARGIN: Final = 0.001
+"""Seconds by which the timer is set later than the scheduler's next callback is due."""
 
 
 class Service:
@@ -60,8 +67,9 @@ class Service:
         self._ending: dict[asyncio.Event, bool] = {}
         """Maps the wake-up event of each open stream to whether the stream should end."""
         self._waiting: defaultdict[str, set[asyncio.Event]] = defaultdict(set)
+        """The wake-up events of the streams and pulls that wait for messages, by subscription name."""
         self._timer: asyncio.TimerHandle | None = None
-        self._tick_tasks: set[asyncio.Task[None]] = set()
+        self._timer_tasks: set[asyncio.Task[None]] = set()
 
     def handlers(self) -> Sequence[grpc.GenericRpcHandler]:
         """Return the handlers to register with a gRPC server."""
@@ -119,14 +127,15 @@ class Service:
         """Handle a unary call, applying any injected fault."""
         await self._delay()
         if name in self.faults.mute:
-            await asyncio.sleep(context.time_remaining() or 3600.0)
+            await asyncio.sleep(context.time_remaining() or _LONGEST_SLEEP)
         fault = self.faults.fault(name)
         if fault is not None and not fault.carried_out:
             await _abort(context, ServiceError(fault.code, f"injected fault: {name} failed"))
         try:
-            response = await (
-                method(request) if name == "Pull" else self.bridge.call_trio(self._apply, method, request)
-            )
+            if name == "Pull":  # It waits for messages, so it runs on the asyncio loop.
+                response = await method(request)
+            else:
+                response = await self.bridge.call_trio(self._apply, method, request)
         except ServiceError as error:
             await _abort(context, error)  # noqa: ASYNC120 -- sends this error to the client
             raise AssertionError("unreachable: abort raises") from error
@@ -140,16 +149,16 @@ class Service:
 
     def _apply(self, method: Callable[[Any], Any], request: Any) -> Any:
         """Apply a request to the store, after expiring what is due, and schedule the deadlines that it sets."""
-        self._tick()
+        self._run_due()
         response = method(request)
-        self._tick()
+        self._run_due()
         return response
 
     # --- time
 
-    def _tick(self) -> None:
+    def _run_due(self) -> None:
         """Run the callbacks that are due, and set the timer for the next one."""
-        self.store.scheduler.tick(time.time())
+        self.store.scheduler.run_due(time.time())
         self.bridge.notify_asyncio(self._set_timer, self.store.scheduler.next_time())
 
     def _set_timer(self, due: float | None) -> None:
@@ -157,15 +166,16 @@ class Service:
             self._timer.cancel()
             self._timer = None
         if due is not None:
-            self._timer = asyncio.get_running_loop().call_later(max(due - time.time(), 0.0) + 0.001, self._on_timer)
+            delay = max(due - time.time(), 0.0) + _TIMER_MARGIN
+            self._timer = asyncio.get_running_loop().call_later(delay, self._on_timer)
 
     def _on_timer(self) -> None:
-        task = asyncio.ensure_future(self.bridge.call_trio(self._tick))
-        self._tick_tasks.add(task)  # asyncio holds only weak references to tasks
-        task.add_done_callback(self._tick_tasks.discard)
+        task = asyncio.ensure_future(self.bridge.call_trio(self._run_due))
+        self._timer_tasks.add(task)  # asyncio holds only weak references to tasks
+        task.add_done_callback(self._timer_tasks.discard)
 
     def close(self) -> None:
-        """Cancel the timer."""
+        """Cancel the timer that expires leases and ends retry backoffs."""
         self.bridge.notify_asyncio(self._set_timer, None)
 
     def _changed(self, subscription: str) -> None:
@@ -181,7 +191,8 @@ class Service:
         self.store.topic(request.topic)
         names = [each.config.name for each in self.store.subscriptions_of(request.topic)]
         names = sorted(name for name in names if name > request.page_token)  # the token is the previous page's last
-        page = names[: min(request.page_size, _MAX_PAGE) if request.page_size > 0 else _MAX_PAGE]
+        page_size = min(request.page_size, _MAX_PAGE) if request.page_size > 0 else _MAX_PAGE
+        page = names[:page_size]
         token = page[-1] if len(page) < len(names) else ""
         return raw("ListTopicSubscriptionsResponse")(subscriptions=page, next_page_token=token)
 
@@ -220,6 +231,7 @@ class Service:
         return self._ack_response(request.subscription, failed)
 
     def _failing(self, config: Any, ids: list[str]) -> dict[str, str]:
+        """Choose the ack IDs that get an injected transient failure, and return the reason for each."""
         if not self.faults.transient or not config.enable_exactly_once_delivery:
             return {}
         return dict.fromkeys(self.faults.failing(ids), _TRANSIENT)
@@ -232,7 +244,7 @@ class Service:
 
     async def _pull(self, request: Any) -> Any:
         event = asyncio.Event()
-        deadline = asyncio.get_running_loop().time() + 1.0
+        deadline = asyncio.get_running_loop().time() + _PULL_WAIT
         self._waiting[request.subscription].add(event)
         try:
             while True:
@@ -286,6 +298,7 @@ class Service:
             await _abort(context, error)
 
     async def _deliver(self, first: Any, context: Any) -> None:
+        """Send messages on a stream, as its `first` request asks, until either side ends the stream."""
         name = first.subscription
         seconds = first.stream_ack_deadline_seconds
         await self.bridge.call_trio(self.store.subscription, name)
@@ -294,6 +307,7 @@ class Service:
         consumer = Consumer(first.max_outstanding_messages or math.inf, first.max_outstanding_bytes or math.inf)
         if self.faults.early_headers:
             await context.send_initial_metadata(())
+
         event = asyncio.Event()
         lifetime = self.faults.stream_lifetime
         ends_at = math.inf if lifetime is None else time.time() + lifetime
@@ -310,7 +324,7 @@ class Service:
                 if response is not None:
                     await context.write(response)
                     continue
-                timer = asyncio.get_running_loop().call_later(min(ends_at - time.time(), 3600.0), event.set)
+                timer = asyncio.get_running_loop().call_later(min(ends_at - time.time(), _LONGEST_SLEEP), event.set)
                 await event.wait()
                 timer.cancel()
             reader.result()  # raises if a request was invalid
@@ -358,7 +372,7 @@ class Service:
         entries = backlog.take(self.faults.per_response, seconds, consumer, time.time())
         if not entries and not confirmations:
             return None
-        self._tick()
+        self._run_due()
         config = backlog.config
         response = _RESPONSE(
             received_messages=_received(backlog, entries),

@@ -22,6 +22,9 @@ _MESSAGE = raw("PubsubMessage")
 _MAX_MESSAGES: Final = 1_000
 _DEAD_LETTER_PREFIX: Final = "CloudPubSubDeadLetterSource"
 _DEADLINES: Final = range(10, 601)
+"""The ack deadlines that Pub/Sub accepts, in seconds."""
+_DEFAULT_DEADLINE: Final = 10
+"""The ack deadline, in seconds, of a subscription that is created without one."""
 
 
 class Store:
@@ -90,7 +93,7 @@ class Store:
         self.topic(config.topic)
         if config.name in self.subscriptions:
             raise ServiceError("ALREADY_EXISTS", f"subscription {config.name} already exists")
-        config.ack_deadline_seconds = config.ack_deadline_seconds or 10
+        config.ack_deadline_seconds = config.ack_deadline_seconds or _DEFAULT_DEADLINE
         if config.ack_deadline_seconds not in _DEADLINES:
             raise ServiceError(
                 "INVALID_ARGUMENT", f"ack_deadline_seconds must be 10 to 600, not {config.ack_deadline_seconds}"
@@ -112,7 +115,7 @@ class Store:
         return self.subscriptions[name]
 
     def update_subscription(self, changed: Any, paths: Sequence[str]) -> Any:
-        """Update only the fields listed in `paths`."""
+        """Copy the fields listed in `paths` from `changed` to the subscription of its name, and return the result."""
         backlog = self.subscription(changed.name)
         config = type(changed)()
         config.CopyFrom(backlog.config)
