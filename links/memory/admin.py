@@ -16,24 +16,24 @@ class MemoryAdmin(QueueAdmin, HasWaitingJobs):
         self._store = store
 
     async def depth(self) -> Depth:
-        """Count the messages. They have no timestamps."""
+        """Count the ready, delayed and unsettled messages. Their age is unknown, because they have no timestamps."""
         store = self._store
-        store.tick()
+        store.process_due()
         return Depth(len(store.fresh) + len(store.returned), len(store.delayed), store.unsettled)
 
     async def browse_jobs(self, query: JobQuery, change: JobChange | None) -> JobBrowser:  # noqa: ARG002 -- any works
-        """Start a pass over the unfinished messages."""
+        """Return a browser with which an operator lists or changes the queue's unfinished messages."""
         return MemoryJobs(self._store, query)
 
     async def read_warning(self) -> None:
-        """Return None, because a release is not counted."""
+        """Return no warning, because reading and releasing a message of this queue uses no attempt."""
 
     async def missed(self) -> str | None:
-        """Name another link, which may have taken messages since the pass counted them."""
+        """Return a warning if another consumer may have taken messages since an operator's command counted them."""
         if len(self._store.links) > 1:
             return f"{self.name!r} has another consumer, which may hold messages; stop it and run this again"
         return None
 
     def clears(self, header: str) -> bool:
-        """Include this broker's retry header."""
+        """Return whether a replay removes a header. That includes this broker's retry-count header."""
         return header == self._store.broker.retry_header or super().clears(header)

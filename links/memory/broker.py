@@ -31,6 +31,10 @@ _NATIVE = Native()
 class MemoryBroker(StoringBroker):
     """A broker that keeps its queues in memory.
 
+    Applications pass it to `actors.App`, or call `queue` and `publisher`. Tests can also `fill` a queue, inspect it
+    with methods such as `ready`, inject faults with methods such as `sever`, and `set_time`. `run`, `admin`,
+    `job_queue`, `store` and `skip_delay` are for the runtime.
+
     A queue is created on first use. Messages survive reconnects, and last as long as this object. Leases and delays use
     trio's clock. The methods that inspect queues or inject faults are synchronous and take effect immediately.
 
@@ -67,7 +71,7 @@ class MemoryBroker(StoringBroker):
     def __repr__(self) -> str:
         return f"<MemoryBroker {self.name}: {self.state.value}, {len(self._stores)} queues>"
 
-    # --- sources, publishers and the connection
+    # --- sources and publishers
 
     def queue(
         self,
@@ -97,14 +101,6 @@ class MemoryBroker(StoringBroker):
         """
         return MemoryQueue(self, name, delays=delays, lease=lease, limit=limit, settles=settles)
 
-    def admin(self, queue: Source[Any] | Publisher) -> QueueAdmin:
-        """Return the hooks that `actors.admin` uses; see `links.abc.Broker.admin`."""
-        return MemoryAdmin(self.queue(queue.name), self.store(queue.name))
-
-    def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:
-        """Carry a job on the queue of its name; see `links.abc.Broker.job_queue`."""
-        return super().job_queue(name, source or self.queue(name), **options)
-
     def publisher(self, to: str) -> MemoryPublisher:
         """Create a publisher.
 
@@ -118,32 +114,6 @@ class MemoryBroker(StoringBroker):
             ValueError: If `to` is empty.
         """
         return MemoryPublisher(self, to)
-
-    async def run(
-        self,
-        close_timeout: float = 5.0,  # noqa: ARG002 -- closing takes no time
-        *,
-        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
-    ) -> None:
-        """Simulate one connection; see `links.abc.Broker.run`.
-
-        Cancellation:
-            Links that are still attached fail immediately with `ConnectionBroken`.
-        """
-        await trio.lowlevel.checkpoint()
-        if self._refusing:
-            raise LinkRefused(f"{self.name} refuses connections until admit_connection() is called")
-        if self._broken_connects:
-            self._broken_connects -= 1
-            raise ConnectionBroken(f"{self.name}: connection attempt failed (injected by break_connects)")
-        severed = self.severed = trio.Event()
-        try:
-            with self.up():
-                task_status.started()
-                await severed.wait()
-        finally:
-            self._disconnect("the connection was closed")
-        raise ConnectionBroken(f"{self.name}: the connection was severed (injected by sever_connection)")
 
     # --- filling and inspecting queues
 
@@ -170,17 +140,17 @@ class MemoryBroker(StoringBroker):
     def delayed(self, name: str) -> list[OutgoingMessage]:
         """Return the messages of queue `name` that are not due yet, earliest first."""
         store = self.store(name)
-        store.tick()
+        store.process_due()
         return [message.as_outgoing() for _, _, message in sorted(store.delayed, key=lambda entry: entry[:2])]
 
     def unsettled(self, name: str) -> int:
         """Return the number of unsettled deliveries of queue `name`."""
-        self.store(name).tick()
+        self.store(name).process_due()
         return self.store(name).unsettled
 
     def held(self, name: str) -> list[str]:
         """Return the ids of the unsettled deliveries of queue `name`."""
-        self.store(name).tick()
+        self.store(name).process_due()
         return [message.id for link in self.store(name).links for message in link.unsettled.values()]
 
     def most_unsettled(self, name: str) -> int:
@@ -329,6 +299,42 @@ class MemoryBroker(StoringBroker):
     def break_connects(self, n: int = 1) -> None:
         """Fail the next `n` connection attempts with `ConnectionBroken`."""
         self._broken_connects += n
+
+    # --- for the runtime
+
+    async def run(
+        self,
+        close_timeout: float = 5.0,  # noqa: ARG002 -- closing takes no time
+        *,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
+        """For the runtime: simulate one connection; see `links.abc.Broker.run`.
+
+        Cancellation:
+            Links that are still attached fail immediately with `ConnectionBroken`.
+        """
+        await trio.lowlevel.checkpoint()
+        if self._refusing:
+            raise LinkRefused(f"{self.name} refuses connections until admit_connection() is called")
+        if self._broken_connects:
+            self._broken_connects -= 1
+            raise ConnectionBroken(f"{self.name}: connection attempt failed (injected by break_connects)")
+        severed = self.severed = trio.Event()
+        try:
+            with self.up():
+                task_status.started()
+                await severed.wait()
+        finally:
+            self._disconnect("the connection was closed")
+        raise ConnectionBroken(f"{self.name}: the connection was severed (injected by sever_connection)")
+
+    def admin(self, queue: Source[Any] | Publisher) -> QueueAdmin:
+        """For the runtime: return the hooks that `actors.admin` uses; see `links.abc.Broker.admin`."""
+        return MemoryAdmin(self.queue(queue.name), self.store(queue.name))
+
+    def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:
+        """For the runtime: give a job the queue of its name; see `links.abc.Broker.job_queue`."""
+        return super().job_queue(name, source or self.queue(name), **options)
 
     # --- internals
 

@@ -1,4 +1,4 @@
-"""Lists, hastens and deletes the unfinished messages of an in-memory queue."""
+"""Lets an operator list the unfinished messages of an in-memory queue, end their delays, or delete them."""
 
 from __future__ import annotations
 
@@ -41,6 +41,7 @@ class MemoryJobs(JobBrowser):
         self._upcoming = iter(sorted(messages, key=lambda message: message.number))
 
     def _delays(self) -> dict[MemoryMessage, float]:
+        """Return the seconds until each delayed message is due."""
         now = trio.current_time()
         return {message: due - now for due, _, message in self._store.delayed}
 
@@ -48,12 +49,12 @@ class MemoryJobs(JobBrowser):
         return {message for link in self._store.links for message in link.unsettled.values()}
 
     async def find(self, most: int) -> Sequence[Any] | None:
-        """See `JobBrowser.find`."""
+        """Return up to `most` further messages that may meet the query, or None at the end."""
         await trio.lowlevel.checkpoint()
         return [*islice(self._upcoming, most)] or None
 
     async def load(self, ids: Sequence[MemoryMessage]) -> Mapping[Any, WaitingJob]:
-        """See `JobBrowser.load`."""
+        """Describe each of these messages as a `WaitingJob`, unless it has finished."""
         await trio.lowlevel.checkpoint()
         return self._snapshots(ids)
 
@@ -90,7 +91,7 @@ class MemoryJobs(JobBrowser):
     async def change(
         self, change: JobChange, ids: Sequence[MemoryMessage], seen: Mapping[Any, WaitingJob], *, dry_run: bool
     ) -> Mapping[Any, str]:
-        """See `JobBrowser.change`."""
+        """Delete these messages or end their delays, and return the reason for each that was left out."""
         await trio.lowlevel.checkpoint()
         current = self._snapshots(ids)
         left_out: dict[MemoryMessage, str] = {}
@@ -103,6 +104,7 @@ class MemoryJobs(JobBrowser):
                 left_out[message] = IS_CONTENDED
         if dry_run:
             return left_out
+
         chosen = [message for message in ids if message not in left_out]
         if change is JobChange.RUN_NOW:
             self._store.end_delays(chosen)
@@ -112,5 +114,5 @@ class MemoryJobs(JobBrowser):
         return left_out
 
     def name(self, job_id: MemoryMessage) -> str:
-        """See `JobBrowser.name`."""
+        """Return the id under which an operator sees a stored message."""
         return job_id.id

@@ -67,9 +67,11 @@ class MemoryLink(Link[bytes]):
             self._check()
             self._check_call()
             if store.delayed or store.leases:
-                store.tick()
-            if not self.stopped and (store.fresh or store.returned or (store.lapsed and store.claimable(self))):
-                return self._deliver(store.take(limit, self))
+                store.process_due()
+            if not self.stopped:
+                has_ready = store.fresh or store.returned
+                if has_ready or (store.lapsed and store.claimable(self)):
+                    return self._deliver(store.take(limit, self))
             with trio.move_on_at(store.next_time()):
                 await store.changed.park()
 
@@ -92,14 +94,17 @@ class MemoryLink(Link[bytes]):
         if self._end_reason is not None:
             self._check()
         if store.leases:
-            store.tick()
-        verdicts: list[Verdict] = [None] * len(settlements)
+            store.process_due()
+
         if faults.broken_calls:
             faults.broken_calls -= 1
             return [self._unknown(settlement) for settlement in settlements]
         if faults.refused_settlements:
             return [self._maybe_refused(settlement) for settlement in settlements]
+
+        verdicts: list[Verdict] = [None] * len(settlements)
         release = self.unsettled.pop
+        # Without a log to write or a unique key to free, releasing an accepted message is all that it needs.
         plain = store.log is None and not store.unique
         put_back = False
         for index, settlement in enumerate(settlements):
@@ -108,8 +113,9 @@ class MemoryLink(Link[bytes]):
                 verdicts[index] = self._not_held(settlement.received)
             elif plain and type(settlement.plan.verb) is _ACCEPT:
                 pass
-            else:
-                put_back |= self._apply(message, settlement.plan.verb)
+            elif self._apply(message, settlement.plan.verb):
+                put_back = True
+
         if self.forgotten:
             self.forgotten.difference_update(settlement.received for settlement in settlements)
         if put_back or store.emptied:
@@ -140,7 +146,8 @@ class MemoryLink(Link[bytes]):
             await trio.lowlevel.checkpoint()
         self._check()
         self._check_call()
-        self.store.tick()
+        self.store.process_due()
+
         expires = trio.current_time() + self.lease
         lost: list[Received[bytes]] = []
         for received in held:
@@ -200,7 +207,10 @@ class MemoryLink(Link[bytes]):
 
     def sever(self, received: Received[bytes]) -> None:
         """Simulate the loss of a delivery's dedicated connection: requeue the message and call `lost`."""
-        (self._severed_while_settling if received in self._settling else self._severed).add(received)
+        if received in self._settling:
+            self._severed_while_settling.add(received)
+        else:
+            self._severed.add(received)
         self.store.return_unsettled(self.release(received), "its connection broke")
         self.store.wake()
         self.lost(received, FinalStatus.UNSETTLED)
@@ -213,11 +223,13 @@ class MemoryLink(Link[bytes]):
     # --- internals
 
     def _check(self) -> None:
+        """Raise the error that ended this link, if it has ended."""
         if self._end_reason is not None:
             kind, why = self._end_reason
             raise kind(f"{self.store.name!r} on {self.store.broker.name}: {why}")
 
     def _check_call(self) -> None:
+        """Raise `OperationFailed` if `MemoryBroker.break_calls` has asked for another failure."""
         faults = self.store.faults
         if faults.broken_calls:
             faults.broken_calls -= 1
@@ -260,7 +272,8 @@ class MemoryLink(Link[bytes]):
             deliveries.append(received)
         if expires is not None:
             store.track_leases(deliveries, expires, self)
-        if (held := len(unsettled) - len(self.forgotten)) > store.most_unsettled:
+        held = len(unsettled) - len(self.forgotten)
+        if held > store.most_unsettled:  # noqa: PLR1730 -- `max` would add a call to every receive
             store.most_unsettled = held
         if store.log is not None:
             store.log.extend(Delivered(source, message.id, message.attempt) for message in messages)
@@ -282,6 +295,7 @@ class MemoryLink(Link[bytes]):
         return isinstance(action, PutBack)
 
     def _not_held(self, received: Received[bytes]) -> Verdict:
+        """Return the error for the settlement of a delivery that this link no longer holds."""
         name = self.store.name
         broker = self.store.broker.name
         what = f"message {received.delivery.id} of {name!r} on {broker}"
@@ -294,6 +308,7 @@ class MemoryLink(Link[bytes]):
         return LeaseLost(f"{what} is no longer held by this link; the settlement had no effect")
 
     def _maybe_refused(self, settlement: Settlement) -> Verdict:
+        """Refuse a settlement if `MemoryBroker.refuse_settlements` has asked for another refusal, or else apply it."""
         received = settlement.received
         faults = self.store.faults
         if received not in self.unsettled:
@@ -310,6 +325,7 @@ class MemoryLink(Link[bytes]):
         )
 
     def _unknown(self, settlement: Settlement) -> Verdict:
+        """Simulate an interrupted settlement: apply it or not, at random, and return `SettlementUnknown`."""
         received = settlement.received
         if received not in self.unsettled:
             self._severed_while_settling.discard(received)

@@ -174,4 +174,10 @@ def replay(log: Iterable[Entry]) -> FinalStates:
     def ids_in(state: str) -> tuple[str, ...]:
         return tuple(id for id, current in states.items() if current == state)  # noqa: A001 -- as Delivery.id
 
-    return FinalStates(*map(ids_in, ("stored", "unsettled", "accepted", "rejected", "withdrawn")))
+    return FinalStates(
+        stored=ids_in("stored"),
+        unsettled=ids_in("unsettled"),
+        accepted=ids_in("accepted"),
+        rejected=ids_in("rejected"),
+        withdrawn=ids_in("withdrawn"),
+    )

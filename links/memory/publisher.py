@@ -21,7 +21,11 @@ T = TypeVar("T")
 
 
 class MemoryPublisher(SchedulingPublisher):
-    """A publisher to an in-memory queue, created by `MemoryBroker.publisher`."""
+    """A publisher to an in-memory queue, created by `MemoryBroker.publisher`.
+
+    Applications call `publish`, `publish_many` and `send`, or use unique keys with `publish_unique`, `replace` and
+    `cancel`. The runtime uses the other methods for schedules.
+    """
 
     def __init__(self, broker: StoringBroker, name: str) -> None:
         if not name:
@@ -70,6 +74,41 @@ class MemoryPublisher(SchedulingPublisher):
             return await self._write(lambda store: store.add(message).id)
         await self.send(message)
         return None
+
+    async def publish_many(self, messages: Sequence[OutgoingMessage | bytes]) -> None:
+        """Add all the messages or none, as a queue table does. Injected faults count this as one publish.
+
+        Args:
+            messages: Message bodies, or `OutgoingMessage` objects. Set `deliver_after` on a message to delay it.
+
+        Raises:
+            PublishNotAccepted: If the queue is closed, or a message is invalid; the error gives its position.
+            LinkBroken: If the connection or the confirmation was lost.
+            NotConnected: If the broker is not open.
+
+        Cancellation:
+            Nothing is stored.
+        """
+        require_trio("publish_many()")
+        outgoing = [each if isinstance(each, OutgoingMessage) else OutgoingMessage(each) for each in messages]
+        for number, message in enumerate(outgoing, 1):
+            try:
+                check_message(message, priorities=True)
+            except ValueError as error:
+                raise PublishNotAccepted(f"{self.name!r}, message {number} of {len(outgoing)}: {error}") from None
+        if outgoing:
+            await self._write(lambda store: [*map(store.add, outgoing)])
+        else:
+            await trio.lowlevel.checkpoint()
+
+    async def send(self, message: OutgoingMessage) -> None:
+        """Add a message to the queue; see `links.abc.Publisher.send`.
+
+        Cancellation:
+            Nothing is stored, because the message is added after any simulated latency.
+        """
+        require_trio("send()")
+        await self._write(lambda store: store.add(message))
 
     async def publish_unique(
         self,
@@ -162,7 +201,7 @@ class MemoryPublisher(SchedulingPublisher):
         return await self._write(lambda store: store.withdraw(unique_key) is not None)
 
     async def current_time(self) -> datetime:
-        """Read the broker's clock; see `links.abc.SchedulingPublisher.current_time`.
+        """For the runtime: read the broker's clock; see `links.abc.SchedulingPublisher.current_time`.
 
         Cancellation:
             Has no effect.
@@ -172,7 +211,7 @@ class MemoryPublisher(SchedulingPublisher):
         return self._broker.current_time()
 
     async def publish_ahead(self, unique_key: str, message: OutgoingMessage, due: datetime) -> bool:
-        """Add a message that is not due yet; see `links.abc.SchedulingPublisher.publish_ahead`.
+        """For the runtime: add a message that is not due yet; see `links.abc.SchedulingPublisher.publish_ahead`.
 
         Cancellation:
             Nothing is stored.
@@ -181,12 +220,14 @@ class MemoryPublisher(SchedulingPublisher):
 
         def add(store: MemoryStore) -> bool:
             delay = self._delay(None, due)
-            return bool(delay and store.add_unique(attrs.evolve(message, deliver_after=delay), unique_key))
+            if not delay:
+                return False
+            return store.add_unique(attrs.evolve(message, deliver_after=delay), unique_key) is not None
 
         return await self._write(add)
 
     async def list_ticks(self, names: Sequence[str]) -> Sequence[str]:  # noqa: ARG002 -- all keys will do
-        """List the queue's unique keys; see `links.abc.SchedulingPublisher.list_ticks`.
+        """For the runtime: list the queue's unique keys; see `links.abc.SchedulingPublisher.list_ticks`.
 
         Cancellation:
             Has no effect.
@@ -196,54 +237,22 @@ class MemoryPublisher(SchedulingPublisher):
         return [*self._broker.store(self.name).unique]
 
     async def cancel_tick(self, unique_key: str) -> bool:
-        """Call `cancel`; see `links.abc.SchedulingPublisher.cancel_tick`.
+        """For the runtime: remove a schedule's waiting message; see `links.abc.SchedulingPublisher.cancel_tick`.
 
         Cancellation:
-            As for `cancel`.
+            Nothing is removed.
         """
         return await self.cancel(unique_key)
 
     def _delay(self, delay: Duration | None, due: datetime | None) -> float | None:
-        if isinstance(when := due_time(delay, due), datetime):
+        """Convert `delay` or `due` to seconds from now by the broker's clock, or None if neither is given."""
+        when = due_time(delay, due)
+        if isinstance(when, datetime):
             return max((when - self._broker.current_time()).total_seconds(), 0.0)
         return when
 
-    async def publish_many(self, messages: Sequence[OutgoingMessage | bytes]) -> None:
-        """Add all the messages or none, as a queue table does. Injected faults count this as one publish.
-
-        Args:
-            messages: Message bodies, or `OutgoingMessage` objects. Set `deliver_after` on a message to delay it.
-
-        Raises:
-            PublishNotAccepted: If the queue is closed, or a message is invalid; the error gives its position.
-            LinkBroken: If the connection or the confirmation was lost.
-            NotConnected: If the broker is not open.
-
-        Cancellation:
-            Nothing is stored.
-        """
-        require_trio("publish_many()")
-        outgoing = [each if isinstance(each, OutgoingMessage) else OutgoingMessage(each) for each in messages]
-        for number, message in enumerate(outgoing, 1):
-            try:
-                check_message(message, priorities=True)
-            except ValueError as error:
-                raise PublishNotAccepted(f"{self.name!r}, message {number} of {len(outgoing)}: {error}") from None
-        if outgoing:
-            await self._write(lambda store: [*map(store.add, outgoing)])
-        else:
-            await trio.lowlevel.checkpoint()
-
-    async def send(self, message: OutgoingMessage) -> None:
-        """Add a message to the queue; see `links.abc.Publisher.send`.
-
-        Cancellation:
-            Nothing is stored, because the message is added after any simulated latency.
-        """
-        require_trio("send()")
-        await self._write(lambda store: store.add(message))
-
     async def _write(self, change: Callable[[MemoryStore], T]) -> T:
+        """Wait for the connection and any injected latency, then apply `change` to the queue and return its result."""
         await trio.lowlevel.checkpoint()
         await self._broker.until_up()
         store = self._broker.store(self.name)

@@ -69,7 +69,8 @@ class MemoryQueue(Source[bytes]):
             ValueError: If `policy.dead_letter` is this queue.
         """
         to = policy.dead_letter
-        if to == self.name or (isinstance(to, MemoryPublisher) and to.broker is self.broker and to.name == self.name):
+        publishes_here = isinstance(to, MemoryPublisher) and to.broker is self.broker and to.name == self.name
+        if to == self.name or publishes_here:
             raise ValueError(
                 f"dead_letter must differ from the queue {self.name!r} itself, or messages would loop forever"
             )

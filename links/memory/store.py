@@ -1,8 +1,8 @@
 """The state of one in-memory queue. Everything here is synchronous.
 
-A stored message is ready (`fresh` or `returned`), `delayed`, or unsettled on one link. After its lease expires, that
-link can still settle it until another link claims it. There is no timer task: callers run `tick` to process what is
-due, and sleep no later than `next_time`.
+A stored message is ready (`fresh` or `returned`), `delayed`, or unsettled on one link. After its lease expires it is
+*lapsed*: that link can still settle it until another link claims it. There is no timer task: callers run `process_due`,
+and sleep no later than `next_time`.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class MemoryMessage:
 
     @property
     def rank(self) -> tuple[int, int]:
-        """What decides the order of delivery."""
+        """The sort key for the order of delivery: the priority, and then the position in the queue."""
         return self.priority or 0, self.number
 
     def as_outgoing(self) -> OutgoingMessage:
@@ -160,23 +160,25 @@ class StoringBroker(Broker):
 
     def current_time(self) -> datetime:
         """Return the date and time for `due` and for schedules, in UTC."""
-        self._clock = self._clock or (datetime.now(UTC), trio.current_time())
-        return self._clock[0] + timedelta(seconds=trio.current_time() - self._clock[1])
+        if self._clock is None:
+            self._clock = (datetime.now(UTC), trio.current_time())
+        start, trio_start = self._clock
+        return start + timedelta(seconds=trio.current_time() - trio_start)
 
     def skip_delay(self, stores: Sequence[MemoryStore]) -> bool:
-        """Internal. Bring these queues' delays forward until the first is over. Return whether there was one."""
+        """For the runtime: shorten these queues' delays until the first is over. Return whether there was a delay."""
         first = min((store.delayed[0][0] for store in stores if store.delayed), default=None)
         if first is None:
             return False
         now = trio.current_time()
         for store in stores:
             store.delayed = [(min(due, due - first + now), number, each) for due, number, each in store.delayed]
-            store.tick()
+            store.process_due()
             store.wake()
         return True
 
     def store(self, name: str) -> MemoryStore:
-        """Return the internal state of queue `name`, creating the queue if necessary."""
+        """For the runtime: return the internal state of queue `name`, creating the queue if necessary."""
         if name not in self._stores:
             self._stores[name] = MemoryStore(name, self)
         return self._stores[name]
@@ -200,16 +202,20 @@ class MemoryStore:
         self.unique: dict[str, MemoryMessage] = {}
         """The messages that have unique keys."""
         self.delayed: list[tuple[float, int, MemoryMessage]] = []
-        """A heap ordered by due time."""
+        """A heap of the messages that are not due yet, as `(due time, message number, message)`."""
         self.leases: list[tuple[float, int, Received[bytes], HoldingLink]] = []
-        """A heap ordered by expiry. Renewals and settlements leave stale entries."""
+        """A heap of leases, as `(expiry, serial, delivery, link)`. Renewals and settlements leave stale entries."""
         self.lapsed: list[tuple[int, int, Received[bytes], HoldingLink]] = []
-        """A heap, by number, of expired deliveries that no other link has claimed. Entries can be stale."""
+        """A heap of the expired deliveries that no other link has claimed.
+
+        Each entry is `(message number, serial, delivery, link)`, and can be stale.
+        """
         self.most_unsettled = 0
         self.changed = trio.lowlevel.ParkingLot()
         """Link calls wait here for the queue to change."""
         self.emptied = trio.lowlevel.ParkingLot()
         self._serial = 0
+        """A counter that breaks ties in the heaps of leases, because deliveries cannot be compared."""
 
     @property
     def log(self) -> list[Entry] | None:
@@ -238,7 +244,7 @@ class MemoryStore:
         return message
 
     def add_unique(self, outgoing: OutgoingMessage, unique_key: str) -> MemoryMessage | None:
-        """Append a message unless its key is in use."""
+        """Append and return a message, or return None if its unique key is in use."""
         if unique_key in self.unique:
             return None
         message = self.unique[unique_key] = self.add(outgoing)
@@ -247,7 +253,8 @@ class MemoryStore:
 
     def replace(self, outgoing: OutgoingMessage, unique_key: str, *, keep_due: bool) -> None:
         """Append a message in place of any waiting one with its key. An unsettled one only gives up the key."""
-        if (remaining := self.withdraw(unique_key)) is not None and keep_due:
+        remaining = self.withdraw(unique_key)
+        if remaining is not None and keep_due:
             outgoing = attrs.evolve(outgoing, deliver_after=min(remaining, outgoing.deliver_after or 0.0))
         if unique_key in self.unique:
             self.free_key(self.unique[unique_key])
@@ -272,20 +279,20 @@ class MemoryStore:
                     link.lost(received, FinalStatus.SUPERSEDED)
         self.fresh = deque(filterfalse(removed.__contains__, self.fresh))
         # A sorted list is a heap.
-        self.returned = sorted(entry for entry in self.returned if entry[-1] not in removed)
-        self.delayed = sorted(entry for entry in self.delayed if entry[-1] not in removed)
+        self.returned = sorted((rank, each) for rank, each in self.returned if each not in removed)
+        self.delayed = sorted((due, number, each) for due, number, each in self.delayed if each not in removed)
         for message in messages:
             self.free_key(message)
             if self.log is not None:
                 self.log.append(Withdrawn(self.name, message.id))
 
     def end_delays(self, messages: Sequence[MemoryMessage]) -> None:
-        """Make those of these messages ready that are delayed. The caller must then call `wake`."""
+        """Make these messages ready now, if they are delayed. The caller must then call `wake`."""
         chosen = set(messages)
         for *_, message in self.delayed:
             if message in chosen:
                 self.requeue(message, counted=False)
-        self.delayed = sorted(entry for entry in self.delayed if entry[-1] not in chosen)
+        self.delayed = sorted((due, number, each) for due, number, each in self.delayed if each not in chosen)
 
     def free_key(self, message: MemoryMessage) -> None:
         """Let another message have this one's unique key, if it has one."""
@@ -303,10 +310,12 @@ class MemoryStore:
             self._take_over(limit, link)
         if not returned:
             return [fresh.popleft() for _ in range(min(limit, len(fresh)))]
+        # Both `returned` and `fresh` yield their lowest rank first, so they are merged.
         taken: list[MemoryMessage] = []
         while len(taken) < limit and (returned or fresh):
             if not fresh or (returned and returned[0][0] < fresh[0].rank):
-                taken.append(heappop(returned)[1])
+                _, message = heappop(returned)
+                taken.append(message)
             else:
                 taken.append(fresh.popleft())
         return taken
@@ -334,7 +343,11 @@ class MemoryStore:
     def track_leases(self, deliveries: Sequence[Received[bytes]], expires: float, link: HoldingLink) -> None:
         """Record when the leases of these deliveries expire."""
         if len(self.leases) > 2 * self.unsettled + _STALE:
-            self.leases = [entry for entry in self.leases if entry[2] in entry[3].unsettled]
+            self.leases = [
+                (expiry, serial, each, holder)
+                for expiry, serial, each, holder in self.leases
+                if each in holder.unsettled
+            ]
             heapify(self.leases)
         for received in deliveries:
             self._serial += 1
@@ -367,7 +380,7 @@ class MemoryStore:
 
     # --- time
 
-    def tick(self) -> None:
+    def process_due(self) -> None:
         """Process due messages and expired leases. Outside `trio.run` there is no clock, so do nothing.
 
         Waiting tasks need no notification, because they time out at `next_time`.
@@ -393,17 +406,22 @@ class MemoryStore:
             self.return_unsettled(link.release(received), "lease expired")
             return
         if len(self.lapsed) > _STALE:
-            self.lapsed = [entry for entry in self.lapsed if entry[3].is_lapsed(entry[2])]
+            self.lapsed = [
+                (number, serial, each, holder) for number, serial, each, holder in self.lapsed if holder.is_lapsed(each)
+            ]
             heapify(self.lapsed)
         self._serial += 1
         heappush(self.lapsed, (link.unsettled[received].number, self._serial, received, link))
 
     def next_time(self) -> float:
-        """Return the earliest time at which `tick` may have work to do."""
-        while self.leases and self.leases[0][2] not in self.leases[0][3].unsettled:
-            heappop(self.leases)
+        """Return the earliest time at which a delay may end or a lease may expire."""
         due = self.delayed[0][0] if self.delayed else math.inf
-        return min(due, self.leases[0][0]) if self.leases else due
+        while self.leases:
+            expiry, _, received, link = self.leases[0]
+            if received in link.unsettled:
+                return min(due, expiry)
+            heappop(self.leases)
+        return due
 
     # --- inspection
 
@@ -424,11 +442,12 @@ class MemoryStore:
 
     def ready(self) -> list[MemoryMessage]:
         """Return the ready messages in delivery order."""
-        self.tick()
+        self.process_due()
         returned = (message for _, message in self.returned)
         return sorted((*returned, *self.fresh), key=lambda message: message.rank)
 
     # Released names; see docs/compatibility.md.
+    tick = process_due
     weather = AttributeAlias("faults")
 
 
