@@ -1,4 +1,4 @@
-"""Checks of batches."""
+"""Conformance checks of how a transport fills and settles the batches of a `BatchSubscription`."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from links.testing.runner import MARKER, CheckContext, Recorder, check, numbered
 from settlement import Delivery, Drop, Outcome, Retry
 
 SIZE = 3
+"""The most deliveries in one batch of these checks."""
 
 
 class _Batches:

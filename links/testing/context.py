@@ -45,7 +45,9 @@ async def each_call_starts_from_the_runtimes_context(context: CheckContext) -> N
         "decode": decode,
         "policy": Policy(on_error=on_error, on_undecodable=on_error),
     }
-    names = [await context.queue() for _ in range(2 if context.capabilities.batch else 1)]
+    names = [await context.queue()]
+    if context.capabilities.batch:
+        names.append(await context.queue())
     single, *batched = (context.harness.source(broker, name) for name in names)
     token = _SET_BY.set("opener")
     try:

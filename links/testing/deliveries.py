@@ -43,9 +43,8 @@ async def backlog_arrives(context: CheckContext) -> None:
     recorder = Recorder(context)
     async with open_runtime(context.subscription(broker, name, recorder)):
         await context.quiet(broker, name, recorder)
-    context.bodies(
-        recorder.bodies, [b"early", MARKER] if context.capabilities.backlog else [MARKER], "handled messages"
-    )
+    expected = [b"early", MARKER] if context.capabilities.backlog else [MARKER]
+    context.bodies(recorder.bodies, expected, "handled messages")
 
 
 @check("K-3")
@@ -75,7 +74,8 @@ async def retry_brings_it_again(context: CheckContext) -> None:
     context.equal(recorder.bodies, [b"again", b"again", MARKER], "handled messages")
     counts = [delivery.redelivery_count for delivery in recorder.of(b"again")]
     first = 0 if context.capabilities.counts_at_first else None
-    context.equal(counts, [first, 1] if context.capabilities.counts_redeliveries else [None, None], "redelivery counts")
+    expected = [first, 1] if context.capabilities.counts_redeliveries else [None, None]
+    context.equal(counts, expected, "redelivery counts")
 
 
 @check("K-5")
@@ -180,10 +180,12 @@ async def books_balance(context: CheckContext) -> None:
     async with open_runtime(context.subscription(broker, name, recorder, name="mixed", concurrency=3)) as runtime:
         await context.publish(broker, name, *bodies)
         await recorder.sees(*bodies, b"m0", b"m1", b"m3", b"m3")
+
     ledger = runtime.ledger("mixed")
     context.holds(ledger.balanced, "a balanced ledger", f"{ledger.deliveries}; {ledger.copies}")
     seen = {field.alias: getattr(ledger, field.name) for field in attrs.fields(type(ledger))}
-    retried, delayed = (2, 2) if context.capabilities.delays else (4, 0)
+    retried = 2 if context.capabilities.delays else 4
+    delayed = 2 if context.capabilities.delays else 0
     copies = 0 if context.capabilities.native_delay else delayed
     expected = {"received": 16, "acked": 10, "retried": retried, "delayed": delayed, "dropped": 2}
     expected |= {"owed": copies, "published": copies, "in_flight": 0, "waiting": 0}

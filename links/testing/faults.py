@@ -20,8 +20,12 @@ from settlement.groups import leaves
 
 _Fault: TypeAlias = Callable[[], Awaitable[None]]
 
+_POLL_INTERVAL = 0.01
+"""Seconds between two tries while a check waits for something that cannot be awaited."""
+
 
 async def _inject(fault: _Fault) -> None:
+    """Inject a fault, or raise `NotRunError` if the harness does not implement it."""
     try:
         await fault()
     except NotImplementedError as error:
@@ -31,7 +35,7 @@ async def _inject(fault: _Fault) -> None:
 async def _until(context: CheckContext, condition: Callable[[], object], expected: str) -> None:
     with trio.move_on_after(context.capabilities.patience):
         while not condition():  # noqa: ASYNC110 -- ledgers and health cannot be awaited
-            await trio.sleep(0.01)
+            await trio.sleep(_POLL_INTERVAL)
         return
     context.fail(f"{expected} within {context.capabilities.patience:g} s", "nothing")
 
@@ -60,7 +64,7 @@ async def work_resumes_after_a_cut(context: CheckContext) -> None:
                     await context.publish(broker, name, b"resumed")
                     with trio.move_on_after(1.0):
                         await recorder.sees(b"resumed")
-                await trio.sleep(0.01)
+                await trio.sleep(_POLL_INTERVAL)
         context.holds(bool(recorder.deliveries), f"a delivery within {context.capabilities.patience:g} s", "none")
 
 
@@ -122,7 +126,10 @@ def _calls(context: CheckContext) -> list[Callable[[_Calls], Awaitable[None]]]:
 async def _call_after(
     context: CheckContext, fault: _Fault, call: Callable[[_Calls], Awaitable[None]], limit: float
 ) -> None:
-    """Make one call on a connection of its own, so that the failure of another call cannot end it."""
+    """Inject a fault, make one call, and assert that it returns or raises a `LinkError` within `limit` seconds.
+
+    The call has a connection of its own, so that the failure of another call cannot end it.
+    """
     name = await context.queue()
     broker = context.harness.broker()
     what = f"{call.__name__}()"
@@ -156,7 +163,9 @@ async def _watch(link: Link[Any], task_status: trio.TaskStatus[None]) -> None:  
 @check("F-3")
 async def a_refused_publish_raises(context: CheckContext) -> None:
     """After `Harness.refuse`, `publish` raises `PublishNotAccepted`, and other queues still accept messages."""
-    name, other, broker = await context.queue(), await context.queue(), context.harness.broker()
+    name = await context.queue()
+    other = await context.queue()
+    broker = context.harness.broker()
     async with broker.connect():
         publisher = context.harness.publisher(broker, name)
         await publisher.publish(b"accepted")
@@ -173,7 +182,9 @@ async def a_refused_dead_letter_is_kept(context: CheckContext) -> None:
     """If the destination of a dead letter refuses it, the original stays in its queue."""
     if context.capabilities.caps is RetryLimitSupport.NONE:
         return
-    name, dead, broker = await context.queue(), await context.queue(), context.harness.broker()
+    name = await context.queue()
+    dead = await context.queue()
+    broker = context.harness.broker()
     policy = Policy(max_attempts=max(3, context.capabilities.least_cap), dead_letter=dead)
     recorder = Recorder(context, {b"poison": [DeadLetter()]})
     source = context.harness.source(broker, name, lease=context.capabilities.lease)

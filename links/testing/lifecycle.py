@@ -29,7 +29,8 @@ async def constructing_needs_no_loop(context: CheckContext) -> None:
         context.subscription(broker, name, Recorder(context))
         return time.monotonic() - started
 
-    elapsed = min([await trio.to_thread.run_sync(construct) for _ in range(3)])  # best of three, for busy machines
+    durations = [await trio.to_thread.run_sync(construct) for _ in range(3)]
+    elapsed = min(durations)  # The best of three allows for a busy machine.
     context.holds(elapsed < 1.0, "construction in less than a second", f"{elapsed:.1f} s")
     source = context.harness.source(context.harness.broker(), name)
     context.equal(source.settles, context.capabilities.settles, "Source.settles")

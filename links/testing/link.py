@@ -15,7 +15,7 @@ from links.testing.runner import CheckContext, Recorder, check, expect_return, n
 from settlement import Ack, Delivery, Drop, FailFast, Policy, Retry
 
 _RENEWALS = 3
-"""Enough renewals that counting them cannot be mistaken for counting a retry and a detach."""
+"""How often a check renews a lease. If renewals used attempts, that must not look like a retry and a detach."""
 
 
 @check("K-24", "K-26")
@@ -99,7 +99,8 @@ async def giving_back(context: CheckContext) -> None:
                 "body and attempt after give_back()",
             )
             await context.settle(source, link, Ack(), *again)
-    await context.remains(name, *(numbered(1) if context.capabilities.gives_back else numbered(2)))
+    left = numbered(1) if context.capabilities.gives_back else numbered(2)
+    await context.remains(name, *left)
 
 
 @check("L-3")
@@ -123,6 +124,7 @@ async def extending(context: CheckContext) -> None:
 
 
 async def _keep_renewing(context: CheckContext, link: Link[Any], held: list[Received[Any]], lease: float) -> None:
+    """Renew a lease beyond its original end, and assert that its expiry advances and nothing is redelivered."""
     others: list[Received[Any]] = []
     lost: Sequence[Received[Any]] = []
     before = 0.0
@@ -248,12 +250,15 @@ async def letting_a_lease_lapse(context: CheckContext) -> None:
 async def _expect_lease_lost(
     context: CheckContext, source: Source[Any], link: Link[Any], late: Received[Any], other_link: Link[Any]
 ) -> None:
+    """Let the lease of `late` expire, and assert that `other_link` then receives and can settle the message."""
     ended = late.expires or 0.0
     link.stop()  # otherwise this link might receive the message again
     await trio.sleep_until(ended)
     again = await context.take(other_link, 1)
     context.equal([each.delivery.body for each in again], [b"slow"], "received again")
-    context.equal(again[0].delivery.attempt, 2 if context.capabilities.counts else 1, "attempt of the redelivery")
+    attempt = 2 if context.capabilities.counts else 1
+    context.equal(again[0].delivery.attempt, attempt, "attempt of the redelivery")
+
     lost = list(await link.extend([late]))
     (verdict,) = await context.settle(source, link, Drop(), late)
     if context.capabilities.refuses_late:
@@ -299,7 +304,9 @@ async def a_limit_and_what_left_without_a_verb(context: CheckContext) -> None:
             await context.settle(source, link, Ack(), *again), [None], "results of settling the next delivery"
         )
     left = [body for body in numbered(5) if body not in (one.delivery.body, again[0].delivery.body)]
-    await expect_return(context, name, *(left if context.capabilities.backlog else []))
+    if not context.capabilities.backlog:
+        left = []
+    await expect_return(context, name, *left)
 
 
 @check("L-8")
@@ -329,7 +336,8 @@ async def a_handle_is_kept(context: CheckContext) -> None:
         async with open_runtime(context.subscription(broker, name, recorder, decode=decode, policy=policy)):
             await context.publish(broker, name, b"x")
             await recorder.sees(b"x")
-    first, second = (_handle_of(each.deliveries[0]) for each in (plain, decoded))
+    first = _handle_of(plain.deliveries[0])
+    second = _handle_of(decoded.deliveries[0])
     context.equal(second, first, "the class of the handle of a decoded delivery")
 
 

@@ -52,9 +52,8 @@ async def retry_returns_to_a_new_connection(context: CheckContext) -> None:
         await again.sees(b"again")
         await runtime.finished()
     found = await context.remaining(name)
-    context.equal(
-        [each.body for each in found], [b"again"] if context.capabilities.backlog else [], "messages left in the queue"
-    )
+    expected = [b"again"] if context.capabilities.backlog else []
+    context.equal([each.body for each in found], expected, "messages left in the queue")
     if context.capabilities.backlog:
         least = 2 if context.capabilities.counts and context.capabilities.counts_redeliveries else 1
         most = least + 1 if context.capabilities.counts_detach else least  # may be redelivered before the detach
@@ -98,6 +97,8 @@ class _ExitBlockError(Exception):
 
 
 class _Hangs(Recorder):
+    """A handler that records its delivery and then waits until it is cancelled."""
+
     async def __call__(self, delivery: Delivery[object]) -> Outcome:
         self.note(delivery)
         await trio.sleep_forever()
@@ -121,9 +122,8 @@ async def a_delayed_message_comes_once(context: CheckContext) -> None:
     for delivery in recorder.of(b"copied"):
         context.headers(delivery, headers, "headers")
     counted = recorder.deliveries[1].headers.get(context.capabilities.retry_header)
-    context.equal(
-        counted, None if context.capabilities.native_delay else b"1", "the retry header of the second delivery"
-    )
+    expected = None if context.capabilities.native_delay else b"1"
+    context.equal(counted, expected, "the retry header of the second delivery")
     ledger = runtime.ledger("copies")
     copies = 0 if context.capabilities.native_delay else 1
     context.equal(
@@ -152,9 +152,10 @@ async def attempts_are_counted(context: CheckContext) -> None:
     async with open_runtime(context.subscription(broker, name, recorder, policy=policy)):
         await context.publish(broker, name, *mixes)
         await recorder.sees(*[body for body in mixes for _ in range(3)])
+    expected = [1, 2, 3] if context.capabilities.counts else [1, 1, 1]
     for body in mixes:
         attempts = [delivery.attempt for delivery in recorder.of(body)]
-        context.equal(attempts, [1, 2, 3] if context.capabilities.counts else [1, 1, 1], f"attempts of {body!r}")
+        context.equal(attempts, expected, f"attempts of {body!r}")
 
 
 @check("K-32")
@@ -163,7 +164,9 @@ async def a_cap_moves_the_message_once(context: CheckContext) -> None:
 
     A source that cannot count attempts rejects the policy with `ValueError`.
     """
-    name, dead, broker = await context.queue(), await context.queue(), context.harness.broker()
+    name = await context.queue()
+    dead = await context.queue()
+    broker = context.harness.broker()
     max_attempts = max(3, context.capabilities.least_cap)
     policy = Policy(max_attempts=max_attempts, dead_letter=dead)
     mix: list[Outcome] = [Retry() if call % 2 else RetryAfter(0.05) for call in range(max_attempts + 2)]
@@ -196,7 +199,9 @@ async def a_dead_letter_arrives_once(context: CheckContext) -> None:
     """After `DeadLetter`, the unchanged message is in the dead-letter queue once, and no longer in its own."""
     if context.capabilities.caps is RetryLimitSupport.NONE:
         return
-    name, dead, broker = await context.queue(), await context.queue(), context.harness.broker()
+    name = await context.queue()
+    dead = await context.queue()
+    broker = context.harness.broker()
     policy = Policy(max_attempts=max(3, context.capabilities.least_cap), dead_letter=dead)
     recorder = Recorder(context, {b"poison": [DeadLetter()]})
     dead_letters = Recorder(context)
@@ -221,7 +226,9 @@ async def half_a_cap(context: CheckContext) -> None:
 
     Unless `caps` is `EITHER`, creating a subscription with only one of them raises `ValueError` instead.
     """
-    name, dead, broker = await context.queue(), await context.queue(), context.harness.broker()
+    name = await context.queue()
+    dead = await context.queue()
+    broker = context.harness.broker()
     limit_only = Policy(max_attempts=max(2, context.capabilities.least_cap))
     dead_letter_only = Policy(dead_letter=dead)
     if context.capabilities.caps is not RetryLimitSupport.EITHER:
@@ -240,6 +247,7 @@ async def half_a_cap(context: CheckContext) -> None:
 
 
 async def _retry_until_removed(context: CheckContext, broker: Broker, name: str, policy: Policy) -> list[bytes]:
+    """Publish a message, retry it until `policy` removes it, and return the bodies that the handler saw."""
     calls = policy.max_attempts or 1
     recorder = Recorder(context, {b"poison": [Retry()] * (calls + 2)})
     async with open_runtime(context.subscription(broker, name, recorder, policy=policy)):
@@ -255,14 +263,21 @@ async def an_uncounted_delay_uses_no_attempt(context: CheckContext) -> None:
 
     If `Source.refunds` is False, the message only has to return.
     """
-    name, dead, broker = await context.queue(), await context.queue(), context.harness.broker()
+    name = await context.queue()
+    dead = await context.queue()
+    broker = context.harness.broker()
     can = context.capabilities
     wait = RetryAfter(0.2, counted=False)
     refunds = context.harness.source(broker, name).refunds is True
     capped = refunds and can.delays and can.counts and can.caps is not RetryLimitSupport.NONE
     last = max(2, can.least_cap)
-    policy = Policy(max_attempts=last, dead_letter=dead) if capped else Policy()
-    script: list[Outcome] = [wait, *[Retry()] * (last - 1), wait, wait] if capped else [wait]
+    policy = Policy()
+    script: list[Outcome] = [wait]
+    if capped:
+        policy = Policy(max_attempts=last, dead_letter=dead)
+        script += [Retry()] * (last - 1)
+        script += [wait, wait]  # These happen on the last attempt.
+
     recorder = Recorder(context, {b"throttled": script})
     async with open_runtime(context.subscription(broker, name, recorder, policy=policy)):
         await context.harness.publisher(broker, name).publish(b"throttled", {"tenant": b"7"})
@@ -291,7 +306,10 @@ async def nothing_comes_before_its_delay(context: CheckContext) -> None:
         await context.publish(broker, name, b"later")
         await recorder.sees(b"later")
         await context.publish(broker, name, b"other")
-        await recorder.sees(b"other", *([] if context.capabilities.delays else [b"later", b"later"]))
+        if context.capabilities.delays:
+            await recorder.sees(b"other")
+        else:
+            await recorder.sees(b"other", b"later", b"later")
         seen = recorder.bodies
         runtime.drain()
     if context.capabilities.delays:

@@ -1,4 +1,4 @@
-"""The laws that the plans of every transport obey."""
+"""The conformance check that no settlement plan of a transport can lose a message."""
 
 from __future__ import annotations
 
@@ -35,8 +35,10 @@ async def no_plan_loses_a_message(context: CheckContext) -> None:
         async with open_runtime(Subscription(source, recorder, policy=policy)):  # `decide` may need a real delivery
             await context.publish(broker, name, b"planned")
             await recorder.sees(b"planned")
+
         outcomes: list[Ending] = [Ack(), Drop(), Retry(), RetryAfter(1.0)]
-        outcomes += [] if policy.dead_letter is None else [DeadLetter()]
+        if policy.dead_letter is not None:
+            outcomes.append(DeadLetter())
         for outcome, attempt in product(outcomes, (1, last - 1, last)):
             delivery = attrs.evolve(recorder.deliveries[0], attempt=attempt)
             plan = source.decide(outcome, delivery, policy)
@@ -49,16 +51,21 @@ async def no_plan_loses_a_message(context: CheckContext) -> None:
 def _broken_laws(
     plan: Plan[Any], outcome: Ending, delivery: Delivery[Any], policy: Policy, removal: object
 ) -> Iterator[str]:
-    """Yield what was expected of the plan but is not so. `removal` is the settlement action of `Ack`."""
+    """Yield a description of each requirement that a plan violates. `removal` is the settlement action of `Ack`."""
     statuses = _statuses(outcome, policy.retry_decision(delivery.attempt))
-    before, after = ([step for step in steps if isinstance(step, Publish)] for steps in (plan.before, plan.after))
+    before = [step for step in plan.before if isinstance(step, Publish)]
+    after = [step for step in plan.after if isinstance(step, Publish)]
+
     if plan.line not in statuses:
         yield f"the final status {' or '.join(status.name for status in statuses)}"
     if plan.verb is None:
         yield "a settlement action"
-    if plan.before and (plan.instead in (None, removal) or (before and plan.instead == plan.verb)):
-        yield "an `instead` that keeps the message"
-    if plan.line not in (FinalStatus.ACKED, FinalStatus.DROPPED) and plan.verb == removal and not (before or after):
+    if plan.before:
+        ignores_failed_publish = before and plan.instead == plan.verb
+        if plan.instead in (None, removal) or ignores_failed_publish:
+            yield "an `instead` that keeps the message"
+    is_still_needed = plan.line not in (FinalStatus.ACKED, FinalStatus.DROPPED)
+    if is_still_needed and plan.verb == removal and not (before or after):
         yield "a settlement action that keeps the message, or a Publish"
     if any(step.letter.body != delivery.body for step in before + after):
         yield "the body of the original in each Publish"
@@ -67,6 +74,7 @@ def _broken_laws(
 
 
 def _statuses(outcome: Ending, decision: RetryDecision) -> tuple[FinalStatus, ...]:
+    """Return the final statuses that a plan may have for this outcome and the policy's retry decision."""
     match outcome, decision:
         case Ack(), _:
             return (FinalStatus.ACKED,)

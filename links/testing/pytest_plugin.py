@@ -56,7 +56,10 @@ def sqlite_broker(sqlite_connection: sqlite3.Connection) -> SqlBroker:
 @pytest.fixture
 def postgres_server() -> str:
     """The URL in `TEST_POSTGRES_URL`, without which the test is skipped. Override this fixture to supply your own."""
-    return os.environ.get("TEST_POSTGRES_URL") or pytest.skip("set TEST_POSTGRES_URL to a database for tests")
+    url = os.environ.get("TEST_POSTGRES_URL")
+    if not url:
+        pytest.skip("set TEST_POSTGRES_URL to a database for tests")
+    return url
 
 
 @pytest.fixture

@@ -31,13 +31,16 @@ from settlement.outcomes import Duration, as_optional_seconds, as_seconds
 __all__ = ["Check", "CheckContext", "ConformanceError", "Recorder", "check"]
 
 CLOSE_TIMEOUT = 5.0
+"""The seconds that the checks allow for closing a link or a connection."""
 MARKER = b"marker"
+"""The body of a message that a check publishes last. Its arrival shows that no earlier message is still to come."""
 CLOCK_SKEW = 0.01
 """The seconds by which the broker's clock and trio's may disagree about a delay."""
 TIMEOUT_FACTOR = 6
 """The timeout of a whole check, as a multiple of `Capabilities.patience`."""
 
 _RUN = secrets.token_hex(4)
+"""A random part of every queue name, so that test processes can share a server."""
 _numbers = count(1)
 
 
@@ -195,7 +198,8 @@ class CheckContext:
         If `Capabilities.backlog` is False, assert that it was empty.
         """
         found = [delivery.body for delivery in await self.remaining(name)]
-        self.bodies(found, wanted if self.capabilities.backlog else (), "messages left in the queue")
+        expected = wanted if self.capabilities.backlog else ()
+        self.bodies(found, expected, "messages left in the queue")
 
     async def quiet(self, broker: Broker, name: str, recorder: Recorder) -> None:
         """Wait for outstanding deliveries, by publishing `b"marker"` and waiting until it is handled.
@@ -340,7 +344,10 @@ class Recorder:
         self._changed = trio.Event()
         if self._parent is not None:
             self._parent.note(delivery)
-        return next(self._script.get(delivery.body, iter(())), Ack())
+        outcomes = self._script.get(delivery.body)
+        if outcomes is None:
+            return Ack()
+        return next(outcomes, Ack())
 
     @property
     def bodies(self) -> list[bytes]:
@@ -458,7 +465,8 @@ def check(*rules: str, bounded: bool = True) -> Callable[[Callable[[CheckContext
     """
 
     def decorate(function: Callable[[CheckContext], Awaitable[None]]) -> Check:
-        return Check(function.__name__, rules, " ".join((function.__doc__ or "").split()), function, bounded)
+        description = " ".join((function.__doc__ or "").split())
+        return Check(function.__name__, rules, description, function, bounded)
 
     return decorate
 
