@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 
 import old_names
 from docutils.nodes import Node
+from sphinx.addnodes import desc, desc_content
 from sphinx.application import Sphinx
 from sphinx.ext.autodoc.mock import mock
 from sphinx.pycode import ModuleAnalyzer
@@ -136,6 +137,15 @@ def context_manager_signature(*event: object) -> tuple[object, str] | None:
     return None
 
 
+def runtime_members_last(_app: Sphinx, _domain: str, _kind: str, content: desc_content) -> None:
+    """Move a class's members for the runtime to its end. In source order, they would precede the inherited ones."""
+
+    def is_for_runtime(node: Node) -> bool:
+        return isinstance(node, desc) and node.next_node(desc_content).astext().startswith("For the runtime")
+
+    content.children.sort(key=is_for_runtime)
+
+
 def setup(app: Sphinx) -> None:
     """Register the directives and the autodoc hooks."""
     app.add_directive("public-module", PublicModule)
@@ -143,3 +153,4 @@ def setup(app: Sphinx) -> None:
     app.connect("autodoc-process-signature", context_manager_signature)
     app.connect("autodoc-skip-member", lambda _app, _kind, name, member, *_: is_hidden(name, member) or None)
     app.connect("autodoc-process-docstring", hide_attributes, priority=400)  # before Napoleon converts the section
+    app.connect("object-description-transform", runtime_members_last)

@@ -167,7 +167,7 @@ async def test_state_is_touched_only_by_the_thread_that_owns_it(
 
     for method in ("add", "take", "modify", "acknowledge"):
         watch(Backlog, method)
-    watch(Scheduler, "tick")
+    watch(Scheduler, "run_due")
     watch(Outstanding, "add")
     broker, name, handler = PubSubBroker(PROJECT, emulator=address), new_name(), Handler({b"a": [Retry()]})
     async with broker.connect():

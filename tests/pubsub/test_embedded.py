@@ -43,7 +43,7 @@ class StoreHarness:
 
     def pass_time(self, seconds: float) -> None:
         self.now += seconds
-        self.store.scheduler.tick(self.now)
+        self.store.scheduler.run_due(self.now)
 
 
 ACTIONS = st.lists(
