@@ -1,1 +1,1 @@
-"""Sessions, schemas, the SQL that all dialects share, and time limits. Nothing here decides or uses trio."""
+"""Sessions, schemas, the SQL that all dialects share, and time limits. Nothing here sets policy or uses trio."""

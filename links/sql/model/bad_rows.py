@@ -13,7 +13,10 @@ from links.sql.model.timing import TIMING
 
 T = TypeVar("T")
 _PARTS: Final = 8
-"""With fewer, the search has more levels, each of which may have to wait for a lock."""
+"""Into how many parts a failed group of rows is split, at most.
+
+With fewer, the search has more levels, each of which may have to wait for a lock.
+"""
 
 
 def split(rows: Sequence[T]) -> list[Sequence[T]]:
@@ -25,7 +28,7 @@ def split(rows: Sequence[T]) -> list[Sequence[T]]:
 async def isolate(
     rows: Sequence[T], attempt: Callable[[Sequence[T]], Awaitable[Exception | None]]
 ) -> dict[T, Exception]:
-    """Attempt all rows, and then in order the parts of whatever fails. Returns the rows that are left, with causes.
+    """Attempt all rows, and then in order the parts of whatever fails. Return the error of each unwritten row.
 
     `attempt` returns an error if it has written nothing and some of its rows may be the cause. Otherwise it deals with
     the result itself. Once the search has taken half of `TIMING.statement`, the next wait for a lock ends it.

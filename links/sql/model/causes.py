@@ -13,7 +13,7 @@ from links.sql.model.codec import load_headers, own_headers
 from settlement.sql import CAUSE_HEADER
 
 _CAUSE: Final = '"' + CAUSE_HEADER + r'": \{[^\{\}]*\}'
-"""Matches a result of `cause_member`."""
+"""A regular expression for the cause of a retry in a row's JSON headers, as `cause_member` writes it."""
 PATTERNS: Final = {
     "no_headers": r"^(\s*(null|\[\s*\]|\{\s*(" + _CAUSE + r")?\})\s*)?$",
     "end_of_headers": "(, " + _CAUSE + r")?\}\s*$",
@@ -26,7 +26,9 @@ object, together with any cause before it.
 
 
 def with_cause(column: Any, member: str, binary: bool) -> Any:
-    """Return a column's value with a result of `cause_member`, for SQLite, which has no regular expressions.
+    """Return a headers value with the cause of a retry added, for SQLite, which has no regular expressions.
+
+    `member` is a result of `cause_member`.
 
     Unreadable headers stay as they are. Text stays text and bytes stay bytes. NULL becomes bytes if `binary` is set.
     """

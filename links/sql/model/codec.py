@@ -29,7 +29,7 @@ from settlement.sql import CAUSE_HEADER, former_id
 R = TypeVar("R")
 _BODY: Final = attrgetter("delivery.body")
 _LARGE: Final = 2**20
-"""From this many bytes on, a body takes longer to read than a round trip does, and its copies in memory matter."""
+"""The size in bytes from which a body takes longer to read than a round trip does, and its copies in memory matter."""
 
 
 class Token(NamedTuple):
@@ -92,7 +92,7 @@ def body_of(payload: object) -> bytes:
 
 
 def any_large(deliveries: Iterable[Received[Any]]) -> bool:
-    """Return whether to save memory rather than round trips."""
+    """Return whether any delivery has a body so large that claims should save memory rather than round trips."""
     return max(map(len, map(_BODY, deliveries)), default=0) >= _LARGE
 
 
@@ -165,9 +165,12 @@ def with_headers(column: Any, added: Mapping[str, bytes]) -> str:
         return dump_headers(added)
     text: str = column if isinstance(column, str) else column.decode()
     replaced = {*added, PLACE_HEADER} if FAILURE_HEADERS[0] in added else {*added}
-    if not replaced.isdisjoint(existing) and (text := without_members(text, replaced.__contains__)) == "{}":
-        return dump_headers(added)
-    return f"{text.rstrip()[:-1]}, {dump_headers(added)[1:]}"  # parsing would round long decimals
+    if not replaced.isdisjoint(existing):
+        text = without_members(text, replaced.__contains__)
+        if text == "{}":
+            return dump_headers(added)
+    # The two objects are joined as text, because parsing would round long decimals.
+    return f"{text.rstrip()[:-1]}, {dump_headers(added)[1:]}"
 
 
 def cause_member(failure: FailureRecord) -> str:
@@ -225,11 +228,12 @@ def own_headers(headers: Any) -> Any:
 
 
 def original_id(headers: Mapping[str, bytes], current: Any) -> Any:
-    """Return the id that a dead letter had in its queue, with the type of `current` if that does not change it."""
+    """Return the id that a dead letter had in its queue, converted to the type of `current` if that loses nothing."""
     if (text := former_id(headers, name_of(current))) is None:
         return current
     with contextlib.suppress(ValueError, ArithmeticError):
-        if name_of(typed := bytes.fromhex(text) if isinstance(current, bytes) else type(current)(text)) == text:
+        typed = bytes.fromhex(text) if isinstance(current, bytes) else type(current)(text)
+        if name_of(typed) == text:
             return typed
     return text
 
@@ -293,6 +297,7 @@ def load_row(body: bytes, holds_json: Callable[[str], bool] = lambda _: False) -
 
 
 def _cell(column: str, value: Any, holds_json: Callable[[str], bool]) -> Any:
+    """Convert one value of a row-mode body to what its column stores. Raises `ValueError` if it does not fit."""
     match value:
         case None | int() | float() | str():
             return value
@@ -322,7 +327,7 @@ class RowReader(Generic[R]):
     """Turns the rows of one queue into deliveries."""
 
     def __init__(self, table: Table[R], source: str, policy: Policy) -> None:
-        # A dead letter that is a name gets the row whole. A publisher would get the message without its headers.
+        # A dead-letter table or group gets the whole row. A publisher would get the message without its headers.
         self._keeps_unreadable = policy.on_undecodable is None and not isinstance(policy.dead_letter, str)
         self._table = table
         self._source = source
@@ -338,7 +343,10 @@ class RowReader(Generic[R]):
         return {**payload, name: own_headers(payload[name])}
 
     def read(self, row: ClaimedRow, expires: float | None, handle: object = None) -> Received[R]:
-        """Build a delivery. Never raises: a malformed row sets `unreadable`, and does not affect other rows."""
+        """Build the delivery of a claimed row.
+
+        Never raises: a malformed row sets `unreadable`, and affects no others.
+        """
         unreadable: Exception | None = None
         kept: UnreadableHeaders | None = None
         headers: Mapping[str, bytes] = NO_HEADERS
@@ -346,6 +354,7 @@ class RowReader(Generic[R]):
         count = row.attempt
         body = b""
         message: Any = body
+
         if row.headers is not None:
             try:
                 headers = load_headers(row.headers)
@@ -359,6 +368,7 @@ class RowReader(Generic[R]):
                         f"its headers cannot be parsed ({error}); the row stays in the table; set its column "
                         f"{self._table.headers!r} to a JSON object or NULL, or choose Policy(on_undecodable=…)"
                     )
+
         try:
             if type(payload) is bytes:
                 body = message = payload
@@ -371,6 +381,7 @@ class RowReader(Generic[R]):
                     message = self._factory(payload)
         except Exception as error:  # noqa: BLE001 -- reported with the delivery
             unreadable = error
+
         redeliveries: int | None = None
         if type(count) is int:
             number = count - row.first_attempt if count > 1 else 1
@@ -381,6 +392,7 @@ class RowReader(Generic[R]):
                 unreadable = ValueError(
                     f"the attempt column must contain an integer, but contains {count!r} after this claim"
                 )
+
         key = None if row.key is None else name_of(row.key)
         delivery: Delivery[R] = new_delivery(
             body, message, headers, number, redeliveries, self._source, name_of(row.id), key, handle

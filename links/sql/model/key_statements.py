@@ -1,8 +1,18 @@
 """The queries that find each key's next row in an ordered table.
 
-A key's *head* is the row that has a lease, even an expired one, or else its row with the lowest id. Only a head is
-claimed, so at most one row of a key has a lease, also if a lower id commits late. Two claims that see different heads
-exclude each other with a short lock on the key, which each dialect's `claim_heads` takes before it looks again.
+The rows of one partition key must be handled one at a time, in the order of their ids. But ids do not commit in order,
+and a key with a million waiting rows must not slow down the search for other keys.
+
+A key's *head* is its unfinished row that has a lease, even an expired one, or else its unfinished row with the lowest
+id. Only a head is claimed, and only while it is due and has no unexpired lease. So at most one row of a key has a
+lease, even if a lower id commits late. Two claims that see different heads exclude each other with a short lock on the
+key, which each dialect's `claim_heads` takes before it looks again.
+
+For example, key "a" has the rows 7 and 9, and 7 is leased. Key "b" has the rows 8 and 10, which are due. A page of keys
+is then `[("a", None), ("b", 8)]`. If row 5 of "a" commits now, 7 stays the head, and is claimed again should its lease
+expire. Once 7 is finished, the page has `("a", 5)`.
+
+In the SQL, `j` is the row to be claimed, `h` is a row that a subquery examines, and `w` is a list of keys.
 """
 
 from __future__ import annotations
@@ -23,7 +33,10 @@ Rows: TypeAlias = Sequence[Sequence[Any]]
 
 
 class KeyStatements:
-    """Each query selects keys, each with the id of its head if that can be claimed, and otherwise NULL."""
+    """The queries that search an ordered table for keys that have work.
+
+    Their results pair each key with the id of its head (its next row) if that can be claimed, and otherwise with NULL.
+    """
 
     PAGE: ClassVar[int] = 128
     """The most keys or rows that one query examines."""
@@ -39,6 +52,7 @@ class KeyStatements:
         return f"FROM {self._table} AS {alias}{self._hint(index)} WHERE {self._queue.unfinished} AND {condition}"
 
     def _hint(self, index: IndexSpec) -> str:
+        """Return the clause that makes a query use an index, if the dialect needs one."""
         return ""
 
     def _oldest(self, key: str) -> str:
@@ -46,7 +60,10 @@ class KeyStatements:
         return f"{self._rows('h', key_index(self._roles), f'h.{self.key.sql} = {key}')} ORDER BY h.{self._queue.id.sql}"
 
     def head(self, key: str) -> str:
-        """Return the id of a key's head. If an unordered consumer has left several leases, an unexpired one counts."""
+        """Return a SQL expression for the id of a key's head: its leased row, or else its oldest.
+
+        If an unordered consumer has left several leases, an unexpired one counts.
+        """
         queue = self._queue
         row_id = f"h.{self._queue.id.sql}"
         leased = self._rows(
@@ -59,12 +76,18 @@ class KeyStatements:
 
     @cached_property
     def claimable(self) -> str:
-        """A condition that holds if row `j` can be claimed. The CASE keeps it from deciding which index is used."""
+        """A condition that holds if row `j` is the next row of its key, and can be claimed.
+
+        The CASE keeps the condition from deciding which index is used.
+        """
         is_head = f"{self._queue.id.ref} = {self.head(self.key.ref)}"
         return f"CASE WHEN {self._queue.claimable} THEN {is_head} END"
 
     def _select(self, keys: str, rest: str = "") -> str:
-        """`keys` is a query whose column has the key column's name."""
+        """Return a query that pairs each key with the id of its next row, or with NULL if that cannot be claimed.
+
+        `keys` is a query whose column has the key column's name. `rest` is appended to the select list.
+        """
         queue = self._queue
         key = f"w.{self.key.sql}"
         row = f"FROM {queue.schema.by_key(queue.table.id)} WHERE {queue.id.ref} = {self.head(key)}"
@@ -72,24 +95,26 @@ class KeyStatements:
         return f"SELECT {self.key.as_id.replace(self.key.ref, key)}, {head}{rest} FROM ({keys}) AS w"
 
     async def page(self, session: Session, after: Any, *also: Query) -> tuple[Rows, Any, list[Result]]:
-        """Read the keys that follow one, or with None the first keys, in the order of the index.
+        """Read a page of the keys that follow the key `after`, or with None the first keys, in index order.
 
-        Returns them, the key to continue after or None at the end, and the results of further queries.
+        Returns a row for each key, the key to continue after or None at the end, and the results of the queries `also`.
         """
         sql = self.first_keys if after is None else self.next_keys
         found, *others = await session.pipeline(self._query(sql, after), *also)
-        return found.rows, found.rows[-1][0] if len(found.rows) == self.PAGE else None, others
+        last_key = found.rows[-1][0] if len(found.rows) == self.PAGE else None
+        return found.rows, last_key, others
 
     async def latest(self, session: Session, *also: Query) -> tuple[Rows, bool, list[Result]]:
         """Read the keys of the rows that have become due last.
 
-        Returns them, whether no other key has a row that is due, and the results of further queries.
+        Returns a row for each key, whether no other key has a row that is due, and the results of the queries `also`.
         """
         found, *others = await session.pipeline(self._query(self.latest_keys), *also)
-        return found.rows, sum(count for *_, count in found.rows) < self.PAGE, others
+        saw_all = sum(count for *_, count in found.rows) < self.PAGE
+        return found.rows, saw_all, others
 
     async def look_up(self, session: Session, keys: Sequence[Any]) -> Rows:
-        """Read some keys, as far as they have rows."""
+        """Return each of these keys that has unfinished rows, with the id of its next row if that can be claimed."""
         results = await session.pipeline(*(self._query(self.one_key, key) for key in keys))
         return [row for result in results for row in result.rows]
 
@@ -114,14 +139,21 @@ class KeyStatements:
         return sql, {"group": self._queue.spec.group, "key": key}
 
     def _page(self, start: str) -> str:
-        """Jump from each key to the next, so that the number of rows per key does not matter."""
+        """Return the query for a page of keys, beginning with the first key that meets the comparison `start`.
+
+        It jumps from each key to the next, so that the number of rows per key does not matter.
+        """
         key = self.key.sql
         walk = "trio_settlement_keys"
         index = key_index(self._roles)
-        first, following = (
-            f"(SELECT h.{key} {self._rows('h', index, f'h.{key} {condition}')} ORDER BY h.{key} LIMIT 1)"
-            for condition in (start, f"> {walk}.{key}")
-        )
+
+        def lowest_key(condition: str) -> str:
+            rows = self._rows("h", index, f"h.{key} {condition}")
+            return f"(SELECT h.{key} {rows} ORDER BY h.{key} LIMIT 1)"
+
+        first = lowest_key(start)
+        following = lowest_key(f"> {walk}.{key}")
+        # `walk` names both the recursive query and its column that counts the keys.
         keys = (
             f"WITH RECURSIVE {walk}({key}, {walk}) AS (SELECT {first}, 1 UNION ALL SELECT {following}, {walk} + 1 "
             f"FROM {walk} WHERE {key} IS NOT NULL AND {walk} < {self.PAGE}) SELECT * FROM {walk}"
@@ -130,17 +162,17 @@ class KeyStatements:
 
     @cached_property
     def first_keys(self) -> str:
-        """Select the first keys, in the order of the index."""
+        """The query for the first page of an ordered table's keys, in the order of the index."""
         return self._page("IS NOT NULL")
 
     @cached_property
     def next_keys(self) -> str:
-        """The same, after `key`."""
+        """The query for the page of keys that follows the parameter `key`, in the order of the index."""
         return self._page(f"> {self.key.bound('key')}")
 
     @cached_property
     def one_key(self) -> str:
-        """Select only `key`, if it has rows."""
+        """The query for the next claimable row of the parameter `key`. It finds nothing if that key has no rows."""
         return self._select(f"SELECT h.{self.key.sql} {self._oldest(self.key.bound('key'))} LIMIT 1")
 
     @property
@@ -162,7 +194,7 @@ class KeyStatements:
 
     @cached_property
     def latest_keys(self) -> str:
-        """The query of `latest`, whose last column counts rows."""
+        """The query for the keys of the rows that have become due last. Its last column counts each key's rows."""
         return self._select(self._latest, ", w.trio_settlement_rows")
 
     def built_in(self) -> dict[str, str]:

@@ -14,19 +14,23 @@ from links.sql.model.session import is_lock_wait
 from links.sql.model.timing import TIMING
 
 _RECENT: Final = 60.0
+"""For how many seconds after a lock timeout the lock is suspected of still being held."""
 
 
 class LockWaits:
-    """Shared by all groups and connections of a table, in any thread. Times are monotonic."""
+    """Records the lock timeouts on one table, and limits how long its next statements wait for locks.
+
+    It is shared by all groups and connections of the table, in any thread. Times are monotonic.
+    """
 
     def __init__(self) -> None:
         self.seconds_lost = 0.0
-        """The seconds that such statements have taken."""
-        self._timed_out_at = self._hurry_until = -math.inf
+        """The total seconds spent in statements that ended with a lock timeout."""
+        self._timed_out_at = self._no_waits_until = -math.inf
 
     def limit(self, usual: float = 1.0) -> float:
         """Return the seconds for which a statement may wait, for `Session.limit_lock_waits`; 0 after a timeout."""
-        return 0.0 if time.monotonic() < self._hurry_until else usual
+        return 0.0 if time.monotonic() < self._no_waits_until else usual
 
     @property
     def recent(self) -> bool:
@@ -38,8 +42,8 @@ class LockWaits:
         if not is_lock_wait(error):
             return 0.0
         now = time.monotonic()
-        self.seconds_lost += now - max(started, self._timed_out_at)
+        self.seconds_lost += now - max(started, self._timed_out_at)  # waits that overlap count once
         self._timed_out_at = now
-        if started >= self._hurry_until:
-            self._hurry_until = now + TIMING.blocked_search
+        if started >= self._no_waits_until:
+            self._no_waits_until = now + TIMING.blocked_search
         return now - started

@@ -9,5 +9,5 @@ from links.abc import log
 
 @lru_cache(1024)
 def warn_once(message: str) -> None:
-    """Log a warning, unless this process has done so."""
+    """Log a warning, unless this process has already logged the same text."""
     log.warning("%s", message)

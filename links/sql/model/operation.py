@@ -14,7 +14,7 @@ class Lane(NamedTuple):
 
     Attributes:
         table: The table that it uses.
-        max_connections: It waits while its table uses this many.
+        max_connections: It waits while its table uses this many connections.
         merge_keys: Waiting operations whose first keys are equal may be passed to `Operation.run_merged`. One that has
             failed there continues with its next key, or alone.
         sharing_key: If it can share a transaction with other operations, what identifies the rows that it may lock.
@@ -39,7 +39,7 @@ class Lane(NamedTuple):
 
     @property
     def merge_key(self) -> Hashable:
-        """The key that applies now, or None."""
+        """The key by which the operation can currently be merged with others, or None if it must run alone."""
         return self.merge_keys[0] if self.merge_keys else None
 
 
@@ -54,11 +54,14 @@ class Operation(ABC):
     """A unit of work for an `Executor`. It stores its results in its own attributes, and changes nothing else."""
 
     atomic = False
-    """Whether `StatementFailed` means that it has written nothing."""
+    """Whether the operation has certainly written nothing if it raises `StatementFailed`."""
     reads_only = False
-    """Whether it needs no lock on a single-writer database."""
+    """Whether the operation only reads, and so needs no lock on a single-writer database."""
     monitored = True
-    """False if it sends so much that the connection and the server can both look idle while it makes progress."""
+    """Whether the usual short limit on a server's silence applies while the operation runs.
+
+    False if the operation sends so much that the connection and the server can both look idle while it makes progress.
+    """
 
     @abstractmethod
     async def run(self, session: Session) -> None:
@@ -70,11 +73,11 @@ class Operation(ABC):
 
     @property
     def has_progress(self) -> bool:
-        """After `Busy`, whether it has results already, so that it can no longer be withdrawn."""
+        """After `Busy`, whether the operation has results already, so that it can no longer be withdrawn."""
         return False
 
     async def run_merged(self, session: Session, operations: Sequence[Any]) -> Merged:
-        """Serve operations at once, of which this is the first.
+        """Do the work of several `operations` together. This operation is the first of them.
 
         Raises only `Disconnected`, or `Busy` if nothing was written.
         """

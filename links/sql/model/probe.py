@@ -1,4 +1,4 @@
-"""What the watch asks of a connection to a server: whether it is waiting, and what other sessions are doing."""
+"""The interface for detecting dead connections: whether one awaits a reply, and what the server says of its session."""
 
 from __future__ import annotations
 
@@ -30,19 +30,22 @@ class Activity(enum.Enum):
 
 
 class Probe(ABC):
-    """The `probe` of a session. The methods that are not async are called in trio, and must not block."""
+    """Sends a session's heartbeats and inspects the server's sessions, so that `Watch` can detect dead connections.
+
+    The methods that are not async are called in trio, and must not block.
+    """
 
     backend = ""
     """After `identify`, a condition that finds this session in the server's list of sessions, if there is one."""
     server = ""
-    """After `identify`, what tells the server from others."""
+    """After `identify`, a text that distinguishes the connection's server from other servers."""
     route: Hashable = None
-    """Equal for the sessions that a `sibling` can see."""
+    """Identifies the way to the server. One `sibling` connection can inspect all sessions that have an equal route."""
     idle_limit: float = math.inf
     """After how many idle seconds the server ends the session."""
     logged_in = False
     unanswered = False
-    """Whether the connection was closed while it was `waiting`."""
+    """Whether the connection was closed while it was waiting for a reply."""
 
     @property
     @abstractmethod
@@ -51,7 +54,7 @@ class Probe(ABC):
 
     @property
     def heartbeat(self) -> float:
-        """The seconds for which the connection may be idle."""
+        """The seconds for which the connection may be idle before it gets a heartbeat."""
         return min(TIMING.heartbeat, self.idle_limit / 3)
 
     @property
@@ -67,7 +70,7 @@ class Probe(ABC):
     @property
     @abstractmethod
     def pinging(self) -> bool:
-        """Whether a heartbeat has no reply yet. `Session.is_lost` looks for it."""
+        """Whether a heartbeat has no reply yet. `Session.is_lost` looks for the reply."""
 
     @abstractmethod
     def ping(self) -> None:
@@ -85,16 +88,19 @@ class Probe(ABC):
         """Return the socket of the open connection."""
 
     def descriptors(self) -> Sequence[int]:
-        """Return all of this process's descriptors of that socket."""
+        """Return all of this process's file descriptors for the connection's socket."""
         return [self.fileno()]
 
     @abstractmethod
     async def identify(self) -> None:
-        """Set `backend` and `server`."""
+        """Ask the server what identifies it and this session, and store the answers in `server` and `backend`."""
 
     @abstractmethod
     async def activity_of(self, other: Any, ages: tuple[float, float]) -> Activity:
-        """Look up the probe of another session of the same server, whose request is between so many seconds old."""
+        """Ask the server what the session of the probe `other` is doing. Both must belong to the same server.
+
+        `ages` has the lower and the upper bound, in seconds, of the age of that session's unanswered request.
+        """
 
     @abstractmethod
     async def terminate(self, other: Any) -> None:

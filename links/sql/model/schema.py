@@ -26,7 +26,7 @@ class TimeCodec(ABC):
     unit = 1
     """The column's resolution in microseconds."""
     stored: TimeFormat | None = None
-    """The format, if `Table.times` has decided it."""
+    """The format in which the column stores times, if `Table.times` has decided it."""
 
     @property
     def precise(self) -> bool:
@@ -40,7 +40,7 @@ class TimeCodec(ABC):
 
     @property
     def stamp(self) -> str:
-        """Like `now`, as a value to insert, also in a session that has the application's time zone."""
+        """SQL for the current time as a value to insert, even in a session that has the application's time zone."""
         return self.now
 
     def bias(self, duration: float) -> int:
@@ -57,7 +57,10 @@ class TimeCodec(ABC):
 
     @abstractmethod
     def offset(self, duration: float) -> Any:
-        """Encode seconds, negative for the past. A delay is rounded up, and limited to the column's range."""
+        """Encode seconds from now, negative for the past, as the parameter of `from_now`.
+
+        A delay is rounded up, and limited to the column's range.
+        """
 
     @abstractmethod
     def instant(self, due: datetime) -> Any:
@@ -69,18 +72,21 @@ class TimeCodec(ABC):
 
     @property
     def exact_now(self) -> str:
-        """SQL that reads `now` for `moment`."""
+        """SQL that reads the current time in a form that `moment` can convert to a `datetime`."""
         return self.exact(self.now)
 
     def moment(self, value: Any) -> datetime | None:
-        """Convert a result of `exact`. Returns None for NULL or a malformed value."""
-        zone, unit = (self.stored.zone, self.stored.unit) if self.stored else (None, None)
+        """Convert a time that was read with `exact` to a UTC `datetime`. Returns None if it is NULL or malformed."""
+        zone = self.stored.zone if self.stored else None
+        unit = self.stored.unit if self.stored else None
         try:
             if isinstance(value, str) and not value.isdigit():
                 moment = datetime.fromisoformat(value)
                 return moment.replace(tzinfo=moment.tzinfo or zone or UTC).astimezone(UTC)
             # Unless the column has a unit, a float is in seconds and an integer in microseconds.
-            micros = round(value * (unit or 1_000_000)) if isinstance(value, float) else int(value) * (unit or 1)
+            if not unit:
+                unit = 1_000_000 if isinstance(value, float) else 1
+            micros = round(value * unit) if isinstance(value, float) else int(value) * unit
             return wall_clock(micros).replace(tzinfo=UTC)
         except (TypeError, ValueError, OverflowError):
             return None
@@ -92,7 +98,7 @@ class TimeCodec(ABC):
 
 @attrs.frozen(kw_only=True)
 class Column:
-    """One column.
+    """One column of a table, as the database's catalog describes it.
 
     Attributes:
         name: As the database spells it.
@@ -170,7 +176,7 @@ class Column:
         return f"%({name})s"
 
     def exact(self, name: str) -> str:
-        """Return a placeholder for a result of `TableSchema.exact_text`."""
+        """Return a placeholder for text that `TableSchema.exact_text` has protected from a handler's settings."""
         return f"%({name})s"
 
     def older_than(self, name: str) -> str:
@@ -196,7 +202,7 @@ class Column:
 
 @attrs.frozen(kw_only=True)
 class TableSchema(Generic[C]):
-    """One table. Index it by column name.
+    """One table, as the database's catalog describes it. Index it by column name.
 
     Attributes:
         name: As the user spells it.
@@ -223,7 +229,7 @@ class TableSchema(Generic[C]):
     for_update: ClassVar[str] = " FOR UPDATE"
     skip_locked: ClassVar[str] = " FOR UPDATE SKIP LOCKED"
     latest: ClassVar[str] = ""
-    """Makes a query see the row that an insert has just collided with, at any isolation level."""
+    """A clause that makes a query see the row that an insert has just collided with, at any isolation level."""
 
     @staticmethod
     def exact_text(text: str) -> str | bytes:
@@ -246,15 +252,19 @@ class TableSchema(Generic[C]):
         return self.fold(name) in self.columns
 
     def with_times(self, table: Table[Any]) -> Self:
-        """Apply a definition's `times` to the columns."""
+        """Return a copy of the schema whose time columns use the formats that `Table.times` states."""
         columns = dict(self.columns)
-        for name in self.names if isinstance(table.times, str) else table.times or ():
-            if name in self and (stored := time_format(table, name)) and (codec := self[name].time_in(stored)):
+        names = self.names if isinstance(table.times, str) else table.times
+        for name in names or ():
+            stored = time_format(table, name) if name in self else None
+            if not stored:
+                continue
+            if codec := self[name].time_in(stored):
                 columns[self.fold(name)] = attrs.evolve(self[name], time=codec, temporal=True)
         return attrs.evolve(self, columns=columns)
 
     def get(self, name: str | None) -> C | None:
-        """Return the column for an optional role."""
+        """Return the column with this name, or None if the name is None, as for a role that the table lacks."""
         return None if name is None else self[name]
 
     @property
@@ -284,7 +294,7 @@ class TableSchema(Generic[C]):
 
     @property
     def has_side_effects(self) -> bool:
-        """The same, including the foreign keys that deleting it affects."""
+        """Whether changing or deleting a row can wait for other rows, as through a trigger or a foreign key."""
         return self.rows_may_wait
 
     @property
@@ -298,9 +308,14 @@ class TableSchema(Generic[C]):
         return ""
 
     def place(self, group: str | None, *, anywhere: bool) -> str:
-        """Return the `FailureRecord.place` of a queue, for a dead letter in this database or `anywhere`."""
+        """Return the text that tells a dead letter which table and group it came from: its `FailureRecord.place`.
+
+        With `anywhere`, the dead letter may leave this database, so the text names the database too.
+        """
         database, name = self.location
-        return (f"{database}:" if anywhere and database else "") + name + ("" if group is None else f"/{group}")
+        prefix = f"{database}:" if anywhere and database else ""
+        suffix = "" if group is None else f"/{group}"
+        return prefix + name + suffix
 
     def fills(self, name: str) -> bool:
         """Return whether anything may give this column a value when an insert omits it."""

@@ -30,7 +30,7 @@ EXPLICIT_TRANSACTION: Final = (
 
 
 class Failure(enum.Flag):
-    """What a statement's failure means. The categories overlap.
+    """The categories of a statement's failure, independent of the database. They overlap.
 
     Attributes:
         CONFLICT: It collided with another transaction, and may succeed if repeated at once.
@@ -60,7 +60,7 @@ class Failure(enum.Flag):
 
 
 class SessionError(Exception):
-    """An internal error. Its `__cause__` is the driver's error, if there is one."""
+    """The base of the internal errors of a database session. Its `__cause__` is the driver's error, if there is one."""
 
 
 class StatementFailed(SessionError):
@@ -76,7 +76,7 @@ class NoRowsAffected(StatementFailed):
 
 
 class WritesFailed(StatementFailed):
-    """What the application has done in its transaction keeps that from going on or committing."""
+    """The application's transaction cannot continue or commit, because of what the application has done in it."""
 
 
 class Disconnected(SessionError):
@@ -229,20 +229,21 @@ class Session(ABC):
 
     handler: HandlerHost[Any]
     probe: Probe
-    """Only a connection to a server has one."""
+    """What `Watch` uses to check that the connection is alive. Only a connection to a server has a probe."""
     pooled = False
-    """Whether there is a pooler. One in session mode cannot be told from the others."""
+    """Whether the connection goes through a pooler. A pooler in session mode cannot be told from other poolers."""
     read_only = False
     """Whether the server has turned out to be read-only. After a failover, a new connection may reach another."""
     for_user = False
-    """Whether it belongs to a `TransactionPool`, so that the library keeps nothing in it between transactions."""
+    """Whether the session belongs to a `TransactionPool`, so that the library keeps nothing in it between uses."""
     for_executor = False
-    """Whether only executors use it, so that it will be given `limits`. This is set before `open`."""
+    """Whether only executors use the session, so that it will be given `limits`. This is set before `open`."""
     limits: Limits | None = None
-    """While this is set, a statement that meets a lock soon raises `Locked`."""
+    """The time limits for statements. While they are set, a statement that meets a lock soon raises `Locked`."""
     lock_timeout: tuple[float, str] = (math.inf, "")
     """The seconds after which the server's own settings would end a wait for a lock, and that setting in words."""
     _depth = 0
+    """How many `atomic` blocks are open."""
     completed = 0
     """How many statements of the latest `batch` or `send_together` are known to have succeeded."""
 
@@ -280,7 +281,7 @@ class Session(ABC):
         self.close()
 
     def retire(self) -> None:
-        """Like `interrupt`, for an idle connection that is about to be closed."""
+        """Interrupt an idle connection that is about to be closed. Always called in trio, so it must not block."""
         self.interrupt()
 
     async def stop_on_server(self) -> None:  # noqa: B027 -- optional
@@ -305,15 +306,15 @@ class Session(ABC):
         """Run statements in one round trip, stopping at the first failure, and update `completed`."""
 
     async def pipeline(self, *statements: Query, binary: bool = False) -> list[Result]:
-        """Like `batch`, for statements that are worth preparing, and perhaps reading in binary, if the dialect can."""
+        """Run statements in one round trip, prepared and optionally with `binary` results if the dialect can."""
         return await self.batch(*statements) if statements else []
 
     async def pipeline_after(self, setup: Sequence[Query], *statements: Query, binary: bool = False) -> list[Result]:
-        """Like `pipeline`, after any `setup`, whose results are left out."""
+        """Run `setup` and then `statements` in one `pipeline`, and return only the results of `statements`."""
         return (await self.pipeline(*setup, *statements, binary=binary))[len(setup) :]
 
     async def send_together(self, requests: Sequence[Request]) -> list[Result]:
-        """Like `batch`, for the statements of several operations. Only a connection to a server needs this."""
+        """Run the statements of several operations in one round trip, as `batch` does. Only servers need this."""
         raise NotImplementedError
 
     def _failed(self, message: str, failure: Failure) -> SessionError:
@@ -326,7 +327,7 @@ class Session(ABC):
 
     @contextmanager
     def waiting_for_locks(self) -> Generator[None, None, None]:
-        """Lift `limits` for the transactions that begin in the block."""
+        """Let the transactions that begin in the block wait for locks, by lifting the session's `limits`."""
         limits = self.limits
         self.limits = None
         try:
@@ -335,7 +336,7 @@ class Session(ABC):
             self.limits = limits
 
     def lock_probes(self, seconds: float, table: str, rows: Sequence[Row]) -> Sequence[Query]:
-        """Return queries that fail as `Failure.TOO_SLOW` if a table or one of its rows stays locked for so long.
+        """Return queries that fail as `Failure.TOO_SLOW` if a table or one of its rows stays locked for `seconds`.
 
         Only a server that cannot keep to short `limits` needs any.
         """
@@ -346,9 +347,10 @@ class Session(ABC):
         return await self.execute(sql, parameters)  # in a file, reading waits for no lock
 
     async def which_have_rows(self, limit: float, queries: Sequence[Query], wanted: set[int]) -> list[int]:
-        """Return those `wanted` indexes whose queries find a row. See `numbers_with_rows` and `select_within`.
+        """Run the `queries` at the `wanted` indexes within `limit` seconds, and return the indexes that find a row.
 
-        A dialect may prepare all `queries` as one statement, so the others' tables can also make it fail.
+        The queries must suit `numbers_with_rows`. A dialect may prepare all of them as one statement, so the table of
+        an unwanted query can also make the call fail.
         """
         if prepared := self.underlying.prepared_poll(limit, queries, wanted):
             with lock_timeouts_fail():
@@ -358,11 +360,14 @@ class Session(ABC):
         return [index for (index,) in found.rows]
 
     def prepared_poll(self, limit: float, queries: Sequence[Query], wanted: set[int]) -> Sequence[Query]:
-        """Optionally return statements for `which_have_rows`: one that changes settings, its query, and their reset."""
+        """Return statements that poll many tables with a prepared query, or nothing if that does not pay.
+
+        `which_have_rows` expects three: one that changes settings, the query, and one that resets the settings.
+        """
         return ()
 
     def limit_lock_waits(self, seconds: float) -> Sequence[Query]:
-        """Return statements after which the open transaction waits at most so long, or as briefly as it can."""
+        """Return statements that limit the open transaction's lock waits to `seconds`, or to the least possible."""
         return ()
 
     async def is_locked(self, table: str) -> bool:
@@ -388,7 +393,7 @@ class Session(ABC):
 
     @asynccontextmanager
     async def atomic_after(self, *statements: Query) -> AsyncGenerator[list[Result], None]:
-        """Like `atomic`, but start with statements and yield their results. They may share the round trip of BEGIN."""
+        """Begin an `atomic` block with `statements`, and yield their results. They may share BEGIN's round trip."""
         async with self.atomic():
             yield await self.pipeline(*statements)
 
@@ -411,6 +416,7 @@ class Session(ABC):
                 await self._undo(undo)  # noqa: ASYNC102 -- a session that can be cancelled overrides this
 
     async def _undo(self, statements: Sequence[str]) -> None:
+        """Run statements that roll back. If they fail, close the connection and raise `Disconnected`."""
         try:
             await self.batch(*statements)
         except StatementFailed as error:
@@ -443,12 +449,15 @@ class Session(ABC):
         """Return what must precede and follow `count` statements so that they commit together."""
         if self.in_transaction:
             return (), ("COMMIT",)
-        return ((self.begin,), ("COMMIT",)) if count else ((), ())
+        if count:
+            return (self.begin,), ("COMMIT",)
+        return (), ()
 
     async def rollback(self, *after: Statement) -> None:
         """Roll back any open transaction, then run `after`. Never raises: on failure the connection is closed."""
         restore = self.handler.restore_settings() if self.handler.modified else ()
-        statements = [*(["ROLLBACK"] if self.in_transaction else []), *restore, *after]
+        rollback = ["ROLLBACK"] if self.in_transaction else []
+        statements = [*rollback, *restore, *after]
         self.handler.active = self.handler.modified = False
         try:
             if statements:
@@ -471,7 +480,7 @@ class Session(ABC):
 
 
 class HandlerHost(ABC, Generic[N]):
-    """The `handler` of a session: lends it to the application's statements, and undoes what they leave behind."""
+    """Lends a session to the application's statements, and undoes what they leave behind. See `Session.handler`."""
 
     reusable: ClassVar[bool] = True
     """Whether the connection can serve another handler."""
@@ -484,13 +493,13 @@ class HandlerHost(ABC, Generic[N]):
     """
 
     active = False
-    """Whether `enter` has been called, and `leave` has not."""
+    """Whether a handler has the session: `enter` has been called, and `leave` has not."""
     error: Exception | None = None
     """The driver's error for the handler's latest statement that has failed."""
     isolation: str | None = None
-    """The level at which `enter` begins a transaction, if not read committed."""
+    """The isolation level at which `enter` begins a transaction, if not read committed."""
     default_isolation: str | None = None
-    """The level that the role or the URL asks for, if that is stricter than read committed."""
+    """The isolation level that the role or the URL asks for, if that is stricter than read committed."""
     modified = False
     """Whether a handler may have changed settings, which the end of the transaction must restore."""
     dirty = False
@@ -511,18 +520,24 @@ class HandlerHost(ABC, Generic[N]):
         """
 
     async def commit(self, *settlement: Statement, first: Sequence[str], confirm: Callable[[], object]) -> bool:
-        """Do `leave` and `Session.commit`, in one round trip if the dialect can. Returns and raises as they do."""
+        """Commit a handler's writes with the `settlement` statements, in one round trip if the dialect can.
+
+        This combines `leave` and `Session.commit`, and returns and raises as they do.
+        """
         if intact := await self.leave(*first, *settlement, keep=True):
             await self.session.commit((), (), confirm)
         return intact
 
     def inline(self, query: Query) -> Statement | None:
-        """Return a statement that can share the round trip that undoes a handler's settings, if there is one."""
+        """Return a query in a form that can share the round trip that undoes a handler's settings, or else None."""
         return query
 
     @abstractmethod
     def check_writes(self, *, undoing: bool) -> None:
-        """Raise `WritesFailed` if the handler's transaction cannot go on, or cannot even when `undoing` a block."""
+        """Raise `WritesFailed` if the handler's transaction cannot continue.
+
+        `undoing` means that a block is about to be rolled back, so failures that this repairs do not count.
+        """
 
     @abstractmethod
     def lacks_savepoint(self, error: StatementFailed) -> bool:
@@ -565,9 +580,9 @@ def is_lock_wait(error: BaseException) -> bool:
 
 def is_passing(error: SessionError) -> bool:
     """Return whether one of the library's statements failed for a reason that lies in the server or the network."""
-    return not isinstance(error, StatementFailed) or (
-        Failure.TRANSIENT in error.failure and Failure.BAD_ROW not in error.failure
-    )
+    if not isinstance(error, StatementFailed):
+        return True
+    return Failure.TRANSIENT in error.failure and Failure.BAD_ROW not in error.failure
 
 
 def is_contention(error: BaseException) -> bool:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property
 from itertools import zip_longest
 from operator import itemgetter
-from typing import Any, Generic, NamedTuple, TypeVar, cast
+from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
 import attrs
 
@@ -35,6 +35,10 @@ from settlement.sql import (
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
 S = TypeVar("S", bound=TableSchema[Any])
+_ABSENT: Final = -2
+"""The index of the None that `Statements.row` appends to a row's values, for the roles that the table lacks."""
+_FIRST_ATTEMPT: Final = -1
+"""The index of the table's first attempt number, which `Statements.row` appends to a row's values."""
 
 
 @attrs.frozen
@@ -72,7 +76,10 @@ class MovedRow(NamedTuple):
 
 
 class MoveStatements(NamedTuple):
-    """The statements of a move, in order. Without `delete`, the statement that copies the rows also deletes them."""
+    """The statements that move rows to a dead-letter table, in order.
+
+    If `delete` is empty, `copy` also deletes them.
+    """
 
     prepare: Sequence[Query]
     copy: Sequence[Query]
@@ -94,9 +101,9 @@ class Statements(ABC, Generic[S]):
     """The SQL for one queue, valid until its schema changes. A statement is empty if the table lacks its column."""
 
     keys: Any = None
-    """The `KeyStatements` of an ordered table that is consumed, which are built from these."""
+    """The `KeyStatements` that search an ordered table for keys with work. None unless such a table is consumed."""
     lock: str
-    """Under a lease, lock the rows that are to be written; see `LeaseStore.lock`."""
+    """The query that locks leased rows before they are written; see `LeaseStore.lock`."""
 
     def __init__(self, spec: QueueSpec, schema: S) -> None:
         table = self.table = spec.table
@@ -112,10 +119,11 @@ class Statements(ABC, Generic[S]):
         self.headers: Column | None = None if table.headers in table.generated else schema.get(table.headers)
         """The headers column, if the library may write it."""
         self.counts_on_claim = not isinstance(spec.strategy, RowLock)
-        """Under a row lock, the settlement increments the attempt instead."""
+        """Whether a claim increments the attempt column. Under a row lock, the settlement does so instead."""
         ordering = filter(None, (table.priority, table.retry_after))
         filled = defaults_of(table)
         self.order = (*(name for name in ordering if name in filled or not schema[name].nullable), table.id)
+        """The names of the columns by which claims sort rows. The id is last."""
         self.clock_column = self.locked_until or self.retry_after or self.processed_at or self.dead_at
         """The column whose format `:now` has in a custom statement."""
 
@@ -126,8 +134,10 @@ class Statements(ABC, Generic[S]):
             f"{self.dead_at.sql} IS NULL" if self.dead_at else None,
             f"{self.id.sql} IS NOT NULL" if self.id.nullable else None,
         )
+        """A condition for the rows of this queue that are neither processed nor dead."""
         self.due = all_of(self.unfinished, null_or_past(self.retry_after) if self.retry_after else None)
         self.claimable = all_of(self.due, null_or_past(self.locked_until) if self.locked_until else None)
+        """A condition for the unfinished rows that are due, and have no unexpired lease."""
         self.by_ids = self.id.among("ids")
         self.stored_attempt = self.attempt.ref if self.attempt else "NULL"
         self.next_attempt = "NULL"
@@ -141,7 +151,8 @@ class Statements(ABC, Generic[S]):
 
         roles = (table.id, table.attempt, table.payload, table.headers, table.partition_key)
         present = [name for name in roles if name]
-        self._fields = itemgetter(*(present.index(name) if name else -2 for name in roles), -1)
+        positions = [present.index(name) if name else _ABSENT for name in roles]
+        self._fields = itemgetter(*positions, _FIRST_ATTEMPT)
         self._width = len(present)
         self._names = schema.names
 
@@ -151,18 +162,19 @@ class Statements(ABC, Generic[S]):
     claim_lock = " FOR UPDATE SKIP LOCKED"
 
     def selected(self, *, counted: bool = False) -> list[str]:
-        """Return the select list for `row`. `counted` means that the claim has already incremented the attempt.
+        """Return the select list of a claim, which `row` parses. With `counted`, the attempt is already incremented.
 
         Missing roles are left out instead of selected as NULL, because drivers spend more on a column than on a value.
         """
         table = self.table
-        attempt = [self.stored_attempt if counted else self.next_attempt] if self.attempt else []
+        number = self.stored_attempt if counted else self.next_attempt
+        attempt = [number] if self.attempt else []
         content = [self.schema[name].as_content for name in (table.payload, table.headers, table.partition_key) if name]
         whole = [] if table.payload else [column.ref for column in self.schema.columns.values()]
         return [self.id.as_id, *attempt, *content, *whole]
 
     def row(self, values: Sequence[Any], until: Any = None, *, counted: bool = False) -> ClaimedRow:
-        """Parse the values of `selected`."""
+        """Build a `ClaimedRow` from the values that a claim has read with the select list `selected`."""
         row = ClaimedRow(until, *self._fields((*values, None, self.schema.first_attempt)))
         if self.table.payload is None:
             row.payload = columns = dict(zip(self._names, values[self._width :], strict=True))
@@ -192,8 +204,13 @@ class Statements(ABC, Generic[S]):
         return f"{source} WHERE {self.id.ref} = ({head}) AND {where} LIMIT %(limit)s{lock}"
 
     def _priority_ranges(self, due: str = "") -> list[str]:
-        """Give each crowded priority a range. A scan can start or stop at a due time only within one priority."""
-        if not (self.table.priority and (crowded := self.spec.crowded)):
+        """Return conditions that divide the priorities into ranges, one for each priority with many future rows.
+
+        Further ranges cover the priorities around those. A scan can start or stop at a due time only within one
+        priority.
+        """
+        crowded = self.spec.crowded
+        if not (self.table.priority and crowded):
             return []
         priority = self.schema[self.table.priority].ref
         ranges = [f"{priority} < {crowded[0]}"]
@@ -203,10 +220,14 @@ class Statements(ABC, Generic[S]):
         return ranges
 
     def _first(self, where: str, lock: str = "") -> str:
+        """Return the clauses from FROM to `lock` for the first `limit` rows, in claim order, that meet a condition."""
         return f"FROM {self.schema.sql} AS j{self.index_hint} WHERE {where} {self.order_by} LIMIT %(limit)s{lock}"
 
     def _in_ranges(self, ranges: Sequence[str], where: str, lock: str) -> str:
-        """Read consecutive ranges of the index until there are enough rows. An outer ORDER BY would read them all."""
+        """Return clauses that read consecutive ranges of the claim's index until there are enough rows.
+
+        An outer ORDER BY would read all the ranges.
+        """
         parts = (f"SELECT * FROM (SELECT j.* {self._first(all_of(each, where), lock)}) AS part" for each in ranges)
         return f"FROM ({' UNION ALL '.join(parts)}) AS j LIMIT %(limit)s"
 
@@ -218,12 +239,12 @@ class Statements(ABC, Generic[S]):
 
     @cached_property
     def candidates(self) -> str:
-        """Select the ids of `next_rows`, without locking them."""
+        """The query for the ids of the next claimable rows, which does not lock them."""
         return f"SELECT {self.id.as_id} {self.next_rows()}"
 
     @cached_property
     def ready_head(self) -> str:
-        """Like `candidates` with the attempt, for a FIFO group, unless one of its rows is leased."""
+        """The query for the id and attempt of a FIFO group's first row, if it is claimable and no row is leased."""
         idle = ""
         if self.locked_until:  # for NOT EXISTS, a planner may scan the table in the hope of an early match
             idle = f"(SELECT COUNT(*) FROM {self.schema.sql} AS j WHERE {self.unfinished} AND {self.unexpired}) = 0"
@@ -231,7 +252,7 @@ class Statements(ABC, Generic[S]):
 
     @cached_property
     def peek(self) -> str:
-        """Select a row if a claim may find one."""
+        """A query that takes no locks, and returns a row if a claim may find one."""
         return cast("str", self.keys.peek) if self.keys else self.candidates
 
     @cached_property
@@ -246,11 +267,11 @@ class Statements(ABC, Generic[S]):
         return [f"{select} WHERE {all_of(each, where)} {first}" for each in self._priority_ranges() or [""]]
 
     guarded = ""
-    """A condition that holds if the transaction has the FIFO group's guard, unless that is checked separately."""
+    """A condition that holds if the transaction has locked its FIFO group. Empty if that is checked separately."""
 
     @cached_property
     def lock_next(self) -> str:
-        """Lock `next_rows`, and select them for `row`."""
+        """The query that locks and reads the next claimable rows."""
         return f"SELECT {', '.join(self.selected())} {self.next_rows(self.guarded, lock=self.claim_lock)}"
 
     @property
@@ -260,7 +281,7 @@ class Statements(ABC, Generic[S]):
 
     @cached_property
     def existing(self) -> str:
-        """Select those of `ids` that the table has. A lock clause may follow."""
+        """The query for the ids in the parameter `ids` that the queue table has. A lock clause may follow."""
         return f"SELECT {self.id.as_id} FROM {self.schema.by_key(self.table.id)} WHERE {self.by_ids}"
 
     @cached_property
@@ -287,7 +308,7 @@ class Statements(ABC, Generic[S]):
 
     @cached_property
     def read_leases(self) -> str:
-        """Select `token` and `unexpired` for the rows `ids`."""
+        """The query for the `Token` of each of the rows `ids`, and for whether its lease is unexpired."""
         return f"SELECT {self.token}, {self.unexpired} FROM {self.schema.sql} AS j WHERE {self.by_ids}"
 
     given_order = ""
@@ -328,21 +349,28 @@ class Statements(ABC, Generic[S]):
         return self.schema.delete(self.table.id)
 
     def _end_claim(self, column: Column | None = None, value: str = "", *, attempt: str = "", headers: str = "") -> str:
-        """`attempt` and `headers` are the assignments to those columns, if any."""
-        parts = (
+        """Return an UPDATE that clears any lease and sets `column` to `value`, or "" if there is nothing to write.
+
+        `attempt` and `headers` are the assignments to those columns, if any.
+        """
+        assignments = (
             f"{self.locked_until.sql} = NULL" if self.locked_until else "",
             f"{column.sql} = {value}" if column else "",
             attempt,
             headers,
         )
-        return self.update(", ".join(filter(None, parts)), column) if any(parts) else ""
+        if not any(assignments):
+            return ""
+        return self.update(", ".join(filter(None, assignments)), column)
 
     @property
     def _counted(self) -> str:
+        """The assignment with which a settlement counts the attempt, or "" if the claim has counted it."""
         return "" if self.counts_on_claim else self.increment
 
     @property
     def _refunded(self) -> str:
+        """The assignment that takes back the attempt that the claim has counted, or "" if it has counted none."""
         return f"{self.attempt.sql} = {self.attempt.ref} - 1" if self.attempt and self.counts_on_claim else ""
 
     @cached_property
@@ -364,12 +392,12 @@ class Statements(ABC, Generic[S]):
 
     @cached_property
     def delay(self) -> str:
-        """Put rows back, to be due after `delay`."""
+        """The UPDATE that releases claimed rows with this attempt counted, to be due after the parameter `delay`."""
         return self._delayed(self._counted)
 
     @cached_property
     def postpone(self) -> str:
-        """Combine `delay` and `refund`."""
+        """The UPDATE that releases claimed rows without using an attempt, to be due after the parameter `delay`."""
         return self._delayed(self._refunded)
 
     def _delayed(self, attempt: str, headers: str = "") -> str:
@@ -391,24 +419,27 @@ class Statements(ABC, Generic[S]):
 
     @cached_property
     def put_back_with_cause(self) -> str:
-        """Like `put_back`, and store `cause`."""
+        """The UPDATE that makes rows claimable again, counts the attempt, and stores `cause` in their headers."""
         return self._end_claim(attempt=self._counted, headers=self._store_cause)
 
     @cached_property
     def delay_with_cause(self) -> str:
-        """Like `delay`, and store `cause`."""
+        """The UPDATE that makes rows due after `delay`, counts the attempt, and stores `cause` in their headers."""
         return self._delayed(self._counted, self._store_cause)
 
     @cached_property
     def postpone_with_cause(self) -> str:
-        """Like `postpone`, and store `cause`."""
+        """The UPDATE that makes rows due after `delay`, uses no attempt, and stores `cause` in their headers."""
         return self._delayed(self._refunded, self._store_cause)
 
     @cached_property
     def regroup(self) -> str:
         """Move rows to the group `to`, without their unique keys, which rows of that group may have."""
         key = self.schema.get(self.table.unique_key)
-        return self._end_claim(self.group, "%(to)s" + (f", {key.sql} = NULL" if key else "")) if self.group else ""
+        if not self.group:
+            return ""
+        clear_key = f", {key.sql} = NULL" if key else ""
+        return self._end_claim(self.group, f"%(to)s{clear_key}")
 
     @cached_property
     def mark_dead(self) -> str:
@@ -427,11 +458,13 @@ class Statements(ABC, Generic[S]):
                 delay = self.retry_after.time.offset(duration)
                 return sql, {"delay": delay, "cause": cause_member(failure), **PATTERNS}
             case PutBack(count):
-                return self.put_back if count or self.locked_until else "", {}
+                sql = self.put_back if count or self.locked_until else ""
+                return sql, {}
             case Delay(0, refund=True):
                 return self.refund, {}
             case Delay(duration) if self.retry_after:
-                return self.postpone if action.refund else self.delay, {"delay": self.retry_after.time.offset(duration)}
+                sql = self.postpone if action.refund else self.delay
+                return sql, {"delay": self.retry_after.time.offset(duration)}
             case MoveToGroup(group) if self.group:
                 return self.regroup, {"to": group}
             case MarkDead() if self.dead_at:
@@ -449,15 +482,17 @@ class Statements(ABC, Generic[S]):
 
     def resets(self) -> tuple[dict[str, str], dict[str, Any]]:
         """Return the expressions, by column, that make a row a new message of this queue, and their parameters."""
-        due = self.retry_after
-        values = (
-            *((column, "NULL") for column in (self.locked_until, self.processed_at, self.dead_at)),
-            (self.attempt, str(self.schema.first_attempt)),
-            (due, due and due.time.from_now("%(due)s")),
-            (self.group, self.group and self.group.bound("to")),
-        )
-        expressions = {column.name: value for column, value in values if column and value}
-        return expressions, {"to": self.spec.group, "due": due and due.time.offset(0.0)}
+        marks = (self.locked_until, self.processed_at, self.dead_at)
+        expressions = {column.name: "NULL" for column in marks if column}
+        parameters: dict[str, Any] = {"to": self.spec.group, "due": None}
+        if self.attempt:
+            expressions[self.attempt.name] = str(self.schema.first_attempt)
+        if self.retry_after:
+            expressions[self.retry_after.name] = self.retry_after.time.from_now("%(due)s")
+            parameters["due"] = self.retry_after.time.offset(0.0)
+        if self.group:
+            expressions[self.group.name] = self.group.bound("to")
+        return expressions, parameters
 
     # --- dead-lettering
 
@@ -470,7 +505,7 @@ class Statements(ABC, Generic[S]):
         return f"SELECT {columns} FROM {self.schema.by_key(self.table.id)} WHERE {self.by_ids}"
 
     def ids_in(self, table: TableSchema[Any]) -> str:
-        """Select those of `ids` that a table with the same id column has."""
+        """Return a query for the ids in the parameter `ids` that another table, with the same id column, has."""
         column: Column = table[self.table.id]
         return f"SELECT {column.as_id} FROM {table.sql} AS j WHERE {column.among('ids')}"
 
@@ -479,7 +514,7 @@ class Statements(ABC, Generic[S]):
         return self.id.filled or dead[self.table.id].filled or self.table.id in self.table.defaults
 
     def renumbers(self, dead: TableSchema[Any]) -> bool:
-        """Return whether a row gets a new id if a dead-letter table already has its own."""
+        """Return whether a dead letter gets a new id if its id is already in use in the dead-letter table."""
         column: Column = dead[self.table.id]
         replaceable = column.integer or column.textual or column.binary or column.type == "uuid" or not dead.typed
         unique = any(dead.fold(column.name) in key and key <= self.schema.columns.keys() for key in dead.unique)
@@ -491,9 +526,8 @@ class Statements(ABC, Generic[S]):
         rows = [row for row in rows if row.headers is not None]
         if column is None or not rows:
             return []
-        values = [
-            cast("str", row.headers).encode() if column.binary and not column.textual else row.headers for row in rows
-        ]
+        as_bytes = column.binary and not column.textual
+        values = [cast("str", row.headers).encode() if as_bytes else row.headers for row in rows]
         check = f"SELECT {column.as_content} FROM {self.schema.by_key(self.table.id)} WHERE {self.by_ids}"
         ids = [row.id for row in rows]
         return [*self._set_each(column, ids, values), (check, {"ids": ids})]
@@ -509,9 +543,14 @@ class Statements(ABC, Generic[S]):
 
         def copy(row_id: str) -> str:
             columns = self.schema.writable
-            values = (
-                row_id if each is self.id else "NULL" if each is self.locked_until else each.ref for each in columns
-            )
+            values: list[str] = []
+            for column in columns:
+                if column is self.id:
+                    values.append(row_id)
+                elif column is self.locked_until:
+                    values.append("NULL")
+                else:
+                    values.append(column.ref)
             return dead.insert([each.name for each in columns], f"SELECT {', '.join(values)} {source}")
 
         copies: list[Query] = [(copy(self.id.ref), {"ids": [row.id for row in rows if row.new_id is None]})]
@@ -532,8 +571,10 @@ class Statements(ABC, Generic[S]):
     def built_in(self) -> dict[str, str]:
         """Return the statements that this queue can run, by name."""
         names = (*self.checked, "candidates", "finish", "put_back", "refund", "delay", "regroup", "mark_dead")
-        own = {name: sql for name in names if (sql := getattr(self, name))}
-        return {**own, **(self.keys.built_in() if self.keys else {})}
+        statements = {name: getattr(self, name) for name in names}
+        if self.keys:
+            statements |= self.keys.built_in()
+        return {name: sql for name, sql in statements.items() if sql}
 
     def sample_parameters(self) -> dict[str, Any]:
         """Return parameters with which any of the statements affects no rows."""
@@ -542,12 +583,12 @@ class Statements(ABC, Generic[S]):
 
 
 def key_columns(table: Table[Any]) -> list[str]:
-    """Return the columns of the unique index."""
+    """Return the columns of the index that enforces a table's unique keys: any group, and `unique_key`."""
     return [name for name in (table.group, table.unique_key) if name]
 
 
 def no_unique_index(table: Table[Any], problem: str, declaration: str) -> str:
-    """Explain that keys would not be compared, or not exactly."""
+    """Return the error text for a `unique_key` column that lacks a unique index which compares keys exactly."""
     return (
         f"column {table.unique_key!r} (unique_key) {problem}; declare it {declaration}, with a unique index on "
         f"({', '.join(key_columns(table))}) that is not partial"

@@ -41,7 +41,10 @@ class Timing:
     costly_silence = 10.0
     """How long to wait for a reply before asking the server, if closing the connection would lose a handler's work."""
     unanswered = 15.0
-    """How long to wait for a reply if the server cannot be asked, and no other connection gets replies either."""
+    """How long to wait for a reply if the server cannot be asked, and no other connection gets replies either.
+
+    The reply to a heartbeat is never awaited for longer.
+    """
     reply_in_transit = 0.1
     """How long a reply that the server has sent is assumed to take until it is read."""
     vanished = 25
@@ -60,9 +63,15 @@ class Timing:
     kept_apart = 5.0
     """How long a table shares no transaction after it was slow, has met a lock, or has made a shared one fail."""
     merged_poll = 0.25
-    """How long one query may take to poll several tables. After that each is polled alone, in case one is locked."""
+    """How long a query may take that polls several tables, or reads their next due times.
+
+    After a poll has taken so long, each table is polled alone, in case one is locked.
+    """
     settlement_slice = 1.0
-    """How long the settlement of many leased rows runs before it lets lease renewals and other queues go first."""
+    """How long the settlement of many leased rows runs before it lets lease renewals and other queues go first.
+
+    It also limits the wait of a leased queue's statement for a lock.
+    """
 
     # --- Waiting for locks
 
@@ -147,7 +156,7 @@ class Timing:
     # --- Checks and reports
 
     schema_cache = 1.0
-    """How long a table's schema is assumed to be unchanged."""
+    """How long a table's schema, and on PostgreSQL the fitness of its query plans, is assumed to be unchanged."""
     known_table = 60.0
     """How long the application's inserts reuse what they have learned about a table."""
     data_check = 60.0
