@@ -70,7 +70,10 @@ SELECT n.position, c.oid, c.relkind, c.relhasrules, c.relrowsecurity, (
 ), (SELECT count(*) FROM pg_catalog.pg_inherits i WHERE i.inhparent = c.oid)
 FROM unnest(%(names)s::text[]) WITH ORDINALITY n(name, position)
 LEFT JOIN pg_catalog.pg_class c ON c.oid = to_regclass(n.name)) part"""
-"""Selects one number, so that another statement can compare it."""
+"""The query for a hash of the definitions of the tables `names`, which reveals schema changes.
+
+It selects one number, so that another statement can compare it.
+"""
 # Whatever validation reads, or EXPLAIN depends on, must either be part of this structure or fail the WHERE clause.
 # A foreign key counts as a trigger. Expressions are compared as parse trees, because pg_get_expr waits for locks.
 # Older servers keep each node's location in the CREATE statement, which depends on the length of the table's name.
@@ -95,6 +98,7 @@ SELECT c.oid, c.reltype, c.relnamespace, c.relname, ROW(
 FROM pg_catalog.pg_class c WHERE c.oid = to_regclass(listed.name) AND c.relkind = 'r' AND c.relchecks = 0
     AND NOT (c.relhastriggers OR c.relhasrules OR c.relrowsecurity OR c.relhassubclass OR c.relispartition)
     AND c.oid NOT IN (SELECT relation FROM locked)"""
+"""A subquery that describes a simple table as text. Tables with equal texts can share one validation."""
 # A locked table is left out, because the others would wait for its validation. OFFSET 0 keeps the server from reading
 # all of pg_class for each queue.
 _SHAPES = f"""
@@ -108,6 +112,7 @@ SELECT ({FINGERPRINT.replace("%(names)s", "tables")}), (
 FROM unnest(%(names)s::text[], %(dead)s::text[]) WITH ORDINALITY q(name, dead, position),
     array_remove(ARRAY[q.name, q.dead], NULL) tables
 ORDER BY q.position"""  # noqa: S608 -- constants
+"""The query for each queue's schema fingerprint, and the `_STRUCTURE` of its table and its dead-letter table."""
 _COLUMN_NAMES = """
 SELECT ARRAY(SELECT a.attname::text FROM pg_catalog.pg_class c JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid
     WHERE c.oid = listed AND c.relkind IN ('r', 'p') AND a.attnum > 0 AND NOT a.attisdropped)
@@ -154,7 +159,7 @@ WHERE i.indrelid = %(oid)s AND i.indisvalid AND (
     (a.attnum = ANY (i.indkey) AND i.indnkeyatts > 1)
     OR pg_get_expr(i.indpred, i.indrelid) LIKE '%%(' || quote_ident(a.attname) || ' IS NULL)%%'
     OR pg_get_expr(i.indpred, i.indrelid) LIKE '%%(' || quote_ident(a.attname) || '%% = %%')"""
-"""The columns by which an index can select rows and still return them in the order of another column."""
+"""The query for the columns by which an index can select rows, and still return them in another column's order."""
 _SEQUENCE = """(SELECT name::regclass FROM pg_get_serial_sequence(%(table)s, %(column)s) name
     WHERE has_sequence_privilege(name, 'USAGE'))"""
 _NEXT_ID = f"""SELECT COALESCE(pg_sequence_last_value(seqrelid) + 1, seqstart) FROM pg_catalog.pg_sequence
@@ -164,6 +169,9 @@ SELECT 1 FROM pg_catalog.pg_index i JOIN pg_catalog.pg_class c ON c.oid = i.inde
 JOIN pg_catalog.pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[0] AND i.indnkeyatts = 1
 WHERE i.indrelid = %(oid)s AND c.relname = %(index)s AND a.attname = %(column)s"""
 _MAX_SKIPPED: Final = 100_000
+"""How far ahead of a sequence one call of `skip_used_ids` looks for ids that are in use."""
+_VARCHAR_HEADER: Final = 4
+"""What PostgreSQL adds to the length of a varchar in its type modifier."""
 # https://www.postgresql.org/docs/current/sql-createpolicy.html: without a permissive policy, no row is visible.
 _HIDDEN = """
 SELECT command FROM (VALUES ('SELECT', 'r'), ('UPDATE', 'w'), ('DELETE', 'd')) v(command, code)
@@ -179,7 +187,10 @@ CONNECTION_LIMITS: Final = """pg_catalog.pg_roles r, pg_catalog.pg_database d, L
     (CASE WHEN NOT r.rolsuper THEN r.rolconnlimit END, r.oid, NULL),
     (CASE WHEN NOT r.rolsuper THEN d.datconnlimit END, NULL, d.oid)) AS l(allowed, role, db)
     WHERE r.rolname = current_user AND d.datname = current_database() AND l.allowed >= 0"""
-"""The limits of the server, the role and the database: https://www.postgresql.org/docs/current/runtime-config-connection.html."""
+"""What follows FROM in a query for the connection limits of the server, the role and the database, as `l`.
+
+See https://www.postgresql.org/docs/current/runtime-config-connection.html.
+"""
 _CONNECTION_LIMIT: Final = f"SELECT min(l.allowed) FROM {CONNECTION_LIMITS}"  # noqa: S608 -- a constant
 
 
@@ -189,6 +200,7 @@ def regclass(table: str) -> str:
 
 
 def _column(row: Sequence[Any]) -> PostgresColumn:
+    """Build a column's description from a row of the catalog query `_COLUMNS`."""
     name, base, type_schema, type_name, category, default, nullable, computed, filled, modifier, labels, declared = row
     rounds = base in ("timestamp", "timestamptz") and modifier >= 0
     qualified = DDL.qualified((type_schema, type_name)).replace("%", "%%")
@@ -209,7 +221,7 @@ def _column(row: Sequence[Any]) -> PostgresColumn:
         temporal=temporal,
         time=PostgresTime(10 ** (6 - modifier) if rounds else 1),
         labels=tuple(labels),
-        length=modifier - 4 if base == "varchar" and modifier >= 0 else None,
+        length=modifier - _VARCHAR_HEADER if base == "varchar" and modifier >= 0 else None,
         base_type=base,
         cast=qualified,
         category=category,
@@ -242,7 +254,7 @@ async def _query_many_tables(session: PostgresSession, sql: str, parameters: Par
 
 
 class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
-    """PostgreSQL's catalog."""
+    """Reads table definitions and query plans from PostgreSQL, and makes the checks that only PostgreSQL needs."""
 
     ddl = DDL
     advice: ClassVar[Mapping[str, str]] = {
@@ -293,7 +305,7 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
         return [self._shape(queue, *row) for queue, row in zip(queues, rows, strict=True)]
 
     def _shape(self, queue: QueueSpec, fingerprint: int, found: Sequence[Sequence[Any]] | None) -> Shape | None:
-        """Parse a row of `_SHAPES`."""
+        """Build a queue's `Shape` from a row of the query `_SHAPES`, or return None if it must be validated alone."""
         tables = [name for name in (queue.table.name, queue.dead_letter) if name]
         if found is None or len(found) < len(tables) or any(map(self._is_truncated, tables)):
             return None
@@ -349,9 +361,10 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
     async def skip_used_ids(
         self, session: PostgresSession, schema: PostgresSchema, column: str, error: StatementFailed
     ) -> bool:
-        """Draw as many values as there are ids ahead, because `setval` could undo a concurrent `nextval`.
+        """After a duplicate key, move the id sequence past explicit ids. Returns whether the id was the duplicate.
 
-        Without a privilege on the sequence, each repeated insert still advances it.
+        This draws as many values as there are ids ahead, because `setval` could undo a concurrent `nextval`. Without a
+        privilege on the sequence, each repeated insert still advances it.
         """
         index = getattr(getattr(error.__cause__, "diag", None), "constraint_name", None)
         names = {"oid": schema.oid, "index": index, "table": regclass(schema.name), "column": column}
@@ -378,9 +391,10 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
         due = statements.retry_after
         warnings = dict[str, str]()
         deletes = table.processed_at is None or statements.spec.dead_letter is not None
-        if hidden := [
-            each for each in await self.hidden_from(session, statements.schema) if deletes or each != "DELETE"
-        ]:
+        hidden = await self.hidden_from(session, statements.schema)
+        if not deletes:
+            hidden = [command for command in hidden if command != "DELETE"]
+        if hidden:
             effect = "finished or moved" if hidden == ["DELETE"] else "delivered"
             warnings["row security"] = (
                 f"row-level security is enabled, and no policy allows this user to {' or '.join(hidden)} rows, so none "
@@ -395,7 +409,7 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
         return warnings
 
     def identity(self, session: PostgresSession, schema: PostgresSchema) -> tuple[str, Parameters]:
-        """Use the database's name and the table's OID, which a standby shares."""
+        """Return SQL that identifies a table by its database's name and its OID, which a standby shares."""
         return "current_database() || '/' || to_regclass(%(table)s)::oid", {"table": regclass(schema.name)}
 
     async def connection_limit(self, session: PostgresSession) -> tuple[int, str] | None:
@@ -438,7 +452,9 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
                 "block the queue; declare it bigint or uuid"
             )
         width = (await session.execute(_NARROWEST_KEY, {"oid": schema.oid, "name": table.id})).value
-        return NOT_UNIQUE if width is None else None if width == 1 else composite_key_problem(schema, table)
+        if width is None:
+            return NOT_UNIQUE
+        return None if width == 1 else composite_key_problem(schema, table)
 
     async def sequence_problem(self, session: PostgresSession, schema: PostgresSchema, column: str) -> str | None:
         found = await session.execute(_CACHED_SEQUENCE, {"oid": schema.oid, "column": column})
@@ -452,15 +468,20 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
     async def inexact_columns(
         self, session: PostgresSession, schema: PostgresSchema, key: Sequence[str]
     ) -> Mapping[str, str] | None:
-        keys = [row for row in (await session.execute(_UNIQUE_KEYS, {"oid": schema.oid})).rows if {*row[0]} == {*key}]
-        if not keys or not all(immediate for _, immediate, _ in keys):
+        found = await session.execute(_UNIQUE_KEYS, {"oid": schema.oid})
+        keys = [(immediate, inexact) for columns, immediate, inexact in found.rows if {*columns} == {*key}]
+        if not keys or not all(immediate for immediate, _ in keys):
             return None
-        folded = {name: "has a nondeterministic collation" for *_, names in keys for name in names or ()}
+        folded: dict[str, str] = {}
+        for _, inexact in keys:
+            folded |= dict.fromkeys(inexact or (), "has a nondeterministic collation")
         typed = {name: f"is {schema[name].type}" for name in key if schema[name].base_type not in ("text", "varchar")}
         return folded | typed
 
     def column_problem(self, schema: PostgresSchema, role: str, column: str, *, fifo: bool = False) -> str | None:
-        if role != "group" or not fifo or schema[column].base_type in _EXACT_TEXT_TYPES or schema[column].labels:
+        if role != "group" or not fifo:
+            return None
+        if schema[column].base_type in _EXACT_TEXT_TYPES or schema[column].labels:
             return None
         return (
             f"is {schema[column].type}, which can treat different names as equal, but FIFO groups need exact "
@@ -468,7 +489,10 @@ class PostgresCatalog(Catalog[PostgresSession, PostgresSchema]):
         )
 
     async def claim_scan(self, session: PostgresSession, statements: Statements[PostgresSchema]) -> str | None:
-        """Plan as if the table were large. For a small one, a sequential scan is right."""
+        """Describe the needless work that a claim does for lack of an index, or return None.
+
+        The claim is planned as if the table were large. For a small table, a sequential scan is right.
+        """
         parameters = statements.sample_parameters() | {"group": statements.spec.group}
         async with session.atomic(discard=True):
             await session.batch(*(f"SET LOCAL enable_{method} = off" for method in ("seqscan", "sort", "bitmapscan")))

@@ -1,4 +1,22 @@
-"""Lease, row lock and advisory lock primitives for PostgreSQL."""
+"""Lease, row lock and advisory lock primitives for PostgreSQL.
+
+Consumers compete for the same first rows, and each round trip limits their rate. So a claim skips what others have
+locked instead of waiting, and as much as possible travels together. The SQL is in `statements`.
+
+* Under leases, one pipeline, which is one transaction, settles rows and claims the next ones. A write changes a row
+  only if it is not locked and still has its *token*: the id, lease expiry and attempt that its claim or renewal set.
+* Under row locks, the claim begins a transaction, which stays open until the settlement.
+* Under advisory locks, one statement tries the locks of the first rows. If it gets no row although more may be due, a
+  slower statement follows that passes over the locks that are held.
+
+A *guard* is a transaction-level advisory lock on a FIFO group or an ordered table's key, which a statement before the
+claim tries to take. If another consumer has a FIFO group's guard, the claim returns None instead of no rows.
+
+For example, `settle_and_claim` gets an ack for row 7, a delay for row 8, an ack for row 9, and a request for three
+rows. It sends three statements together: one that finishes 7 and 9, one that delays 8, and the claim. If another
+consumer has leased row 9 meanwhile, its token differs, and it is left alone. The result is then `[0, 1]`, the indexes
+of the rows that were changed, together with the claimed rows.
+"""
 
 from __future__ import annotations
 
@@ -37,12 +55,15 @@ from links.sql.schemas.prepared import PreparedQueue
 from settlement.sql import SettlementAction
 
 _RESULT_BYTES: Final = 16 * 2**20
-"""How much payload one lease statement should return. libpq keeps a copy of it all until the last row is read."""
+"""How many bytes of payload one claim of leases should return. libpq keeps a copy until the last row is read."""
 _LOOKAHEAD: Final = 15
 """How many extra rows an advisory claim examines, because others may hold the first ones."""
+_ADVISORY_TRIES: Final = 4
+"""How many statements an advisory claim may run to get a row, because others may take the free locks first."""
 
 
 def _token_arrays(tokens: Sequence[Token]) -> dict[str, Any]:
+    """Return the array parameters by which a statement of `LeaseStatements` identifies leased rows."""
     ids, expiries, attempts = zip(*tokens, strict=True)
     texts = '{"' + '","'.join(expiries) + '"}'  # they come from `to_char`, and need no escaping
     return {"ids": array(ids), "tokens": texts, "attempts": array(attempts), "delays": "{}"}
@@ -55,11 +76,12 @@ def _size(payload: Any) -> int:
 
 
 def _changed(result: Result) -> dict[int, Any]:
-    return {position - 1: value for position, value in result.rows if value}
+    """Map the index of each token whose row a statement has changed or locked to the value returned for that row."""
+    return {position - 1: value for position, value in result.rows if value}  # SQL arrays count from 1
 
 
 class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
-    """Leases. A settlement and the next claim share one pipeline."""
+    """Claims, renews and settles leased rows on PostgreSQL. A settlement and the next claim share one pipeline."""
 
     claims_successors = True
 
@@ -74,9 +96,11 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
 
     @property
     def _lease(self) -> float:
+        """The seconds of a lease, adjusted so that a column with a coarse resolution rounds the expiry up."""
         return self.duration + self.queue.statements.lease.time.bias(self.duration) / 1e6
 
     def _claim(self, request: ClaimRequest, only: Any = None) -> list[tuple[str, Parameters]]:
+        """Return the statement that leases the next rows, or `only` one id, after any that locks the FIFO group."""
         statements = self.queue.statements
         parameters: Parameters = {
             "group": self.queue.group,
@@ -93,7 +117,12 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         return [(statements.guard, parameters), (claim, {**parameters, "held": array([*request.held])})]
 
     async def _claimed(self, session: PostgresSession, results: Sequence[Result]) -> list[ClaimedRow] | None:
-        statements, (*guard, claim) = self.queue.statements, results
+        """Parse the results of a claim into rows. Returns None if another consumer has locked the FIFO group.
+
+        A row whose lease a trigger has undone gets `until=None`.
+        """
+        statements = self.queue.statements
+        *guard, claim = results
         if guard and not guard[0].value:
             return None
         rows = [statements.row(values, until) for until, *values in claim.rows]
@@ -104,7 +133,8 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
             with session.waiting_for_locks():  # the leases are committed, so the claim cannot begin again
                 stored = await self.stored(session, [row.id for row in rows])
             for row in rows:
-                row.until = row.until if row.token in stored else None
+                if row.token not in stored:
+                    row.until = None
         return rows
 
     async def claim(self, session: PostgresSession, request: ClaimRequest, only: Any = None) -> list[ClaimedRow] | None:
@@ -112,7 +142,8 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         claim = self._claim(request, only)
         binary = self.queue.statements.binary
         results = await session.pipeline_after(self._update_waits(session), *claim, binary=binary)
-        self._plans.busy = len(results[-1].rows) == (1 if self.queue.table.fifo else request.limit)
+        most_rows = 1 if self.queue.table.fifo else request.limit
+        self._plans.busy = len(results[-1].rows) == most_rows
         return await self._claimed(session, results)
 
     async def claim_heads(
@@ -125,10 +156,14 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         queries = self._guard_and_claim(statements.guard_keys, ids, request)
         guard, claim = await session.pipeline_after(self._update_waits(session), *queries, binary=statements.binary)
         positions = guard.value or ()
+        # The guard stops at its limit, so the ids after the last one that it locked have not been tried.
         tried = ids[: max(positions)] if len(positions) == request.limit else ids
-        return HeadsClaimed(await self._claimed(session, [claim]) or [], tried, [ids[each - 1] for each in positions])
+        guarded = [ids[position - 1] for position in positions]
+        rows = await self._claimed(session, [claim])
+        return HeadsClaimed(rows or [], tried, guarded)
 
     def _guard_and_claim(self, guard: str, ids: Sequence[Any], request: ClaimRequest) -> list[Query]:
+        """Return the statement `guard`, which locks keys of an ordered table, and the claim of their next rows."""
         parameters = {"group": self.queue.group, "lease": self._lease, "ids": array(ids), "limit": request.limit}
         return [(guard, parameters), (self.queue.statements.claim_heads, parameters)]
 
@@ -137,6 +172,7 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         return with_limit(sql, request.limit), parameters
 
     def _settlement(self, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> tuple[str, Parameters]:
+        """Return the one statement that applies actions with the same `batch_key` to the rows with these tokens."""
         if destination_of(actions[0]) is not None:
             sql, parameters = moves.move(self.queue, actions)
             return for_rows(sql, len(tokens)), _token_arrays(tokens) | parameters
@@ -157,13 +193,16 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         return _changed(result)
 
     def lock_waits(self, session: PostgresSession) -> Sequence[Query]:
-        """The built-in statements skip locked rows, but a trigger, foreign key or custom statement would wait."""
+        """Return the statements that limit a settlement's waits for locks, if it needs any.
+
+        The built-in statements skip locked rows, but a trigger, foreign key or custom statement would wait.
+        """
         if not self.has_side_effects or session.in_transaction:
             return ()
         return session.limit_lock_waits(self.wait_limit)
 
     def _update_waits(self, session: PostgresSession) -> Sequence[Query]:
-        """Only a trigger could make a change of leases wait for another row."""
+        """Return the statements that limit a claim's waits for locks, if a trigger or rule could make it wait."""
         return self.lock_waits(session) if self.queue.statements.schema.rows_may_wait else ()
 
     def finish_or_fail(self, token: Token) -> str | None:
@@ -182,6 +221,7 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
     ) -> tuple[Collection[int], list[ClaimedRow] | None] | None:
         if request is not None and request.limit > self.rows_per_statement:
             return None
+
         batches: dict[Hashable, list[int]] = {}
         if actions.count(actions[0]) == len(actions):
             batches[None] = [*range(len(actions))]
@@ -190,23 +230,28 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
                 batches.setdefault(batch_key(action), []).append(index)
         writes = [self._settlement([actions[i] for i in each], [tokens[i] for i in each]) for each in batches.values()]
         # The other settlements in the transaction must not wait for a locked dead-letter table.
-        hurry = session.limit_lock_waits(0) if any(destination_of(actions[x[0]]) for x in batches.values()) else ()
-        await self._check_plans(
-            session, request
-        )  # not earlier: the schema that `moves.fits` accepted could be replaced
-        first = [*hurry]
+        has_moves = any(destination_of(actions[indexes[0]]) for indexes in batches.values())
+        no_waiting = session.limit_lock_waits(0) if has_moves else ()
+        # This must follow the building of the writes: meanwhile, the schema that `moves.fits` accepted can be replaced.
+        await self._check_plans(session, request)
+
+        first = [*no_waiting]
         statements = self.queue.statements
         if request is not None and request.successors:
             guard, *claim = self._guard_and_claim(statements.guard_successors, [each.id for each in tokens], request)
             first.append(guard)
         else:
             claim = [] if request is None else self._claim(request)
-        setup = () if hurry else self.lock_waits(session)
+        setup = () if no_waiting else self.lock_waits(session)
         results = await session.pipeline_after(setup, *first, *writes, *claim, binary=statements.binary)
+
         del results[: len(first)]
-        changed = [each[i] for each, result in zip(batches.values(), results, strict=False) for i in _changed(result)]
-        with contextlib.suppress(StatementFailed):  # the settlement is committed; unverified leases just expire
-            return changed, await self._claimed(session, results[len(writes) :]) if claim else None
+        changed: list[int] = []
+        for indexes, result in zip(batches.values(), results, strict=False):  # the claim's results follow
+            changed += [indexes[position] for position in _changed(result)]
+        if claim:
+            with contextlib.suppress(StatementFailed):  # the settlement is committed; unverified leases just expire
+                return changed, await self._claimed(session, results[len(writes) :])
         return changed, None
 
     async def extend(self, session: PostgresSession, tokens: Sequence[Token]) -> dict[int, Token]:
@@ -225,7 +270,7 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
 
 
 class PostgresRowLocks(RowLockStore[PostgresSession, PostgresStatements]):
-    """Row locks. The guard is a transaction-level advisory lock."""
+    """Claims rows with row locks on PostgreSQL. A FIFO group is locked with a transaction-level advisory lock."""
 
     def __init__(self, queue: PreparedQueue[PostgresStatements], isolation: str) -> None:
         super().__init__(queue, isolation)
@@ -245,7 +290,8 @@ class PostgresRowLocks(RowLockStore[PostgresSession, PostgresStatements]):
 
     def select(self, session: PostgresSession, request: ClaimRequest) -> Statement:
         sql, parameters = self._lock_next(request)
-        return ("DISCARD PLANS; " if self._plans.must_replan(session) else "") + session.prepared(sql), parameters
+        discard = "DISCARD PLANS; " if self._plans.must_replan(session) else ""
+        return discard + session.prepared(sql), parameters
 
     async def acquire(self, session: PostgresSession, request: ClaimRequest) -> Result | None:
         await self._plans.check(session, request)
@@ -261,13 +307,14 @@ class PostgresRowLocks(RowLockStore[PostgresSession, PostgresStatements]):
 
 
 class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
-    """Session-level advisory locks. One statement tries the locks and counts the attempts."""
+    """Claims rows with session-level advisory locks. One statement tries the locks and counts the attempts."""
 
     ack_needs_row = False  # a handler may delete its own row
 
     def __init__(self, queue: PreparedQueue[AdvisoryStatements], url: PostgresUrl) -> None:
         super().__init__(queue)
-        self._url, self._plans = url, PlanWatch(self)
+        self._url = url
+        self._plans = PlanWatch(self)
 
     async def open(self) -> None:
         async with temporary_session(self._url, exclusive=True):
@@ -291,18 +338,24 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
         sql = statements.claim
         missed = False
         found = ClaimResult()
-        for _ in range(4):  # others may take the free locks first
-            found, too_soon = await self._claim(session, keys, sql, request.skipping(failed) if failed else request)
+        for _ in range(_ADVISORY_TRIES):
+            remaining = request.skipping(failed) if failed else request
+            found, too_soon = await self._claim(session, keys, sql, remaining)
             failed |= found.failed
             if found.rows or found.complete or request.stopped():
                 break
-            sql = statements.claim_free if (missed := missed or too_soon) else statements.claim_unlocked
+            missed = missed or too_soon
+            sql = statements.claim_free if missed else statements.claim_unlocked
         return found._replace(failed=failed) if failed else found
 
     async def _claim(
         self, session: PostgresSession, keys: dict[Any, Any], sql: str, request: ClaimRequest, only: Any = None
     ) -> tuple[ClaimResult, bool]:
-        """Also return whether it won the key of a row that is gone or locked, and so may have stopped too soon."""
+        """Run one advisory claim, add the locks of its rows to `keys`, and release the locks that gave no row.
+
+        Returns the result, and whether the statement took the lock of a row that is gone or that a transaction has
+        locked. Such a lock counts towards the limit, so the statement may have stopped too soon.
+        """
         statements = self.queue.statements
         rows = list[ClaimedRow]()
         failed = dict[Any, BaseException]()
@@ -310,13 +363,15 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
         if only is None:
             query = self._plans.dead_rows.apply(*query, request)
         try:
-            if request.large and statements.binary:  # as for row locks
+            if request.large and statements.binary:  # each connection keeps a buffer that fits its largest row
                 (result,) = await session.pipeline_after(self._waits(session), query, binary=True)
             else:
                 *_, result = await session.batch(*self._waits(session), query)
         except StatementFailed:
             await self.unlock_all(session, ())  # noqa: ASYNC120 -- a cancellation closes the connection
             raise
+
+        # The first column is the number of rows that the statement has examined.
         self._plans.busy = only is not None or result.value >= request.limit + _LOOKAHEAD
         unused = list[int]()
         missed = False
@@ -329,6 +384,7 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
                 missed |= not claimable
                 if claimable:
                     failed[statements.row(values).id] = NoRowsAffected(ATTEMPT_SUPPRESSED)
+
         if not await self.unlock(session, unused):
             session.close()
             raise Disconnected("an advisory lock could not be released, so its connection was closed")
@@ -341,7 +397,8 @@ class PostgresAdvisoryLocks(AdvisoryStore[PostgresSession, AdvisoryStatements]):
         return [Candidate(*each) for each in found], len(found) < request.limit + _LOOKAHEAD
 
     async def take(self, session: PostgresSession, keys: dict[Any, Any], candidate: Candidate) -> ClaimResult:
-        return (await self._claim(session, keys, self.queue.statements.claim_one, ClaimRequest(1), candidate.id))[0]
+        found, _ = await self._claim(session, keys, self.queue.statements.claim_one, ClaimRequest(1), candidate.id)
+        return found
 
     def unlock_statement(self, locks: Sequence[Any]) -> Statement:
         return "SELECT " + ", ".join(f"pg_catalog.pg_advisory_unlock({lock})" for lock in locks)
@@ -387,7 +444,8 @@ class PostgresCustomLocks(PostgresAdvisoryLocks):
     async def take(self, session: PostgresSession, keys: dict[Any, Any], candidate: Candidate) -> ClaimResult:
         if not await self._lock(session, candidate.key):
             return ClaimResult()
-        keys[candidate.id], statements = candidate.key, self.queue.statements
+        keys[candidate.id] = candidate.key
+        statements = self.queue.statements
         take = statements.take, {"id": candidate.id, "group": self.queue.group}
         failure: StatementFailed | None = None
         try:

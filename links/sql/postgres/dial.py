@@ -22,13 +22,15 @@ R = TypeVar("R")
 _CONNECT_TIMEOUT: Final = 130
 """Seconds allowed for an address when `connect_timeout` is 0 or not set; the same as psycopg's default."""
 _HEAD_START: Final = 2.0
-"""The seconds after which the next address is tried as well."""
+"""The seconds for which a connection attempt runs alone, before the next address is tried as well."""
 _NEXT_ROUND: Final = 8.0
 """The seconds after which all addresses are looked up and tried again, in case the network has lost an attempt."""
 _LATER_TIMEOUT: Final = 30
-"""Seconds allowed for those later attempts, so that a slow server has only a few at a time."""
-_DEFAULT, _VERBOSE = 1, 2
-"""Values of libpq's PGVerbosity."""
+"""Seconds allowed for each round of connection attempts after the first, so that a slow server has few at a time."""
+_DEFAULT = 1
+"""libpq's PQERRORS_DEFAULT, the usual verbosity of error messages."""
+_VERBOSE = 2
+"""libpq's PQERRORS_VERBOSE, with which error messages include their SQLSTATE."""
 
 
 async def dial(conninfo: str, **parameters: Any) -> PGconn:
@@ -45,7 +47,7 @@ async def dial(conninfo: str, **parameters: Any) -> PGconn:
 
 
 class _Dial:
-    """The attempts of one `dial`. Cancellation of any method: the sockets that it has opened are closed."""
+    """The overlapping attempts to open one connection. Cancellation of any method: its sockets are closed."""
 
     def __init__(self, hosts: list[dict[str, Any]], connect_timeout: int | None) -> None:
         self._hosts = hosts
@@ -59,7 +61,10 @@ class _Dial:
         started = trio.current_time()
         try:
             with self._scope:
-                await (self._round(math.inf) if self._timeout else self._rounds())
+                if self._timeout:
+                    await self._round(math.inf)
+                else:
+                    await self._rounds()
             if self._connected:
                 return self._connected.pop(0)
         finally:
@@ -69,6 +74,7 @@ class _Dial:
         raise dial_error({each: message or f"{each}: {silence}" for each, message in self._failures.items()})
 
     async def _rounds(self) -> None:
+        """Begin a new round of attempts on all addresses every `_NEXT_ROUND` seconds, until the dial is cancelled."""
         started = trio.current_time()
         seconds = math.inf
         self._scope.deadline = started + _CONNECT_TIMEOUT
@@ -81,14 +87,14 @@ class _Dial:
                     self._scope.deadline = started + _LATER_TIMEOUT
 
     async def _round(self, seconds: float) -> None:
-        """Try every address. If all fail in time, older attempts are not worth waiting for."""
+        """Try to connect to every address. If all fail within `seconds`, give up the attempts of earlier rounds too."""
         with trio.move_on_after(seconds):
             async with trio.open_nursery() as nursery:
                 for host in self._hosts:
-                    await self._in_turn(nursery, partial(self._try_host, host))
+                    await self._with_head_start(nursery, partial(self._try_host, host))
             self._scope.cancel()
 
-    async def _in_turn(self, nursery: trio.Nursery, step: Callable[[], Awaitable[None]]) -> None:
+    async def _with_head_start(self, nursery: trio.Nursery, step: Callable[[], Awaitable[None]]) -> None:
         """Start a step, and wait until it has ended or its head start is over."""
         ended = trio.Event()
 
@@ -101,7 +107,8 @@ class _Dial:
             await ended.wait()
 
     async def _try_host(self, host: dict[str, Any]) -> None:
-        self._failures.setdefault(name := _address(host), "")
+        name = _address(host)
+        self._failures.setdefault(name, "")
         try:
             attempts = await _addresses(host)
         except (OSError, UnicodeError) as error:
@@ -111,10 +118,11 @@ class _Dial:
             self._failures.pop(name, None)
         async with trio.open_nursery() as nursery:
             for attempt in attempts:
-                await self._in_turn(nursery, partial(self._try, attempt))
+                await self._with_head_start(nursery, partial(self._try, attempt))
 
     async def _try(self, attempt: dict[str, Any]) -> None:
-        self._failures.setdefault(address := _address(attempt), "")
+        address = _address(attempt)
+        self._failures.setdefault(address, "")
         with trio.move_on_after(self._timeout or math.inf):
             try:
                 self._connected.append(await _connect(make_conninfo("", **attempt)))
@@ -177,7 +185,8 @@ def _hosts(given: dict[str, Any]) -> list[dict[str, Any]]:
     for number in range(count):
         one = dict(given)
         for name, values in lists.items():
-            if len(values) not in (1, count) or (name != "port" and len(values) != count):
+            is_shared_port = name == "port" and len(values) == 1
+            if len(values) != count and not is_shared_port:
                 raise errors.ProgrammingError(f"{name} has {len(values)} value(s), but there are {count} hosts")
             one[name] = values[number] if len(values) > 1 else values[0]
         found.append(one)
@@ -185,7 +194,7 @@ def _hosts(given: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _balanced(given: dict[str, Any], choices: list[R]) -> list[R]:
-    """Apply `load_balance_hosts`. libpq cannot, because it gets one address at a time."""
+    """Shuffle hosts or addresses if `load_balance_hosts` says so. libpq cannot, as it gets one address at a time."""
     if given.get("load_balance_hosts", os.environ.get("PGLOADBALANCEHOSTS")) == "random":
         random.shuffle(choices)
     return choices
@@ -197,4 +206,4 @@ async def _addresses(one: dict[str, Any]) -> list[dict[str, Any]]:
     if not host or host.startswith(("/", "@")) or one.get("hostaddr"):
         return [one]
     answers = await trio.socket.getaddrinfo(host, one.get("port") or 5432, type=trio.socket.SOCK_STREAM)
-    return _balanced(one, [{**one, "hostaddr": answer[4][0]} for answer in answers])
+    return _balanced(one, [{**one, "hostaddr": sockaddr[0]} for *_, sockaddr in answers])

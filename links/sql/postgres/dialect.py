@@ -37,7 +37,7 @@ _OUTBOX_LOCK: Final = (
     "SELECT pg_try_advisory_xact_lock(hashtextextended("
     "'trio-settlement outbox ' || coalesce(to_regclass(%(name)s)::oid::text, %(name)s), 0))"
 )
-"""A transaction-level lock, so that it also works behind a pooler."""
+"""The query that tries to take an outbox table's mutex. The lock is transaction-level, to work behind a pooler."""
 _NO_TIMEOUTS: Final = (
     "SELECT set_config(name, '0', true) FROM pg_catalog.pg_settings "
     "WHERE name IN ('idle_in_transaction_session_timeout', 'transaction_timeout')"
@@ -48,7 +48,7 @@ _IDENTITY: Final = (
 
 
 class PostgresDialect(Dialect):
-    """One database on a server."""
+    """Creates the sessions, claim stores and listener for one PostgreSQL database."""
 
     title = "PostgreSQL"
     isolation_levels = ("read committed", "repeatable read", "serializable")
@@ -79,7 +79,8 @@ class PostgresDialect(Dialect):
 
     def use_password(self, fetch: Callable[[], str]) -> None:
         self.url = attrs.evolve(self.url, fetch_password=fetch)
-        self._direct = self._direct and attrs.evolve(self._direct, fetch_password=fetch)
+        if self._direct:
+            self._direct = attrs.evolve(self._direct, fetch_password=fetch)
 
     def session(self, *, durable: bool = False, exclusive: bool = False) -> PostgresSession:
         return PostgresSession(self._direct if exclusive and self._direct else self.url, exclusive=exclusive)
@@ -98,13 +99,14 @@ class PostgresDialect(Dialect):
         return HandlerConnection.of(cast("PostgresSession", runner.session).connection, runner)
 
     def notifier(self, publishing: Executor, consumers: Consumers) -> Notifier:
-        if (required := self._listen_notify) is not None and not required:
+        required = self._listen_notify
+        if required is not None and not required:
             return Notifier()
         self._listener = Listener(self.url, self._direct, publishing, consumers, self.watch, required=bool(required))
         return self._listener
 
     async def connect(self, **options: bool) -> Runner:
-        """If the server has no connection to spare, take that of an optional listener, also of another process."""
+        """Open a connection. If the server is full, ask the optional listeners of all processes to close theirs."""
         while True:  # for a second at most
             try:
                 return await super().connect(**options)
@@ -121,7 +123,7 @@ class PostgresDialect(Dialect):
         return SessionMutex(self, acquire, "SELECT true")
 
     def names_same_tables(self, other: Connector) -> bool:
-        """The search path depends on the user and the options too."""
+        """Return whether table names mean the same through both URLs, whose user and options affect the search path."""
         if not isinstance(other, PostgresDialect) or self.location != other.location:
             return False
         return all(self.url.parameters.get(key) == other.url.parameters.get(key) for key in ("user", "options"))
@@ -130,7 +132,7 @@ class PostgresDialect(Dialect):
         return canonical(table)
 
     def is_same_database(self, other: Self) -> bool:
-        """Compare the server's start time and the database's OID."""
+        """Return whether both URLs reach one database, by comparing the server's start time and the database's OID."""
 
         def identity(url: PostgresUrl) -> object:
             with psycopg.connect(url.conninfo, connect_timeout=5, autocommit=True) as connection:

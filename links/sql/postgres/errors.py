@@ -25,14 +25,20 @@ _SQLSTATES: Final = {
     Failure.DENIED: ("42501",),
     Failure.READ_ONLY: ("25006",),
 }
+_NOT_CAUSED_BY_A_ROW: Final = (*_TRANSIENT, "26", "55", "42501")
+"""The SQLSTATE prefixes that blame no row: transient errors, lost prepared statements, object states, privileges."""
 _RAISED_FOR_A_ROW: Final = ("ExecWithCheckOptions", "exec_stmt_raise")
 """The server functions that report a row security policy and a trigger's RAISE, which can have any SQLSTATE."""
 _LOGIN_STATE: Final = re.compile(r"(?<=:  )([0-9A-Z]{5}): ")
+"""Matches the SQLSTATE that libpq adds to a server's error message in verbose mode."""
 _LOCATION: Final = re.compile(r"^\w+:  (\w+, )?[\w.-]+:\d+$", re.MULTILINE)
-"""What libpq adds to a server's message when it is verbose."""
+"""Matches the line with the source location that libpq adds to a server's error message in verbose mode."""
 _QUOTED: Final = re.compile(r'"[^"\n]*"')
 _REFUSED_STATES: Final = ("0A", "22", "28", "3D", "42", "55P02")
-"""The protocol version, a setting in the URL, the login, the database or a privilege."""
+"""The SQLSTATE prefixes that refuse a connection permanently.
+
+They concern the protocol version, a setting in the URL, the login, the database or a privilege.
+"""
 _OUTAGE_STATES: Final = ("40", "53", "55000", "55P03", "57", "58", "XX")
 _REFUSED: Final = re.compile(
     # PostgreSQL, in case there is no SQLSTATE
@@ -83,9 +89,7 @@ def classify(error: Exception) -> Failure:
         unsendable = isinstance(error, psycopg.DataError | psycopg.ProgrammingError | ValueError | OverflowError)
         return Failure.BAD_ROW if unsendable else Failure.TRANSIENT
     failure = Failure(sum(flag.value for flag, prefixes in _SQLSTATES.items() if error.sqlstate.startswith(prefixes)))
-    if error.diag.source_function in _RAISED_FOR_A_ROW or not error.sqlstate.startswith(
-        (*_TRANSIENT, "26", "55", "42501")
-    ):
+    if error.diag.source_function in _RAISED_FOR_A_ROW or not error.sqlstate.startswith(_NOT_CAUSED_BY_A_ROW):
         failure |= Failure.BAD_ROW
     return failure
 
@@ -103,21 +107,28 @@ def is_refusal(message: str) -> bool:
 
 
 def dial_error(failures: Mapping[Address, str]) -> psycopg.OperationalError:
-    """Combine the messages about all addresses. The result is permanent only if no host may just be down.
+    """Combine the failures to connect to each address into one error, which is permanent if every host refused.
 
     A name's IPv4 and IPv6 addresses lead to the same servers, so refusals at all addresses of one kind suffice.
     """
-    hosts: dict[tuple[str, str], dict[bool, list[bool]]] = {}
+    hosts: dict[tuple[str, str], dict[bool, bool]] = {}
     for (host, port, ip), message in failures.items():
-        hosts.setdefault((host, port), {}).setdefault(":" in ip, []).append(is_refusal(message))
-    refused = all(any(map(all, kinds.values())) for kinds in hosts.values())
+        all_refused = hosts.setdefault((host, port), {})
+        is_ipv6 = ":" in ip
+        all_refused[is_ipv6] = all_refused.get(is_ipv6, True) and is_refusal(message)
+
     reasons = (_LOGIN_STATE.sub("", _LOCATION.sub("", message)).strip() for message in failures.values())
-    full = any(_FULL.search(_QUOTED.sub('""', message)) for message in failures.values())
-    return (_Refused if refused else _Full if full else psycopg.OperationalError)("; ".join(dict.fromkeys(reasons)))
+    text = "; ".join(dict.fromkeys(reasons))
+    if all(any(all_refused.values()) for all_refused in hosts.values()):
+        return _Refused(text)
+    if any(_FULL.search(_QUOTED.sub('""', message)) for message in failures.values()):
+        return _Full(text)
+    return psycopg.OperationalError(text)
 
 
 def connect_error(error: psycopg.Error, url: PostgresUrl) -> LinkRefused | ConnectionBroken:
     """Translate a `dial_error` or an invalid parameter, and describe it without credentials."""
     transient = NoFreeConnection if isinstance(error, _Full) else ConnectionBroken
     kind = LinkRefused if isinstance(error, _Refused | psycopg.ProgrammingError) else transient
-    return kind(f"{url.name}: {HIDDEN_DETAILS if url.ambiguous else ' '.join(str(error).split())}")
+    reason = HIDDEN_DETAILS if url.ambiguous else " ".join(str(error).split())
+    return kind(f"{url.name}: {reason}")

@@ -54,30 +54,42 @@ _DEFAULT: Final = (
     "(SELECT pg_get_expr(adbin, adrelid) FROM pg_catalog.pg_attrdef WHERE (adrelid, adnum) = (attrelid, attnum))"
 )
 _REQUIRED_IN_ORDER: Final = f"{_REQUIRED} OR {_DEFAULT} IN {TRANSACTION_START}"
-"""In a FIFO table, a row must not get the time at which its transaction began."""
+"""A catalog condition for the columns that an insert into a FIFO table must set itself.
+
+They include those whose default is the start of the transaction, which could put rows out of order.
+"""
 _NEEDS_PLAIN_NOTIFY: Final = (
     "(SELECT relhasrules FROM pg_catalog.pg_class WHERE oid = attrelid) "
     "OR NOT has_function_privilege('pg_catalog.pg_notify(text, text)', 'EXECUTE') "
     "OR NOT has_function_privilege('pg_catalog.pg_try_advisory_xact_lock(integer, integer)', 'EXECUTE')"
 )
-"""A rule can forbid RETURNING, and an operator these functions. Every insert then notifies in a further statement."""
+"""A catalog condition that holds if inserts into a table must notify in a separate statement.
+
+A rule can forbid RETURNING, and an operator can revoke the functions that an INSERT would call to notify.
+"""
 _MAX_MEAN_ELEMENT: Final = 500
-"""The mean size in bytes up to which an array pays. psycopg escapes it as text, but sends a single value as it is."""
+"""The mean size in bytes up to which a column's values are sent as one array, instead of one parameter each.
+
+psycopg escapes an array as text, but sends a single value as it is.
+"""
 
 
 def _expression(schema: PostgresSchema, column: PostgresColumn, value: Any, placeholder: str) -> str:
+    """Return the SQL that gives a column of an INSERT the value that is bound to `placeholder`."""
     if isinstance(value, FromNow):
         return column.time.from_now(placeholder)
     if isinstance(value, bytes):  # fails if the column has become text, where an assignment would store hex digits
         return f"COALESCE({placeholder}, (NULL::{schema.row_type}).{column.sql})"
+    if value is None:
+        return "NULL"
     # With the cast, a column whose type has changed causes an error instead of a silent conversion.
-    return "NULL" if value is None else f"{placeholder}::{column.cast}" if isinstance(value, str) else placeholder
+    return f"{placeholder}::{column.cast}" if isinstance(value, str) else placeholder
 
 
 def _insert(
     schema: PostgresSchema, rows: Sequence[NewRow], *, once: str | None = None, returning: str | None, end: str = ""
 ) -> Query:
-    """Bind several rows as one array per column."""
+    """Return an INSERT of rows that have the same columns. Several rows are bound as one array per column."""
     parameters: dict[str, Any] = {}
     expressions = list[str]()
     arrays = list[str]()
@@ -116,7 +128,8 @@ def _time(table: Table[Any], column: str, when: When, bind: Binding) -> str:
     if codec.stored:
         return moment
     half = "COALESCE(floor(10 ^ (6 - NULLIF(GREATEST(atttypmod, typtypmod), -1)) / 2), 0)"
-    moment += f" + {f'GREATEST({half} - 1, 0)' if when else f'-{half}'} * INTERVAL '1 microsecond'"  # see `bias`
+    bias = f"GREATEST({half} - 1, 0)" if when else f"-{half}"  # as in `TimeCodec.bias`
+    moment += f" + {bias} * INTERVAL '1 microsecond'"
     if stored and stored.zone:
         naive = PostgresTime(stored=stored).convert(moment)
         moment = f"CASE WHEN CAST('timestamp' AS regtype) IN (atttypid, typbasetype) THEN {naive} ELSE {moment} END"
@@ -148,7 +161,7 @@ def _bound(table: Table[Any], column: str, value: Any, bind: Binding) -> str:
 
 
 def _varying_columns(rows: Sequence[ApplicationRow]) -> dict[str, list[Any]]:
-    """Return the values of each column in which rows differ, and always of the first, which gives their number."""
+    """Return the values of each column in which rows differ. The first column is included, to give the row count."""
     varying: dict[str, list[Any]] = {}
     for column, first in rows[0].columns.items():
         values = [row.columns[column] for row in rows]
@@ -196,9 +209,10 @@ def _values_list(table: Table[Any], columns: Mapping[str, list[Any]], bind: Bind
 
 
 class PostgresInserter(Inserter):
-    """PostgreSQL's inserts."""
+    """Builds and runs INSERT statements for PostgreSQL, on the library's connections and the application's."""
 
-    driver, max_parameters = "psycopg", 32_767  # the limit of asyncpg, which SQLAlchemy may use
+    driver = "psycopg"
+    max_parameters = 32_767  # the limit of asyncpg, which SQLAlchemy may use
     quote = staticmethod(DDL.quote)
     time = staticmethod(_time)
     shared = PostgresSharedWrites(_insert)
@@ -217,9 +231,10 @@ class PostgresInserter(Inserter):
         return await session.execute(sql, parameters)
 
     def statement(self, row: ApplicationRow, style: Style, *, notify: bool = False) -> tuple[str, dict[str, Any]]:
-        """Make a value of the wrong type a parse error. With `notify`, the statement announces the row that it writes.
+        """Build an INSERT for the application to run. With `notify`, it also announces the row that it writes.
 
-        PostgreSQL would store bytes in a text column as hex digits, and interpret the backslashes of text for a bytea.
+        A value of the wrong type is made a parse error. Otherwise PostgreSQL would store bytes in a text column as hex
+        digits, and interpret the backslashes of text for a bytea.
         """
         table = row.table
         bind = Binding(style, DDL.quote)
@@ -252,7 +267,10 @@ class PostgresInserter(Inserter):
         return row.completed(required, as_json)
 
     async def completed(self, connection: Any, rows: Sequence[ApplicationRow]) -> list[ApplicationRow]:
-        """Adapt only the first row if the others differ from it in nothing but a binary payload."""
+        """Adapt rows to the table for `insert_all`.
+
+        If only their binary payloads differ, the first serves as a model.
+        """
         table = rows[0].table
         column = table.payload
         if column is None or not only_payloads_differ(table) or await self.holds(connection, table, column, _TEXTUAL):
@@ -264,7 +282,10 @@ class PostgresInserter(Inserter):
         return f"SELECT {condition} {_attribute(table, column, bind)}"
 
     async def insert_all(self, connection: Any, rows: Sequence[ApplicationRow]) -> int:
-        """Send a value that all rows share only once. Like those of `statement`, it gets the type of its column."""
+        """Insert rows with one statement on the application's connection, and return how many were written.
+
+        A value that all rows share is sent only once. As in `statement`, it gets the type of its column.
+        """
         first = rows[0]
         table = first.table
         bind = Binding("pyformat", DDL.quote)
@@ -293,7 +314,7 @@ class PostgresInserter(Inserter):
         return isinstance(connection, psycopg.AsyncConnection)
 
     async def execute(self, connection: _Connection, sql: str, values: Parameters) -> Result:
-        """With a blocking connection, this does not suspend."""
+        """Run a statement on the application's connection. With a blocking connection, this does not suspend."""
         if isinstance(connection, ProxyConnection):
             return connection.run(sql, values)
         if isinstance(connection, psycopg.AsyncConnection):
@@ -349,7 +370,7 @@ def _group_of(row: ApplicationRow) -> str | None:
 
 
 def _notifying(row: ApplicationRow, bind: Binding) -> str:
-    """Return an expression that announces a row."""
+    """Return a SQL expression that notifies consumers of a new row."""
     channel = channel_of(canonical(row.table.name))
     text = payload(_group_of(row))
     if row.notify is Notify.UNLESS_CROWDED:

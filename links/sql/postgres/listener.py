@@ -38,17 +38,21 @@ from links.sql.postgres.url import PostgresUrl
 PROBE_TIMEOUT: Final = 5.0
 """Seconds within which a test notification must arrive."""
 RESPONSE_TIMEOUT: Final = 10.0
+"""Seconds within which the server must answer a statement on the listening connection."""
 RECONNECT_PAUSES: Final = (1.0, 30.0)
-"""The first and the longest."""
+"""The first and the longest pause, in seconds, before the listener tries to connect again."""
 _RECEIVING: Final = "receive notifications (LISTEN)"
 _SENDING: Final = "send notifications (NOTIFY)"
 _NO_ROOM: Final = (
     "the server has few connections to spare; raise its limits, or pass listen_notify=True to listen anyway"
 )
 _GIVE_WAY: Final = "trio-settlement needs a connection"
-"""The channel on which optional listeners are asked to leave. Its name is shared between versions."""
+"""The channel on which optional listeners are asked to disconnect. All library versions must use this name."""
 _SMALLEST_LIMIT = 50
-"""A lower limit is probably a budget for particular programs, which may need all of it at any moment."""
+"""The lowest connection limit under which an optional listener connects.
+
+A lower limit is probably a budget for particular programs, which may need all of it at any moment.
+"""
 _SPARE: Final = 10
 """An optional listener leaves this many connections free under each limit, and at least a fifth of the limit."""
 _USAGE: Final = f"""SELECT l.allowed, (SELECT count(*) FROM pg_catalog.pg_stat_activity a WHERE a.datid IS NOT NULL
@@ -65,7 +69,10 @@ class _Unavailable(LinkRefused):
 
 
 class Listener(Notifier):
-    """Listens on its own connection, to `direct` if that is given. Failures are warnings only if it is `required`."""
+    """Wakes consumers on notifications of new rows, and sends the notifications for the broker's publishes.
+
+    It listens on its own connection, to `direct` if that is given. Failures are warnings only if it is `required`.
+    """
 
     def __init__(
         self,
@@ -87,11 +94,12 @@ class Listener(Notifier):
         self._announcer = Announcer(publishing, partial(self._report, _SENDING))
         self._session: PostgresSession | None = None
         self._channels: dict[str, set[str]] = {} if required else {_GIVE_WAY: set()}
-        """The tables of each channel. Long names can share one."""
+        """The tables whose consumers each notification channel wakes. Tables with long names can share a channel."""
         self._needed = trio.Event()
         self._waiting = trio.CancelScope()
+        """The scope of the wait for notifications, which is cancelled when there is a new channel to listen on."""
         self._attempt: trio.CancelScope | None = None
-        """Set while there may be a connection."""
+        """The scope whose cancellation gives up the listening connection. It is set while there may be a connection."""
         self._failing: set[str] = set()
         self._asked_at = -math.inf
 
@@ -124,7 +132,7 @@ class Listener(Notifier):
         return now < self._asked_at + TIMING.reconnect_interval
 
     def _report(self, what: str, error: BaseException | None) -> None:
-        """Log the first failure and the recovery."""
+        """Log the first failure to send or receive notifications, and the recovery, for which `error` is None."""
         level = logging.WARNING if self._required else logging.INFO
         name = self._url.name
         if error is not None and what not in self._failing:
@@ -148,7 +156,7 @@ class Listener(Notifier):
             self._consumers.wake(table, payload)
 
     def _look_again(self, crowded_channel: str | None) -> None:
-        """Make up for the notifications that inserts may be skipping on one channel, or with None on all."""
+        """Schedule extra polls for the tables of a channel, or with None of all, since inserts may not be notifying."""
         for channel, tables in self._channels.items():
             if crowded_channel in (None, channel):
                 for table in tables:
@@ -195,7 +203,8 @@ class Listener(Notifier):
 
     @trio.lowlevel.enable_ki_protection  # Ctrl-C must reach the program, not the driver
     async def run(self) -> None:
-        pause, (first, longest) = 0.0, RECONNECT_PAUSES
+        pause = 0.0
+        first, longest = RECONNECT_PAUSES
         if not self._required:
             await self._needed.wait()
         while True:
@@ -205,9 +214,10 @@ class Listener(Notifier):
             except (SessionError, psycopg.Error, LinkError, trio.TooSlowError) as error:
                 self._report(_RECEIVING, error)
                 lasted = trio.current_time() > started + longest
-                pause = (
-                    longest if isinstance(error, _Unavailable) else backoff(0.0 if lasted else pause, first, longest)
-                )
+                if isinstance(error, _Unavailable):
+                    pause = longest
+                else:
+                    pause = backoff(0.0 if lasted else pause, first, longest)
             await trio.sleep(jitter(pause))
 
     async def _listen(self) -> NoReturn:
@@ -243,8 +253,9 @@ class Listener(Notifier):
             while new := self._channels.keys() - listening:
                 listening |= new
                 await _execute(session, "; ".join(f"LISTEN {DDL.quote(channel)}" for channel in new))
-                for table in (table for channel in new for table in self._channels[channel]):
-                    self._consumers.catch_up(table)
+                for channel in new:
+                    for table in self._channels[channel]:
+                        self._consumers.catch_up(table)
             self.listening = True
             self._report(_RECEIVING, None)
             with trio.move_on_at(next_check) as self._waiting:

@@ -19,11 +19,14 @@ from links.sql.schemas.prepared import PreparedQueue
 from settlement.sql import RecordFailure, SettlementAction
 
 _NOT_REFERRED_TO: Final = "NOT EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgrelid = {oid} AND tgtype & 8 = 8)"
-"""A foreign key puts a trigger for DELETE, which is 8 in tgtype, on the table that it refers to."""
+"""A SQL condition that holds if no foreign key refers to the table `oid`.
+
+A foreign key puts a trigger for DELETE, which is 8 in tgtype, on the table that it refers to.
+"""
 
 
 def fits(store: QueueStore[LeaseStatements], actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> bool:
-    """Return whether `move` can apply these actions, because the tables cannot change or suppress what it writes."""
+    """Return whether one statement can dead-letter these rows, because the tables cannot change or skip its writes."""
     queue = store.queue
     statements = queue.statements
     dead = cast("PostgresSchema | None", queue.dead)
@@ -40,7 +43,10 @@ def fits(store: QueueStore[LeaseStatements], actions: Sequence[SettlementAction]
 
 
 def move(queue: PreparedQueue[LeaseStatements], actions: Sequence[SettlementAction]) -> tuple[str, dict[str, Any]]:
-    """Return the statement for actions that `fits` accepts and that have one `batch_key`. The caller binds the rows."""
+    """Return the statement that moves leased rows to their dead-letter table. The caller binds the rows.
+
+    `fits` must have accepted the actions, and they must have the same `batch_key`.
+    """
     statements = queue.statements
     dead = cast("PostgresSchema", queue.dead)
     checks = [f"({FINGERPRINT}) = %(fingerprint)s::bigint", _NOT_REFERRED_TO.format(oid=statements.schema.oid)]

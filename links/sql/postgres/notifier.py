@@ -21,15 +21,16 @@ from links.sql.postgres.ddl import DDL
 from links.sql.postgres.session import PostgresSession
 
 _MAX_PAYLOAD: Final = 7999
+"""The most bytes that PostgreSQL accepts as the payload of a notification."""
 
 
 def channel_of(table: str) -> str:
-    """Return the channel for a table's canonical name."""
+    """Return the notification channel for a table's canonical name."""
     return DDL.shortened(table)
 
 
 def payload(group: str | None) -> str:
-    """Return the payload for a group. If its name is too long, all groups are woken."""
+    """Return a notification's payload: the group's name or, if that is too long, "", which wakes all groups."""
     return group if group is not None and len(group.encode()) <= _MAX_PAYLOAD else ""
 
 
@@ -51,7 +52,7 @@ class Announcer:
     """Sends the first notification at once, and combines those that follow within a pause.
 
     Args:
-        publishing: Sends them.
+        publishing: The executor that sends the notifications.
         report: Receives the error of each attempt, or None.
     """
 
@@ -60,7 +61,12 @@ class Announcer:
         self._report = report
         self._unsent: dict[tuple[str, str | None], None] = {}
         self._sending: dict[tuple[str, str | None], None] = {}
-        self._planned = self._submitted = self._closing = self._hindered = False
+        self._planned = False
+        """Whether a timer will send the unsent notifications."""
+        self._submitted = False
+        self._closing = False
+        self._hindered = False
+        """Whether other work was waiting for the executor when the latest notifications had been sent."""
         self._not_before = -math.inf
 
     def announce(self, table: str, group: str | None) -> None:
@@ -70,12 +76,13 @@ class Announcer:
             self._plan()
 
     def flush(self) -> None:
-        """Stop pausing."""
+        """Send the collected notifications, and all later ones, without a pause."""
         self._closing = True
         self._planned = False
         self._plan()
 
     def _plan(self) -> None:
+        """Send the unsent notifications now, or set a timer for the end of the pause."""
         if self._submitted or not self._unsent:
             return
         if self._closing or (pause := self._not_before - trio.current_time()) <= 0:
@@ -96,7 +103,8 @@ class Announcer:
         self._hindered = self._publishing.has_waiting_submissions
 
     def _on_done(self, submission: Submission[Any]) -> None:
-        self._sending, now = {}, trio.current_time()
+        self._sending = {}
+        now = trio.current_time()
         if isinstance(submission.error, ConnectionBroken):  # the broker reports that, and replaces this object
             return
         took = now - (submission.started_at or now)

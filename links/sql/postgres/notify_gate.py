@@ -22,20 +22,33 @@ from typing import Final
 from links.sql.writing.inserter import Binding
 
 CROWDED: Final = "trio-settlement skips notifications"
-"""The payload is a table's channel, or empty for all tables. The name is shared between versions."""
+"""The channel that tells workers that inserts may be skipping their notifications.
+
+The payload is a table's channel, or empty for all tables. All library versions must use this name.
+"""
 
 _QUEUE_SLOTS: Final = 2
-"""With two, one open transaction silences nobody, and one busy queue leaves slots of the database to the others."""
+"""How many of the application's transactions may notify one queue at the same time.
+
+With two, one open transaction silences nobody, and one busy queue leaves slots of the database to the others.
+"""
 _DATABASE_SLOTS: Final = 4
+"""How many of the application's transactions may notify in one database at the same time."""
 _LOCK_CLASS: Final = 1953721967
-"""The first key of every slot. Locks with two keys never conflict with the library's other locks, which have one."""
+"""The first key of the advisory locks that limit notifications.
+
+Locks with two keys never conflict with the library's other locks, which have one.
+"""
 _MAX_KEY: Final = 2**31 - 1
 _SECOND: Final = f"CAST(CAST(date_part('epoch', now()) AS bigint) & {_MAX_KEY} AS integer)"
-"""When the transaction began. With the current time, a long transaction would fill the server's table of locks."""
+"""SQL for the second in which the transaction began, which is mixed into the keys of its advisory locks.
+
+With the current time, a long transaction would fill the server's table of locks.
+"""
 
 
 def gated_notification(channel: str, payload: str, bind: Binding) -> str:
-    """Return an expression that notifies if the transaction gets its slots. Its value means nothing."""
+    """Return a SQL expression that notifies unless too many other transactions do so. Its value means nothing."""
     bound_channel = bind.value(channel)
     notify = f"pg_catalog.pg_notify({bound_channel}, {bind.value(payload)})"
     table_crowded = f"concat({notify}, pg_catalog.pg_notify('{CROWDED}', {bound_channel}))"
@@ -49,7 +62,10 @@ def gated_notification(channel: str, payload: str, bind: Binding) -> str:
 
 
 def _with_slot(owner: str, slots: int, *, usual: str, last: str) -> str:
-    """Return an expression that takes the first free slot, if any, and then evaluates `usual` or `last`."""
+    """Return a SQL expression that takes the first free one of an owner's advisory locks, which are its `slots`.
+
+    It then evaluates `last` if it took the last slot, `usual` if it took another, and neither if none was free.
+    """
     *others, final = (_try_lock(f"{number} of {owner}") for number in range(slots))
     return f"CASE WHEN {' OR '.join(others)} THEN {usual} WHEN {final} THEN {last} END"
 

@@ -1,8 +1,20 @@
 """Keep claims cheap while an old snapshot keeps finished rows from being removed.
 
 Those rows collect at the head of the claim's index, where every claim would read them. Meanwhile, claims therefore
-start at a recent position. About once a second that is looked up from the head again, for the rows that have become
-claimable behind it: those that were retried, released or committed late, and more urgent ones.
+start at a recent *position*: the values by which the first claimable row was sorted. Two queries maintain it:
+
+* A *scan* looks for the first claimable row from the head. If it reads at least 5,000 entries, and a snapshot has held
+  back VACUUM for at least a second, claims start at that row. Otherwise they start at the head. Scans are 5 s apart, or
+  1 s while they read so much. The pause after a slow scan is ten times its duration, up to 10 s.
+* A *step* looks for the first claimable row from the position, and moves the position there, at most every 0.1 s.
+
+Only a scan finds rows that have become claimable before the position: those that were retried, released or committed
+late, and more urgent ones. So FIFO tables, ordered tables and custom claims never skip. On any table, a snapshot that
+slows claims is reported once it is 30 s old. These durations are the defaults in `Timing`.
+
+For example, a backup has run for 10 s, and the rows 1 to 20,000 were finished meanwhile. A scan reads their entries and
+finds row 20,001, so claims start there. Half a second later, steps have moved the position to 20,500, and row 20,100 is
+released. Claims overlook it until the next scan, another half second later, moves the position back to 20,100.
 """
 
 from __future__ import annotations
@@ -33,26 +45,40 @@ _OLDEST: Final = """SELECT what, xid::text, COALESCE(extract(epoch FROM now() - 
         AND backend_type IS DISTINCT FROM 'autovacuum worker'
         AND pid NOT IN (SELECT pid FROM pg_catalog.pg_stat_progress_vacuum)
 ) AS h(what, xid, since, rank) WHERE xid IS NOT NULL ORDER BY age(xid) DESC, rank, since LIMIT 1"""
-"""What holds back VACUUM the most. Without a privilege, the start of another user's transaction is unknown."""
+"""The query for the transaction, standby or replication slot that holds back VACUUM the most.
+
+Without a privilege, the start of another user's transaction is unknown.
+"""
 _ENTRIES_READ: Final = """WITH t AS (
     SELECT relid::oid FROM pg_catalog.pg_partition_tree(%(oid)s::oid) UNION SELECT %(oid)s::oid)
 SELECT sum(pg_catalog.pg_stat_get_xact_tuples_returned(relid)) FROM (
     SELECT relid FROM t UNION ALL SELECT indexrelid FROM pg_catalog.pg_index JOIN t ON indrelid = relid) r"""
+"""The query for a running count of the rows and index entries that the session has read in the table `oid`."""
 
 
 class _Holder(NamedTuple):
+    """A transaction, standby or replication slot that holds back VACUUM.
+
+    Attributes:
+        what: Its description, for the report.
+        xid: The oldest transaction id that it needs.
+        since: The earliest monotonic time at which it is known to have existed.
+    """
+
     what: str
     xid: str
     since: float
 
 
 _LATEST: Final = WeakKeyDictionary[PostgresSession, tuple[float, _Holder | None]]()
-"""When each session last asked, and the answer, which the queues that share it share too."""
+"""When each session last asked what holds back VACUUM, and the answer. All queues on the session reuse that."""
 
 
 async def _oldest(session: PostgresSession) -> _Holder | None:
+    """Return what holds back VACUUM the most, reusing the session's previous answer if that is recent."""
     asked_at, holder = _LATEST.get(session.underlying, (-math.inf, None))
-    if (now := time.monotonic()) >= asked_at + TIMING.snapshot_check:
+    now = time.monotonic()
+    if now >= asked_at + TIMING.snapshot_check:
         rows = (await session.execute(_OLDEST)).rows
         holder = next((_Holder(what, xid, now - age) for what, xid, age in rows), None)
         _LATEST[session.underlying] = now, holder
@@ -70,9 +96,14 @@ class DeadRows(FinishedRows):
         self._may_skip = not (queue.table.fifo or queue.table.ordered or "claim" in queue.spec.custom)
         self._holder: _Holder | None = None
         self._skipping: PostgresStatements | None = None
-        """The statements to which `_start` applies, while rows are skipped."""
+        """While claims skip finished rows, the queue's statements at the latest scan.
+
+        A schema change replaces those.
+        """
         self._start: Sequence[str] | None = None
+        """Where claims start: the values of the columns by which they sort, as text. None means the head."""
         self._scanned_for: ClaimRequest | None = None
+        """The claim for which the latest scan from the head was made, and which therefore overlooks no row."""
         self._next_scan = self._next_step = -math.inf
 
     def claimed(self) -> None:
@@ -87,22 +118,31 @@ class DeadRows(FinishedRows):
         """Before a claim, move its start to the first row that can be claimed, unless that was done recently."""
         if self._skipping is None:
             return
-        if (now := time.monotonic()) >= self._next_scan or self._skipping is not self._queue.statements:
+        now = time.monotonic()
+        schema_changed = self._skipping is not self._queue.statements
+        if now >= self._next_scan or schema_changed:
             await self._scan(session, request)
         elif now >= self._next_step:
             self._next_step = now + TIMING.skip_step
             try:
-                self._move((await session.execute(*self._bounded(*self._first_row(request)))).rows)
+                step = self._bounded(*self._first_row(request))
+                found = await session.execute(*step)
+                self._move(found.rows)
             except StatementFailed:  # the claim reports it
                 self._start = None
 
     def apply(self, sql: str, parameters: Parameters, request: ClaimRequest) -> Query:
-        """Make a claim start at the current position, and ask for another one if that may overlook a row."""
+        """Return a claim's query, changed to start after the finished rows while those are being skipped.
+
+        If the claim may then overlook a row, `overlooked_until` tells the link when to claim again.
+        """
         skips = self._start is not None and self._skipping is self._queue.statements
-        self.overlooked_until = self._next_scan if skips and request is not self._scanned_for else None
+        may_overlook = skips and request is not self._scanned_for
+        self.overlooked_until = self._next_scan if may_overlook else None
         return self._bounded(sql, parameters) if skips else (sql, parameters)
 
     def _bounded(self, sql: str, parameters: Parameters) -> Query:
+        """Restrict a query for the next claimable rows to those from the position `_start` on, if there is one."""
         if self._start is None or self._skipping is None:
             return sql, parameters
         start = {f"start{index}": value for index, value in enumerate(self._start)}
@@ -114,15 +154,20 @@ class DeadRows(FinishedRows):
         return with_limit(sql, 1), {"group": self._queue.group, "skip": request.excluded()}
 
     def _move(self, rows: Sequence[Sequence[str | None]]) -> None:
+        """Let claims start at the row that a query has found, if any. If its position has a NULL, start at the head."""
         for row in rows:
             self._start = None if None in row else [str(value) for value in row]
 
     async def _scan(self, session: PostgresSession, request: ClaimRequest) -> None:
-        """Find the first row from the head. If many entries are in the way, look for an old snapshot."""
+        """Find the first claimable row from the head of the index, and decide whether claims should start there.
+
+        They should if many entries are in the way, and an old snapshot explains that.
+        """
         started = time.monotonic()
         statements = self._queue.statements
-        rows = None
-        self._next_scan, pause = started + TIMING.snapshot_check, TIMING.dead_row_check
+        rows = None  # stays None unless an old snapshot is to blame
+        self._next_scan = started + TIMING.snapshot_check
+        pause = TIMING.dead_row_check
         count = _ENTRIES_READ, {"oid": statements.schema.oid}
         try:
             before, first, after = await session.batch(count, self._first_row(request), count)
@@ -132,15 +177,23 @@ class DeadRows(FinishedRows):
             pass
         else:
             self.suspected = slow
-            pause = TIMING.snapshot_check if slow else pause
-            rows = first.rows if age >= TIMING.blamed_snapshot else None
-            self.slowdown = None if rows is None or age < TIMING.old_snapshot else self._describe()
+            if slow:
+                pause = TIMING.snapshot_check
+            if age >= TIMING.blamed_snapshot:
+                rows = first.rows
+            worth_reporting = rows is not None and age >= TIMING.old_snapshot
+            self.slowdown = self._describe() if worth_reporting else None
+
         now = time.monotonic()
         self._next_scan = max(started + pause, now + pace(now - started, 0.0, TIMING.longest_skip))
-        if rows is None or not self._may_skip or self._skipping is not statements:
+        if rows is None or not self._may_skip:
             self._skipping = self._start = None
-        if rows is not None and self._may_skip:
-            self._skipping, self._scanned_for, self._next_step = statements, request, -math.inf
+        else:
+            if self._skipping is not statements:  # the old position may not fit the new schema
+                self._start = None
+            self._skipping = statements
+            self._scanned_for = request
+            self._next_step = -math.inf
             self._move(rows)
 
     def _age_of(self, holder: _Holder | None) -> float:

@@ -4,6 +4,15 @@ This uses libpq through `psycopg.pq`, and psycopg's adapters for the values. psy
 It does not say which statement has failed, it takes a statement for prepared even if a failure has skipped it, and its
 cursors cost more CPU time than the server needs for a claim.
 
+A statement is sent as text on its first use, prepared on its second, and run by name from then on. It is prepared once
+for each combination of parameter types, and counts as prepared only when the server has confirmed that. Of more than
+500 statements, the one that has been unused for longest is forgotten, and deallocated in a later round trip that begins
+outside a transaction. A single statement avoids pipeline mode, so that a cancellation can keep the connection.
+
+For example, `run` gets the statements A and B, each for the second time. It sends "prepare A, run A, prepare B, run B"
+together. If running A fails, the server skips the rest: `run` raises A's error, and `completed` is 0. Only A has been
+prepared, so the same call would next send "run A, prepare B, run B".
+
 See https://www.postgresql.org/docs/current/libpq-pipeline-mode.html.
 """
 
@@ -39,7 +48,7 @@ Step: TypeAlias = tuple[str, Parameters | None, bool]
 
 
 class _Known:
-    """A statement with psycopg's placeholders, as the server needs it."""
+    """A statement whose psycopg placeholders have been converted to `$1`, `$2` and so on, with a count of its uses."""
 
     def __init__(self, sql: str) -> None:
         formats: dict[str, PyFormat] = {}
@@ -57,7 +66,7 @@ class _Known:
         self.preparable = not sql.startswith("EXPLAIN")
         self.uses = 0
         self.names: dict[Sequence[int], bytes] = {}
-        """Its names on the server, by the types of the parameters with which it was prepared."""
+        """The names under which the server has prepared the statement, by the type OIDs of the parameters."""
 
 
 class _Command(NamedTuple):
@@ -88,9 +97,9 @@ class Pipeline:
         self._unwanted: list[bytes] = []
         """The names of the prepared statements that the next round trip deallocates."""
         self.prepares = True
-        """False if a pooler or a handler could take prepared statements away."""
+        """Whether statements are prepared. False if a pooler or a handler could take prepared statements away."""
         self.completed = 0
-        """How many steps of the latest `run` had succeeded when it ended, or -1 if nothing was sent."""
+        """How many statements of the latest `run` had succeeded when it ended, or -1 if nothing was sent."""
 
     def deallocate(self, mentioning: str = "") -> None:
         """Discard the prepared statements that contain some text. The server is told in the next round trip."""
@@ -116,7 +125,8 @@ class Pipeline:
         """
         self.completed = -1
         async with self._connection.lock:
-            evicted = len(self._unwanted)  # what these steps evict may be in use among them
+            # Count first: a statement that these steps evict may still be used by one of them.
+            evicted = len(self._unwanted)
             commands = self._commands(steps)
             commands[:0] = self._deallocations(evicted)
             self.completed = 0
@@ -125,6 +135,7 @@ class Pipeline:
         return [self._read(result, describe=describe) for result in results]
 
     def _commands(self, steps: Sequence[Step]) -> list[_Command]:
+        """Bind the parameters of statements, and return the libpq calls that prepare and run them. Nothing is sent."""
         pgconn = self._connection.pgconn
         commands: list[_Command] = []
         preparing: set[_Known] = set()
@@ -132,12 +143,14 @@ class Pipeline:
             if parameters is None:
                 commands.append(_Command(pgconn.send_query_params, (sql.encode(), None), is_step=True))
                 continue
+
             known = self._recall(sql)
             try:
                 given = [parameters[name] for name in known.parameters]
             except KeyError as missing:
                 raise psycopg.ProgrammingError(f"query parameter missing: {missing}") from None
             values, types, formats = self._adapters.dump(given, known.formats)
+
             name = known.names.get(types) if self.prepares else None
             if name is None and self._is_worth_preparing(known) and known not in preparing:
                 preparing.add(known)
@@ -153,7 +166,10 @@ class Pipeline:
         return commands
 
     def _deallocations(self, count: int) -> list[_Command]:
-        """Return the commands for the oldest unwanted statements. An open transaction is not put at risk for them."""
+        """Return the commands that deallocate the `count` oldest unwanted statements.
+
+        There are none in an open transaction, which their failure would abort.
+        """
         if not (count and self.prepares and self._connection.transaction_status == TransactionStatus.IDLE):
             return []
         names = self._unwanted[:count]
@@ -175,14 +191,19 @@ class Pipeline:
         return known
 
     def _one_by_one(self, commands: Sequence[_Command]) -> Generator[Wait, Ready, list[Any]]:
-        """Stay out of pipeline mode, so that a cancellation can keep the connection and its locks."""
+        """Send each command and read its result before the next, and return the statements' results.
+
+        This stays out of pipeline mode, so that a cancellation can keep the connection and its locks.
+        """
         results: list[Any] = []
         for command in commands:
             command.send(*command.arguments)
-            results += self._check([command], (yield from self._replies(pipelined=False)))
+            replies = yield from self._replies(pipelined=False)
+            results += self._check([command], replies)
         return results
 
     def _pipelined(self, commands: Sequence[_Command]) -> Generator[Wait, Ready, list[Any]]:
+        """Send all commands in one round trip, in libpq's pipeline mode, and return the statements' results."""
         pgconn = self._connection.pgconn
         try:
             pgconn.enter_pipeline_mode()
@@ -220,14 +241,17 @@ class Pipeline:
                     replies.append(reply)
         except psycopg.OperationalError:
             for reply in replies:
-                if reply.status == _FATAL_ERROR:  # the server has said why it closes the connection
+                if reply.status == _FATAL_ERROR:  # the server explains why it closes the connection
                     raise error_of(reply) from None
             raise
         dispatch_notifications(pgconn)
         return replies
 
     def _check(self, commands: Sequence[_Command], replies: Sequence[Any]) -> list[Any]:
-        """Return the results of the steps, or raise the first error. A failed commit adds a reply of its own."""
+        """Record which commands have succeeded, and return the statements' results or raise the first error.
+
+        A failed commit adds a reply of its own, so there can be more replies than commands.
+        """
         results: list[Any] = []
         for index, reply in enumerate(replies):
             if reply.status == _FATAL_ERROR:

@@ -20,18 +20,23 @@ from links.sql.postgres.old_snapshots import DeadRows
 from links.sql.postgres.session import PostgresSession
 
 _SMALL: Final = 500
-"""Up to this many rows, a bad plan costs little."""
+"""The number of rows up to which a table counts as small, so that a bad plan costs little."""
+_GROWTH_MARGIN: Final = 16
+"""By how many pages a table must exceed twice its earlier size to need new query plans."""
 _STATISTICS: Final = """
 SELECT oid::regclass::text, pg_relation_size(oid) / current_setting('block_size')::int,
        reltuples, relpages, pg_has_role(relowner, 'USAGE')
 FROM pg_catalog.pg_class WHERE relkind = 'r' AND oid = ANY (
     ARRAY(SELECT relid::oid FROM pg_catalog.pg_partition_tree(%(oid)s::oid)) || %(oid)s::oid)"""
 _QUICKLY: Final = ("SET LOCAL default_statistics_target = 10", "SET LOCAL statement_timeout = '1s'")
-"""Sample 3,000 rows. Because the ANALYZE names its columns, autovacuum still follows with a full one."""
+"""The settings with which ANALYZE samples only 3,000 rows, for at most a second.
+
+Because the ANALYZE names its columns, autovacuum still follows with a full one.
+"""
 
 
 def _has_outgrown(pages: int, earlier: int) -> bool:
-    return pages > 2 * earlier + 16
+    return pages > 2 * earlier + _GROWTH_MARGIN
 
 
 class PlanWatch:
@@ -43,12 +48,13 @@ class PlanWatch:
         """Whether the latest claim suggests a backlog. Custom claims do not report that."""
         self._checked_at = -math.inf
         self._replanned: WeakSet[PostgresSession] | None = None
+        """The sessions that have discarded their plans since the table last outgrew them. None if it never has."""
         self._planned_for: dict[str, int] = {}
         """The pages of each table when its growth last caused new plans, while the queue has stayed busy."""
         self.dead_rows = store.finished_rows = DeadRows(queue)
 
     async def check(self, session: PostgresSession, request: ClaimRequest | None = None) -> None:
-        """Make the checks that are due before a statement, which is a claim if it has a request.
+        """Check for stale plans and unvacuumed rows, if that is due. Pass `request` if the next statement is a claim.
 
         Raises only `Disconnected` or `Busy`.
         """
@@ -61,6 +67,7 @@ class PlanWatch:
             await self.dead_rows.advance(session, request)
 
     async def _look_for_burst(self, session: PostgresSession) -> None:
+        """Ask for new plans if the table has outgrown its statistics, and analyze it if those call it nearly empty."""
         if time.monotonic() > self._checked_at + 2 * TIMING.schema_cache:  # it may have been emptied and vacuumed
             self._planned_for.clear()
         with contextlib.suppress(StatementFailed):  # the queue is only slower
@@ -72,11 +79,13 @@ class PlanWatch:
                 elif _has_outgrown(size, self._planned_for.get(table, 0)):
                     self._planned_for[table] = size
                     self._replanned = WeakSet()
-                if owned and rows < _SMALL and (grown or 0 <= rows < pages):
+                looks_sparse = 0 <= rows < pages  # -1 rows means that there are no statistics
+                if owned and rows < _SMALL and (grown or looks_sparse):
                     await self._analyze(session, table.replace("%", "%%"))
         self._checked_at = time.monotonic()  # not earlier, so that an operation that has to begin again repeats this
 
     async def _analyze(self, session: PostgresSession, table: str) -> None:
+        """Refresh the statistics of the columns that claims use, unless the table really is small."""
         sql = self._queue.statements
         roles = (sql.group, sql.locked_until, sql.processed_at, sql.dead_at, *(sql.schema[name] for name in sql.order))
         columns = ", ".join(column.sql for column in (*roles, sql.keys and sql.keys.key) if column)

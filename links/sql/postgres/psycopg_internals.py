@@ -32,7 +32,7 @@ __all__ = [
 ]
 
 _SUPPORTED: Final = ">=3.2.1,<=3.3.11"
-"""The releases known to work. Any other release that passes the check is accepted too."""
+"""The psycopg releases known to work. Any other release that passes the check is accepted too."""
 _IN_PACKAGE: Final = (
     "waiting.Wait.RW",
     "waiting.Ready.RW",
@@ -53,7 +53,8 @@ def _check() -> None:
     pgconn = psycopg.pq.PGconn.connect_start(b"malformed")  # fails while parsing, so it opens no socket
     try:
         attrgetter(*_IN_PACKAGE)(psycopg)
-        attrgetter(*_IN_CONNECTION)(connection := psycopg.AsyncConnection(pgconn))
+        connection = psycopg.AsyncConnection(pgconn)
+        attrgetter(*_IN_CONNECTION)(connection)
         psycopg.AsyncTransaction(connection, None, False)
     except (AttributeError, TypeError) as error:
         raise unsupported_version("psycopg[binary]", psycopg.__version__, str(error), _SUPPORTED) from error
@@ -106,14 +107,17 @@ class Adapters:
 
 
 def set_verbosity(pgconn: Any, level: int) -> None:
-    """Only a verbose message has the SQLSTATE of a failed login, which does not depend on the server's language."""
+    """Set the verbosity of a libpq connection's error messages, if that is possible.
+
+    Only a verbose message has the SQLSTATE of a failed login, which does not depend on the server's language.
+    """
     if function := _verbosity_function():
         function(ctypes.c_void_p(pgconn.pgconn_ptr), level)
 
 
 @cache
 def _verbosity_function() -> Callable[..., object] | None:
-    """Find it in the libpq of psycopg's extension module, if there is one. psycopg does not wrap it."""
+    """Find `PQsetErrorVerbosity`, which psycopg does not wrap, in the libpq of its extension module, if any."""
     try:
         return ctypes.CDLL(sys.modules[pq.PGconn.__module__].__file__ or "?").PQsetErrorVerbosity
     except (OSError, AttributeError, KeyError):

@@ -32,6 +32,7 @@ async def ready(socket: int, wanted: Wait) -> Ready:
 
 
 async def _either(socket: int) -> Ready:
+    """Wait until a socket is readable or writable, and return which it is."""
     found: list[Ready] = []
 
     async def first(wait: Any, what: Ready) -> None:

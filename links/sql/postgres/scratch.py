@@ -22,7 +22,8 @@ def scratch_schema(server: object, name: str) -> Generator[str, None, None]:
 
     `public` is left out of the search path, so that a test can never consume a table that the database already has.
     """
-    if dialect_name(text := url_text(server)) != "postgresql":  # libpq would use its default address for an empty one
+    text = url_text(server)
+    if dialect_name(text) != "postgresql":  # libpq would use its default address for an empty URL
         raise ValueError("postgres_server must be a URL such as 'postgresql://user:password@host/database'")
     url = parse(text)
     options = f"{url.parameters.get('options', '')} -csearch_path={name}".lstrip()
@@ -38,10 +39,16 @@ def _as_url(parameters: Mapping[str, object]) -> str:
     query = {name: quote(str(value), safe="") for name, value in parameters.items()}
     user = query.pop("user", "")
     password = query.pop("password", "")
-    credentials = f"{user}:{password}@" if password else f"{user}@" if user else ""
+    credentials = ""
+    if password:
+        credentials = f"{user}:{password}@"
+    elif user:
+        credentials = f"{user}@"
     address = ""
     if re.fullmatch(r"[\w.-]+", query.get("host", "")):
-        address = query.pop("host") + (f":{query.pop('port')}" if "port" in query else "")
+        address = query.pop("host")
+        if "port" in query:
+            address += f":{query.pop('port')}"
     database = "" if "%" in query.get("dbname", "") else query.pop("dbname", "")
     return f"postgresql://{credentials}{address}/{database}?{'&'.join(map('='.join, query.items()))}"
 

@@ -63,33 +63,46 @@ from links.sql.postgres.url import PostgresUrl
 from links.sql.table import split_name
 
 _OLDEST: Final = 120000
-"""PostgreSQL 12 added MATERIALIZED."""
+"""The oldest supported server version, as libpq numbers it. PostgreSQL 12 added MATERIALIZED."""
 _SETTINGS: Final = {"DateStyle": "ISO", "extra_float_digits": "3", "default_transaction_isolation": "read committed"}
-"""Times and floats must be read exactly, and each statement must see what was committed before it."""
+"""The session settings that the library requires.
+
+Times and floats must be read exactly, and each statement must see what was committed before it.
+"""
 _PREFERRED: Final = {
     "array_nulls": ("on", "leased rows that have no attempt number cannot be settled"),
     "IntervalStyle": ("postgres", "intervals in row mode are delivered as text"),
 }
-"""More settings, with the effect of another value. They matter only to some tables, so they refuse no pooler."""
+"""The session settings that only some tables need, each with its wanted value and the effect of another.
+
+Behind a pooler, another value causes a warning instead of a refusal.
+"""
 _WANTED: Final = _SETTINGS | {name: value for name, (value, _) in _PREFERRED.items()}
 _UTF8: Final = "SET client_encoding = 'UTF8'"
-"""Behind a pooler, which keeps track of this setting, a RESET would give the server's default instead."""
+"""The statement that restores the client encoding after a handler.
+
+Behind a pooler, which keeps track of this setting, a RESET would give the server's default instead.
+"""
 _KEEPALIVE: Final = ("tcp_keepalives_idle", "tcp_keepalives_interval", "tcp_keepalives_count", "tcp_user_timeout")
-"""With these, the server frees the locks of a machine that has vanished. By default that takes over two hours."""
+"""The TCP settings with which the server frees the locks of a vanished machine. By default that takes over 2 hours."""
 _TIME_LIMITS: Final = ("idle_session_timeout", "idle_in_transaction_session_timeout", "transaction_timeout")
 _LOCK_LIMITS: Final = ("lock_timeout", "statement_timeout")
 _SHORTEST_IDLE_LIMIT: Final = 1.5
-"""Seconds. Heartbeats may not be punctual enough for less."""
+"""The shortest idle timeout of the server, in seconds, for which heartbeats are punctual enough."""
 _MAKE_DURABLE: Final = {
     "fsync": "turn it on in the server's configuration",
     "synchronous_commit": "add options=-c%20synchronous_commit%3Don to the URL, or %3Doff to accept that, or behind a "
     "pooler run ALTER ROLE … SET synchronous_commit = on",
 }
+"""The settings that endanger commits while they are off, each with the advice for its warning."""
 _SOURCES: Final = (
     "SELECT name, setting, source FROM pg_catalog.pg_settings "  # noqa: S608 -- constants
     f"WHERE name IN {(*_KEEPALIVE, *_TIME_LIMITS, *_LOCK_LIMITS, *_MAKE_DURABLE)}"
 )
-"""One query for all, because each makes the server list every setting. The source "client" is the URL."""
+"""The query for the values of the settings that a new session checks, and for where each was set.
+
+One query reads all, because each query makes the server list every setting. The source "client" is the URL.
+"""
 _RESET_USER: Final = ("RESET SESSION AUTHORIZATION", "RESET ROLE")
 _BEFORE_SETTLING: Final = (
     *_RESET_USER,
@@ -98,13 +111,19 @@ _BEFORE_SETTLING: Final = (
     "SET LOCAL array_nulls = on",
     _UTF8,
 )
-"""Other settings stay until after COMMIT, where deferred triggers may read them."""
+"""The statements that undo those settings of a handler that could disturb its settlement.
+
+Other settings stay until after COMMIT, where deferred triggers may read them.
+"""
 _RELEASE: Final = f"RELEASE {HANDLER_SAVEPOINT}"
 _PREPARED_CLAIMS: Final = "SELECT name FROM pg_catalog.pg_prepared_statements WHERE name ~ '^claim_[0-9]+$'"
 _SERVER: Final = "SELECT extract(epoch FROM pg_catalog.pg_postmaster_start_time())::text"
 _SESSIONS: Final = "FROM pg_catalog.pg_stat_activity WHERE datname = current_database() AND"
 _AS_LOGIN: Final = "SET LOCAL ROLE NONE"
-"""Sessions belong to the login, so a role that it has assumed may neither inspect nor end them."""
+"""The statement that returns to the login's own role for one transaction.
+
+Sessions belong to the login, so a role that it has assumed may neither inspect nor end them.
+"""
 _STATEMENTS: Final = "SELECT wait_event_type, extract(epoch FROM now() - query_start)::float8"
 _WORKING: Final = "wait_event_type IS DISTINCT FROM 'Client'"
 _FATAL_ERROR: Final = int(ExecStatus.FATAL_ERROR)
@@ -116,11 +135,14 @@ AND mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclu
 AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())
 AND relation IN (SELECT to_regclass(%(table)s)::oid
     UNION ALL SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent = to_regclass(%(table)s))"""
-"""The locks on a table or its partitions that hold up a write. One that is only requested does that too."""
+"""The query for the locks on a table or its partitions that hold up a write, even if they are only requested."""
 _SHORTEST_OWN_WAIT: Final = 0.01
+"""The shortest lock timeout that `limit_lock_waits` sets, in seconds."""
+_AGE_TOLERANCE: Final = 1
+"""By how many seconds the age of a statement on the server may differ from the age of the client's request."""
 _NOTHING: Final = Result([], 0)
 _ERRORS: Final = (psycopg.Error, ValueError, OverflowError)
-"""Includes what binding a value can raise."""
+"""The exceptions that running a statement can raise, including those from binding a value."""
 
 
 def _tolerant(loader: Any) -> type[Loader]:
@@ -169,9 +191,9 @@ def _literal(value: Any) -> str | None:
         return "NULL"
     if type(value) is int or (type(value) is float and math.isfinite(value)):
         return repr(value) if value >= 0 else f"({value!r})"
-    if type(value) is str and value.isascii() and value.isprintable() and "'" not in value and "\\" not in value:
-        return f"'{value}'"
-    return None
+    if type(value) is not str or "'" in value or "\\" in value:
+        return None
+    return f"'{value}'" if value.isascii() and value.isprintable() else None
 
 
 def _milliseconds(seconds: float) -> str:
@@ -179,8 +201,15 @@ def _milliseconds(seconds: float) -> str:
     return str(max(math.ceil(1000 * seconds), 1))
 
 
+def _is_suitable(value: str, wanted: str) -> bool:
+    """Return whether a session setting's value serves as well as the value that the library wants."""
+    if wanted.isdecimal():  # any positive number of extra digits gives exact floats
+        return int(value) > 0
+    return value.partition(",")[0].lower() == wanted.lower()  # DateStyle has a second part
+
+
 class PostgresSession(Session):
-    """One connection. `exclusive` refuses a pooler."""
+    """One connection to PostgreSQL. If it is `exclusive`, it needs a server session to itself, and refuses a pooler."""
 
     blocking = False
     savepoints_release_locks = True
@@ -194,17 +223,18 @@ class PostgresSession(Session):
     _usual_limits: Limits | None = None
     """The `limits` that the session's own settings apply, which saves most transactions a statement."""
     listens = False
-    """Whether it is the listener, which has a session of its own even behind a pooler in session mode."""
+    """Whether this is the LISTEN connection, which has its own server session even behind a pooler in session mode."""
 
     def __init__(self, url: PostgresUrl, *, exclusive: bool = False) -> None:
         self.url = url
         self.exclusive = exclusive
-        self.handler, self.probe = PostgresHandlerHost(self), PostgresProbe(self)  # pyright: ignore[reportIncompatibleVariableOverride] -- set only here
+        self.handler = PostgresHandlerHost(self)
+        self.probe = PostgresProbe(self)  # pyright: ignore[reportIncompatibleVariableOverride] -- set only here
         self._prepared: dict[str, str] = {}
-        """Maps statements to their EXECUTE."""
+        """The EXECUTE statement for each claim that `prepare` has prepared, by the claim's SQL."""
         self._prepared_count = 0
         self.settings: Sequence[str] = [_UTF8]
-        """The statements that follow RESET ALL."""
+        """The statements that apply the library's session settings again after RESET ALL."""
 
     async def open(self) -> None:
         self.connection = await self._connect()
@@ -228,6 +258,7 @@ class PostgresSession(Session):
         raise failure  # outside the except block, so that the driver's error is not chained
 
     async def _configure(self, name: str) -> None:
+        """Check the server's version and settings, detect a pooler, and without one apply the library's settings."""
         if self.connection.info.server_version < _OLDEST:
             raise LinkRefused(f"{name}: PostgreSQL 12 or later is required; upgrade the server")
         settings = ", ".join(f"current_setting('{each}')" for each in ("transaction_read_only", *_WANTED))
@@ -240,23 +271,24 @@ class PostgresSession(Session):
             )
         for setting, value, source in sources.rows:
             self._check_setting(name, setting, value, chosen=source == "client")
+
         self.pooled = backend != self.connection.info.backend_pid  # a pooler invents its own process ids
         unsuitable = {
             setting: value
             for (setting, wanted), value in zip(_WANTED.items(), values, strict=True)
-            # Any positive number of extra digits gives exact floats.
-            if not (int(value) > 0 if wanted.isdecimal() else value.partition(",")[0].lower() == wanted.lower())
+            if not _is_suitable(value, wanted)
         }
         if (level := unsuitable.get("default_transaction_isolation")) != "read uncommitted":
             self.handler.default_isolation = level
         if self.pooled:
             self._check_pooler(name, unsuitable)
             return
+
         keepalive = dict[str, float](zip(_KEEPALIVE, (*TIMING.keepalive, 1000 * TIMING.vanished), strict=True))
         unset = [each for each, _, source in sources.rows if each in keepalive and source == "default"]
-        if len(unset) < len(keepalive):  # the last would override the keepalives that are configured
+        if len(unset) < len(keepalive):  # tcp_user_timeout would override the keepalives that are configured
             unset = [each for each in unset if each != _KEEPALIVE[-1]]
-        # A handler's session repeats them after each transaction, and reads nothing that a default could spoil.
+        # A handler's session repeats its settings after each transaction, and reads nothing that a default could spoil.
         ours = {each: _WANTED[each] for each in unsuitable} if self.for_user else _WANTED
         ours = ours | {each: str(keepalive[each]) for each in unset}
         self.settings = [f"SET {setting} = '{value}'" for setting, value in ours.items()]
@@ -293,9 +325,11 @@ class PostgresSession(Session):
         elif setting in _LOCK_LIMITS and (seconds := int(value) / 1000):
             self.lock_timeout = min(self.lock_timeout, (seconds, setting.replace("_", " ")))
         elif setting in _TIME_LIMITS and (seconds := int(value) / 1000):
-            if idle := setting.startswith("idle"):
+            idle = setting.startswith("idle")
+            if idle:
                 self.probe.idle_limit = min(self.probe.idle_limit, seconds)
-            if not chosen and (not idle or seconds < _SHORTEST_IDLE_LIMIT):
+            heartbeats_suffice = idle and seconds >= _SHORTEST_IDLE_LIMIT
+            if not chosen and not heartbeats_suffice:
                 warn_once(
                     f"{name}: {setting} is {seconds:g} s, so a handler that holds a lock or a transaction for longer "
                     f"loses it, and its message is redelivered; add options=-c%20{setting}%3D0 to the URL, or a limit "
@@ -304,7 +338,7 @@ class PostgresSession(Session):
 
     def close(self) -> None:
         if self.probe.logged_in:
-            if not self.connection.was_ended():  # also for `broken`
+            if not self.connection.was_ended():  # this reads pending input, which `broken` needs too
                 self.probe.unanswered = self.probe.waiting
             self.connection.finish()
 
@@ -334,7 +368,7 @@ class PostgresSession(Session):
     # --- statements
 
     async def execute(self, sql: str, parameters: Parameters = NO_PARAMETERS, *, binary: bool = False) -> Result:
-        """With `binary`, read the rows in binary format."""
+        """Run one statement that has `%(name)s` placeholders. With `binary`, read its rows in binary format."""
         return (await self._send([(sql, parameters, binary)]))[0]
 
     async def execute_custom(self, sql: str, parameters: Parameters) -> Result:
@@ -359,10 +393,14 @@ class PostgresSession(Session):
         return await self._send(steps)
 
     def _lock_wait(self, limits: Limits) -> str:
-        return _milliseconds(min(limits.lock, self.lock_timeout[0]))
+        servers_limit, _ = self.lock_timeout
+        return _milliseconds(min(limits.lock, servers_limit))
 
     def _limiting(self) -> list[Query]:
-        """Return what applies `limits` to the transaction that is about to begin. A pooler keeps no other setting."""
+        """Return the statements that apply `limits` to the transaction that is about to begin, if it needs any.
+
+        Their settings are local to the transaction, because a pooler keeps no others.
+        """
         if self.limits == self._usual_limits or self.in_transaction:
             return []
         if self.limits is None:
@@ -384,7 +422,10 @@ class PostgresSession(Session):
             raise self._translate(error) from error
 
     async def batch(self, *statements: Statement) -> list[Result]:
-        """Read each result as it arrives, so that a COMMIT is known even if the next statement waits."""
+        """Run statements in one round trip as a simple query, stopping at the first failure.
+
+        Each result is read as it arrives, so that a COMMIT is known even if the next statement waits.
+        """
         limiting = self._limiting()
         self.completed = -len(limiting)
         results: list[Any] = []
@@ -392,12 +433,14 @@ class PostgresSession(Session):
             texts = [each if isinstance(each, str) else self._inline(*each) for each in (*limiting, *statements)]
             async with self.connection.lock:
                 await self.connection.wait(self._simple_query("; ".join(texts).encode(), results))
-            return [
-                _NOTHING
-                if (count := result.command_tuples) is None and not result.nfields
-                else Result(Adapters(self.connection).load(result), count or 0)
-                for result in results[len(limiting) :]
-            ]
+            loaded: list[Result] = []
+            for result in results[len(limiting) :]:
+                count = result.command_tuples  # read first, because loading frees the result
+                if count is None and not result.nfields:
+                    loaded.append(_NOTHING)
+                else:
+                    loaded.append(Result(Adapters(self.connection).load(result), count or 0))
+            return loaded
         except _ERRORS as error:
             raise self._translate(error) from error
 
@@ -414,7 +457,10 @@ class PostgresSession(Session):
         return [(_LIMIT_LOCK_WAITS, {"lock": _milliseconds(max(seconds, _SHORTEST_OWN_WAIT))})]
 
     async def is_locked(self, table: str) -> bool:
-        """Read the server's list of locks. Trying to take one would add an error to its log each time."""
+        """Return whether a write to a table would wait for a lock on all of it. In doubt, return False.
+
+        This reads the server's list of locks. Trying to take one would add an error to the server's log each time.
+        """
         try:
             return bool((await self.execute(_TABLE_LOCKS, {"table": DDL.qualified(split_name(table))})).rows)
         except (StatementFailed, Locked):
@@ -492,7 +538,8 @@ class PostgresSession(Session):
 
     @asynccontextmanager
     async def _atomic(self, *, discard: bool) -> AsyncGenerator[None, None]:
-        if self.limits is not None:  # they must accompany BEGIN; an executor closes a connection that it has cancelled
+        # The limits must accompany BEGIN. Only executors set them, and those close a connection after cancelling it.
+        if self.limits is not None:
             async with super()._atomic(discard=discard):
                 yield
             return
@@ -504,7 +551,10 @@ class PostgresSession(Session):
 
     @asynccontextmanager
     async def atomic_after(self, *statements: tuple[str, Parameters]) -> AsyncGenerator[list[Result], None]:
-        """Cancellation: a transaction that this call began ends with the connection."""
+        """Begin an `atomic` block with `statements`, in the round trip of BEGIN, and yield their results.
+
+        Cancellation: a transaction that this call began ends with the connection.
+        """
         if self.in_transaction:
             async with super().atomic_after(*statements) as results:
                 yield results
@@ -529,7 +579,7 @@ class PostgresSession(Session):
 
 
 class PostgresProbe(Probe):
-    """Heartbeats, and the server's list of sessions."""
+    """Sends a PostgreSQL session's heartbeats, and inspects or ends other sessions through `pg_stat_activity`."""
 
     def __init__(self, session: PostgresSession) -> None:
         self.session = session
@@ -552,9 +602,8 @@ class PostgresProbe(Probe):
         return self.session.connection.lock.pinged is not None
 
     def ping(self) -> None:
-        if (
-            self.session.in_transaction or not self.session.pooled or self.session.listens
-        ):  # otherwise it could have to queue for a session
+        # Behind a pooler, a connection that has no server session now could have to queue for one.
+        if self.session.in_transaction or not self.session.pooled or self.session.listens:
             self.session.connection.ping()
 
     def sibling(self) -> PostgresSession:
@@ -574,30 +623,38 @@ class PostgresProbe(Probe):
             self.backend = f"{pid} AND {started} = '{own.value}'"
 
     async def activity_of(self, other: PostgresProbe, ages: tuple[float, float]) -> Activity:
-        """Behind a pooler, a statement that began with the request is taken for it. A later one may have queued."""
+        """Ask the server what another session is doing, given the bounds of its request's age in seconds.
+
+        Behind a pooler, that session cannot be identified, so a statement that began with the request is taken for it.
+        A later statement may be the request too, if that had to queue.
+        """
         _, found = await self.session.batch(_AS_LOGIN, f"{_STATEMENTS} {_SESSIONS} {other.backend} AND {_WORKING}")
+        youngest, oldest = ages
+        pooled = other.session.pooled
         activity = Activity.IDLE
         for event, age in found.rows:
-            if other.session.pooled and age is not None and not 1 < age < ages[1] + 1:
+            if pooled and age is not None and not _AGE_TOLERANCE < age < oldest + _AGE_TOLERANCE:
                 continue
-            if event != "Lock" and (not other.session.pooled or (age or 0) > ages[0] - 1):
+            is_the_request = not pooled or (age or 0) > youngest - _AGE_TOLERANCE
+            if is_the_request and event != "Lock":
                 return Activity.WORKING
             activity = Activity.WAITING
         return activity
 
     async def terminate(self, other: PostgresProbe) -> None:
-        """Refuse behind Pgpool-II, which passes on real process ids.
+        """End another session on the server, but refuse to behind Pgpool-II, which passes on real process ids.
 
-        It may have given the session to another client. Even a constant argument, which its manual allows, is safe from
-        a failover only if this connection has reached the same instance of Pgpool-II as the lost one.
+        Pgpool-II may have given the session to another client. Even a constant argument, which its manual allows, is
+        safe from a failover only if this connection has reached the same instance of Pgpool-II as the lost one.
         """
-        if (await self.session.batch(_AS_LOGIN, f"SELECT 1 {_SESSIONS} {other.backend}"))[1].rows:
+        _, found = await self.session.batch(_AS_LOGIN, f"SELECT 1 {_SESSIONS} {other.backend}")
+        if found.rows:
             if await self._is_pgpool():
                 raise StatementFailed("it is behind Pgpool-II")
             await self.session.batch(_AS_LOGIN, f"SELECT pg_terminate_backend(pid) {_SESSIONS} {other.backend}")
 
     async def _is_pgpool(self) -> bool:
-        """Ask only when it matters, because a server logs this as an error."""
+        """Return whether the connection goes through Pgpool-II. Ask rarely: a plain server logs this as an error."""
         try:
             await self.session.batch("SHOW pool_version")
         except StatementFailed as error:
@@ -608,7 +665,7 @@ class PostgresProbe(Probe):
 
 
 class PostgresHandlerHost(HandlerHost[PostgresSession]):
-    """A handler's settings are reset in the round trip that ends its transaction."""
+    """Lends a PostgreSQL session to a handler, whose settings are reset in the round trip that ends its transaction."""
 
     lock_timeout_statements = ("SET LOCAL lock_timeout = '1s'",)
 
@@ -626,7 +683,8 @@ class PostgresHandlerHost(HandlerHost[PostgresSession]):
         return await self._leave(partial(self.session.batch, *undo, _RELEASE, *after), keep=keep)
 
     async def commit(self, *settlement: Statement, first: Sequence[str], confirm: Callable[[], object]) -> bool:
-        statements = [*(_BEFORE_SETTLING if settlement else ()), _RELEASE, *first, *settlement]
+        resets = _BEFORE_SETTLING if settlement else ()
+        statements = [*resets, _RELEASE, *first, *settlement]
         return await self._leave(partial(self.session.commit, statements, (), confirm), keep=True)
 
     async def _leave(self, release: Callable[[], Awaitable[object]], *, keep: bool) -> bool:

@@ -1,7 +1,16 @@
 """Serve concurrent writes by id or unique key with one statement.
 
+Calls such as `publish_once` and `publish_unique` each need an answer of their own, but a transaction for each is slow.
+So one statement writes all their rows, and its RETURNING clause says whose were written.
+
 These statements cover the usual results only. A write that gets no result here has changed nothing, and runs again
-alone, where it also gets its own error.
+alone, where it also gets its own error. Normally the statement commits at once. But if a trigger or policy can suppress
+an insert, if no row may be due yet (`ahead`), or if rows of an ordered table are cancelled, the results are checked
+before the commit. Unless every call has one, all is rolled back, and `StatementFailed` is raised.
+
+For example, three calls replace the rows with the keys "a", "b" and "c" in a table without triggers. Key "a" is unused,
+the row of "b" is *waiting* (not leased, processed or dead), and the row of "c" is leased. The INSERT adds "a",
+overwrites "b" and leaves "c" alone. The result is `{"a": True, "b": True}`, and the call for "c" runs again alone.
 """
 
 from __future__ import annotations
@@ -28,15 +37,16 @@ _EXACT: Final[Mapping[type, Collection[str]]] = {
     str: ("text", "varchar"),
     UUID: ("uuid",),
 }
-"""The types of column that return a value as it was given."""
+"""For each Python type of an id or key, the column types that return such a value exactly as it was given."""
 
 
 class _KeysSql(UniqueKeySql):
-    """The SQL for several keys of one group."""
+    """Builds statements that each act on the rows of several unique keys of one group."""
 
     def __init__(self, table: Table[Any], group: str | None, keys: Collection[str]) -> None:
         super().__init__(table, group, "", partial(Binding, "pyformat", DDL.quote))
-        self._keys, self._key = [*keys], self._stored(column_for(table, "unique_key"))
+        self._keys = [*keys]
+        self._key = self._stored(column_for(table, "unique_key"))
 
     def _given(self, bind: Binding) -> str:
         return f"unnest({bind.value(self._keys)}::text[]) AS given_keys(given_key)"
@@ -48,8 +58,9 @@ class _KeysSql(UniqueKeySql):
         )
 
     def on_conflict(self, action: KeyAction, columns: Any) -> str:
-        """Leave a row alone that is not waiting."""
-        return super().on_conflict(action, columns) + ("" if action is KeyAction.KEEP else f" WHERE {self.waiting}")
+        """Return the ON CONFLICT clause of an INSERT, which leaves leased, processed and dead rows alone."""
+        clause = super().on_conflict(action, columns)
+        return clause if action is KeyAction.KEEP else f"{clause} WHERE {self.waiting}"
 
     def holders(self, condition: str) -> Query:
         """Select the keys that are in use, and whether their rows meet a condition."""
@@ -58,15 +69,16 @@ class _KeysSql(UniqueKeySql):
         return f"SELECT given_key, {condition} FROM {source} WHERE {self._has_key(bind)}", bind.values
 
     def cancel(self, now: Now) -> Query:
-        """Return the keys of the rows that are finished."""
+        """Return a statement that finishes the waiting rows of the keys, and returns the keys of those rows."""
         bind = self._bind()
-        source = f"{'FROM' if self.table.processed_at else 'USING'} {self._given(bind)}"
+        keyword = "FROM" if self.table.processed_at else "USING"  # for an UPDATE or a DELETE
+        source = f"{keyword} {self._given(bind)}"
         condition = f"{self._has_key(bind)} AND {self.waiting}"
         return f"{self._finish(now, bind)} {source} WHERE {condition} RETURNING given_key", bind.values
 
 
 class PostgresSharedWrites(SharedWrites):
-    """`insert` returns the query for `Inserter.insert_rows`."""
+    """Serves concurrent writes by id or unique key with one statement. `insert` builds an INSERT of several rows."""
 
     calls = ("return_id", "publish_once", *(action.value for action in KeyAction))
 
@@ -74,7 +86,10 @@ class PostgresSharedWrites(SharedWrites):
         self._insert = insert
 
     def can_identify(self, column: Column, value: object) -> bool:
-        """A varchar drops the spaces that exceed its length."""
+        """Return whether a column returns an id or key unchanged, so that a result can be matched with its call.
+
+        Text that ends in a space may change, because a varchar drops the spaces that exceed its length.
+        """
         exact = cast("PostgresColumn", column).base_type in _EXACT.get(type(value), ())
         return exact and not (isinstance(value, str) and value.endswith(" "))
 
@@ -103,9 +118,12 @@ class PostgresSharedWrites(SharedWrites):
             return await _write(session, [insert], _returned, required=required)
 
         def kept(inserted: Result, holders: Result) -> dict[Any, bool]:
+            """Return True for each key whose row was inserted, and False for each that was already in use."""
             written = _returned(inserted)
             late = {key for key, is_due in holders.rows if is_due and key in written}
-            return {key: False for key, _ in holders.rows} | written if not late else {}
+            if late:  # without results, `_write` rolls back
+                return {}
+            return {key: False for key, _ in holders.rows} | written
 
         due = schema[column_for(table, "retry_after")] if ahead else None
         holders = sql.holders(due.time.reached(due.sql) if due else "false")
@@ -119,7 +137,7 @@ class PostgresSharedWrites(SharedWrites):
             return await _write(session, [sql.cancel(now)], _returned, required=None)
 
         def answered(cancelled: Result, holders: Result) -> dict[Any, bool]:
-            """Leave out the keys whose rows were replaced meanwhile. Those need `cancel_keyed`."""
+            """Return whether each key's row was cancelled. Omit rows replaced meanwhile, which need `cancel_keyed`."""
             missed = {key for key, is_waiting in holders.rows if is_waiting}
             return {key: False for key in keys if key not in missed} | _returned(cancelled)
 
@@ -138,10 +156,15 @@ async def _write(
     *,
     required: Collection[Any] | None,
 ) -> dict[Any, bool]:
-    """Commit in the same round trip, or only if all that are `required` have a result."""
+    """Run statements in one transaction, and return the result for each id or key, as `read` derives it.
+
+    If `required` is None, they commit in the same round trip. Otherwise they commit only if exactly those ids or keys
+    have results, and else `StatementFailed` is raised.
+    """
     if required is None:
         return read(*await session.pipeline(*statements))
     async with session.atomic_after(*statements) as results:
-        if (found := read(*results)).keys() != {*required}:
+        found = read(*results)
+        if found.keys() != {*required}:
             raise StatementFailed("some of the concurrent writes need a transaction of their own")
     return found

@@ -1,4 +1,4 @@
-"""PostgreSQL's SQL.
+"""The SQL with which PostgreSQL claims and settles rows, and its models of columns, tables and times.
 
 Rows are locked FOR NO KEY UPDATE where possible, so that a handler can insert rows that refer to them.
 
@@ -32,33 +32,46 @@ from settlement.sql import CAUSE_HEADER
 
 JSON_TYPES: Final = frozenset({"json", "jsonb"})
 TRANSACTION_START: Final = ("now()", "CURRENT_TIMESTAMP", "transaction_timestamp()")
-"""The defaults that give the time of BEGIN."""
+"""The column defaults that give the time at which the transaction began."""
 _ROUND_TRIP_TYPES: Final = frozenset({"bpchar", "bytea", "int2", "int4", "int8", "text", "uuid", "varchar"})
-"""Ids of other types are read as text, because Python's types cannot hold all of their values."""
+"""The column types whose values are unchanged by being read into Python and bound again.
+
+Ids of other types are read as text, because Python's types cannot hold all of their values.
+"""
 CTE_NAMES: Final = frozenset(
     {"copied", "due", "expired", "first", "held", "leased", "mine", "moved", "numbered", "taken", "tried", "walk"}
 )
-"""The statements' WITH queries would hide a table of the same name, so such a table is named with its schema."""
+"""The names of the statements' WITH queries. They would hide a table of that name, so it is named with its schema."""
 _MANY_IDS: Final = 200
+"""The number of ids to skip from which a claim excludes them with a hashed subquery, instead of an array."""
 _ALL_GIVEN: Final = "AS given_rows"
-"""Ends the subquery that lists a statement's leased rows; see `for_rows`."""
+"""The alias that ends the subquery listing a statement's leased rows. `for_rows` adds a LIMIT after it."""
 _ASSUMED_LENGTH: Final = 10
 """How many elements the planner expects in an array that is a parameter."""
+_MAX_AHEAD: Final = 1e11
+"""The furthest that a computed time lies in the future, in seconds: about 3,000 years."""
+_MAX_BACK: Final = 3e10
+"""The furthest that a computed time lies in the past, in seconds: about 1,000 years."""
 _GUARD_SETTING: Final = "trio_settlement.guard"
+"""The transaction-local setting that tells a claim whether the previous statement has locked its FIFO group."""
 _HEADS_SETTING: Final = "trio_settlement.heads"
+"""The transaction-local setting that tells a claim the ids of the rows whose keys the previous statement locked."""
 _CUSTOM: Final = {name: f"%({name})s" for name in CUSTOM_PARAMETERS} | {"key": "%(key)s::text"}
 
 
 class PostgresTime(TimeCodec):
-    """A timestamptz column or, with `stored`, a timestamp or an integer up to `largest`."""
+    """Converts times for a timestamptz column or, with `stored`, for a timestamp or an integer up to `largest`."""
 
     def __init__(self, unit: int = 1, stored: TimeFormat | None = None, largest: int = 2**63 - 1) -> None:
         self.unit = unit
         self.stored = stored
         self._largest = largest
-        self.type = "timestamptz" if stored is None else "bigint" if stored.unit else "timestamp"
+        if stored is None:
+            self.type = "timestamptz"
+        else:
+            self.type = "bigint" if stored.unit else "timestamp"
         self.clock = self.convert("clock_timestamp()")  # `now()` would be the time of BEGIN
-        if stored and stored.shifts:
+        if stored and stored.shifts:  # a time in a repeated hour counts as its second occurrence
             hour = "INTERVAL '1 hour'"
             self.clock = f"LEAST({self.clock}, {self.convert(f'clock_timestamp() + {hour}')} - {hour})"
         # As a subquery, the clock is read once, so an index can serve the comparison.
@@ -81,8 +94,7 @@ class PostgresTime(TimeCodec):
         return self.convert(moment if self.precise else f"CAST({moment} AS timestamptz({self.decimals}))")
 
     def offset(self, duration: float) -> float:
-        """Limit the duration to about 1,000 years back and 3,000 years ahead."""
-        return max(min(float(duration), 1e11), -3e10) + self.bias(duration) / 1e6
+        return max(min(float(duration), _MAX_AHEAD), -_MAX_BACK) + self.bias(duration) / 1e6
 
     def instant(self, due: datetime) -> datetime | int | str:
         micros = to_micros(due, self.unit)
@@ -105,14 +117,15 @@ def _array_text(value: Any, element_type: str) -> str:
     if isinstance(value, list):
         return "{" + ",".join(_array_text(each, element_type) for each in untyped) + "}"
     if element_type == "bytea":
-        value = "\\x" + (value.encode() if isinstance(value, str) else base64.b64decode(value["base64"])).hex()
+        data = value.encode() if isinstance(value, str) else base64.b64decode(value["base64"])
+        value = "\\x" + data.hex()
     text = value if isinstance(value, str) and element_type not in JSON_TYPES else json.dumps(value)
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
 @attrs.frozen(kw_only=True)
 class PostgresColumn(Column):
-    """A column.
+    """A column of a PostgreSQL table.
 
     Attributes:
         base_type: The name of its type or, for a domain, of the underlying type.
@@ -144,7 +157,10 @@ class PostgresColumn(Column):
         return f"{self.ref}::text"
 
     def publishable(self, value: Any) -> Any:
-        """The driver has parsed JSON and arrays. It cannot tell a JSON null from NULL."""
+        """Convert a value in the JSON of a delivered row to the JSON that inserts the same value again.
+
+        The driver has parsed JSON and arrays. It cannot tell a JSON null from NULL.
+        """
         if self.base_type in JSON_TYPES:
             return None if value is None and self.nullable else json.dumps(value)
         if self.category == "A" and isinstance(value, list):
@@ -168,7 +184,7 @@ class PostgresColumn(Column):
 
 @attrs.frozen(kw_only=True)
 class PostgresSchema(TableSchema[PostgresColumn]):
-    """A table.
+    """A PostgreSQL table, as the catalog describes it.
 
     Attributes:
         oid: Its id in `pg_class`.
@@ -222,7 +238,7 @@ class PostgresSchema(TableSchema[PostgresColumn]):
 
 
 def with_limit(sql: str, limit: int) -> str:
-    """Write the limit into a claim.
+    """Replace the LIMIT parameter in a claim's SQL with a number.
 
     For a parameter, the server would assume a tenth of the table and plan each claim anew. With many dead tuples, that
     costs more than the claim.
@@ -241,6 +257,11 @@ def for_rows(sql: str, count: int) -> str:
     return sql.replace(f"WITH ORDINALITY {_ALL_GIVEN})", f"WITH ORDINALITY {_ALL_GIVEN} LIMIT {count})")
 
 
+def _id_text(row_id: Any) -> str:
+    """Format an id as text that PostgreSQL can cast to the id column's type."""
+    return f"\\x{row_id.hex()}" if isinstance(row_id, bytes) else str(row_id)
+
+
 def _from_text(expression: str, column: Column) -> str:
     """Convert text for a text or JSON column. A cast to the column's own type could truncate it."""
     base_type = cast("PostgresColumn", column).base_type
@@ -248,12 +269,12 @@ def _from_text(expression: str, column: Column) -> str:
 
 
 class PostgresStatements(Statements[PostgresSchema]):
-    """The statements for row locks, and the base of the others."""
+    """A queue's SQL for the row lock strategy on PostgreSQL, and the base class for the other strategies."""
 
     checked: Sequence[str] = ("guard", "lock_next", "relock")
     claim_lock = " FOR NO KEY UPDATE OF j SKIP LOCKED"
     guard = ""
-    """Try to take the FIFO group's guard until the transaction ends. Its key is shared between versions."""
+    """The query that tries to lock a FIFO group until the transaction ends. All library versions use its lock key."""
 
     def __init__(self, spec: QueueSpec, schema: PostgresSchema) -> None:
         super().__init__(spec, schema)
@@ -273,7 +294,10 @@ class PostgresStatements(Statements[PostgresSchema]):
 
     @property
     def settle_lock(self) -> str:
-        """An uncommitted row that refers to a row lets it be claimed and updated, but not deleted."""
+        """The locking clause for a row that is to be finished.
+
+        An uncommitted row that refers to a row lets it be claimed and updated, but not deleted.
+        """
         return " FOR UPDATE OF j SKIP LOCKED" if self.schema.referenced and not self.processed_at else self.claim_lock
 
     def custom(self, sql: str, parameters: Parameters) -> tuple[str, Parameters]:
@@ -290,18 +314,21 @@ class PostgresStatements(Statements[PostgresSchema]):
 
     @cached_property
     def first_position(self) -> str:
-        """Select, as text, where `next_rows` are in the claim's order."""
+        """The query for the values, as text, by which the next claimable rows are sorted."""
         columns = (self.schema[name] for name in self.order)
         values = (each.time.exact(each.ref) if each is self.retry_after else f"{each.ref}::text" for each in columns)
         return f"SELECT {', '.join(values)} {self.next_rows()}"
 
     def skipping(self, sql: str, count: int) -> str:
-        """Adapt a statement to the number of ids in `skip`. A prepared one would compare each row with all of them."""
+        """Make a claim exclude the ids in `skip` with a hashed subquery, if their `count` is large.
+
+        Otherwise a prepared claim would compare each row with all of them.
+        """
         hashed = f"{self.id.sql} NOT IN (SELECT unnest({self.id.bound('skip')}[]))"
         return sql if count < _MANY_IDS else sql.replace(self.not_skipped, hashed)
 
     def from_start(self, sql: str) -> str:
-        """Make the `next_rows` in a statement start at a position, which is bound as `start0`, `start1` and so on."""
+        """Make a claim start at a position in its sort order, which is bound as `start0`, `start1` and so on."""
         columns = [self.schema[name] for name in self.order]
         start = ", ".join(each.bound(f"start{index}") for index, each in enumerate(columns))
         condition = f"({', '.join(each.ref for each in columns)}) >= ({start})"
@@ -313,9 +340,14 @@ class PostgresStatements(Statements[PostgresSchema]):
         return [(self.schema.update(assignment, f"{self.id.ref} = g.id"), {"ids": ids, "values": values})]
 
     def move(self, dead: TableSchema[Any], rows: Sequence[MovedRow]) -> MoveStatements:
-        """Use one statement. PostgreSQL cannot apply rules to it, and it could not notice truncation to a `name`."""
-        if self.schema.rules or cast("PostgresSchema", dead).rules or (self.headers and self.headers.type == "name"):
+        """Return the SQL that moves rows to a dead-letter table, as one statement where that is possible.
+
+        PostgreSQL cannot apply rules to that statement, and it could not notice headers being truncated to a `name`.
+        """
+        has_rules = self.schema.rules or cast("PostgresSchema", dead).rules
+        if has_rules or (self.headers and self.headers.type == "name"):
             return super().move(dead, rows)
+
         key = dead[self.table.id]
         columns = self.schema.writable
         values = {column.name: column.ref for column in columns}
@@ -323,14 +355,13 @@ class PostgresStatements(Statements[PostgresSchema]):
             values[key.name] = f"COALESCE(g.new_id::{key.cast}, {self.id.ref}::{key.cast})"
         if self.headers and any(row.headers is not None for row in rows):
             values[self.headers.name] = f"COALESCE({_from_text('g.headers', self.headers)}, {self.headers.ref})"
+
         given = f"unnest({self.id.bound('ids')}[], %(new_ids)s::text[], %(headers)s::text[]) AS g(id, new_id, headers)"
         returned = ", ".join(f"{values[column.name]} AS {column.sql}" for column in columns)
         delete = f"DELETE FROM {self.schema.sql} j USING {given} WHERE {self.id.ref} = g.id RETURNING {returned}"
         selected = ", ".join("NULL" if column is self.locked_until else column.sql for column in columns)
         sql = f"WITH moved AS ({delete}) {dead.insert(values, f'SELECT {selected} FROM moved')}"
-        new_ids = [
-            f"\\x{new.hex()}" if isinstance(new, bytes) else new if new is None else str(new) for _, new, _ in rows
-        ]
+        new_ids = [None if row.new_id is None else _id_text(row.new_id) for row in rows]
         parameters = {"ids": [row.id for row in rows], "new_ids": new_ids, "headers": [row.headers for row in rows]}
         return MoveStatements((), [(sql, parameters)], ())
 
@@ -344,20 +375,25 @@ class PostgresStatements(Statements[PostgresSchema]):
 
 
 class _Keys(KeyStatements):
+    """The queries that search an ordered table for keys that have work, adapted to PostgreSQL's planner."""
+
     def _oldest(self, key: str) -> str:
-        """Given an equality, the planner may scan the primary key instead, if one key has most of the rows."""
+        """Return the clauses that sort a key's rows by id, finding the key with BETWEEN.
+
+        Given an equality, the planner may scan the primary key instead, if one key has most of the rows.
+        """
         column = f"h.{self.key.sql}"
         rows = self._rows("h", key_index(self._roles), f"{column} BETWEEN {key} AND {key}")
         return f"{rows} ORDER BY {column}, h.{self._queue.id.sql}"
 
     @property
     def successor(self) -> str:
-        """The id that follows the oldest one of row `j`'s key."""
+        """A SQL expression for the id of the second-oldest unfinished row that has the same key as row `j`."""
         return f"(SELECT h.{self._queue.id.sql} {self._oldest(self.key.ref)} OFFSET 1 LIMIT 1)"
 
 
 class LeaseStatements(PostgresStatements):
-    """Each operation is one statement.
+    """A queue's SQL for leases on PostgreSQL, where each claim, renewal or settlement is one statement.
 
     Claimed rows are bound as the arrays `ids`, `tokens`, `attempts` and `delays`. A write returns each row's array
     position, from 1, and a value that is false or NULL if a trigger has undone the change.
@@ -365,8 +401,8 @@ class LeaseStatements(PostgresStatements):
     Attributes:
         guard_keys: Lock the keys of the first `limit` rows of `ids` that are free, until the transaction ends, and
             return their positions. The locks' numbers are shared between versions.
-        guard_successors: The same for the next rows of the keys of the rows `ids`, before those are settled.
-        claim_heads: Lease those of the guarded rows that are heads.
+        guard_successors: Lock the keys of the rows `ids`, before those are settled, to claim the rows that follow them.
+        claim_heads: Lease each row that either guard has chosen, if it is the next row of its key.
     """
 
     checked = (
@@ -389,6 +425,7 @@ class LeaseStatements(PostgresStatements):
         live = f"{lease.ref} > {self._time.clock}"
         self._renew = f"{lease.sql} = {expiry}"
         self._new_token = f"CASE WHEN {live} THEN {lease.time.exact(lease.ref)} END"
+
         self.guard_keys = self.guard_successors = self.claim_heads = ""
         if self.table.ordered:
             keys = self.keys = _Keys(self)
@@ -397,6 +434,7 @@ class LeaseStatements(PostgresStatements):
             id_array = f"{schema[self.table.id].cast}[]"
             given = f"FROM unnest({self.id.bound('ids')}[]) WITH ORDINALITY AS g(id, n)"
             remember = f"set_config('{_HEADS_SETTING}', COALESCE(array_agg(id), '{{}}')::text, true) = '{{}}'"
+
             # Each subquery runs for one id at a time, so no key is locked beyond the limit.
             free = f"(SELECT CASE WHEN {self.claimable} THEN {won} END {source} {self.id.ref} = g.id)"
             chosen = f"SELECT g.id, g.n {given} WHERE {free} LIMIT (SELECT %(limit)s::bigint)"
@@ -406,7 +444,9 @@ class LeaseStatements(PostgresStatements):
             guarded = f"CAST((SELECT current_setting('{_HEADS_SETTING}')) AS {id_array})"
             heads = f"{source} {self.id.ref} = ANY ({guarded}) AND {keys.claimable}{self.claim_lock}"
             self.claim_heads = self._lease_rows(heads)
-        self.claim, self.claim_one = self._claim(), self._claim(f"{self.id.ref} = {self.id.bound('id')}")
+
+        self.claim = self._claim()
+        self.claim_one = self._claim(f"{self.id.ref} = {self.id.bound('id')}")
         self.lock = f"{self._held('UPDATE')} SELECT n, true FROM held"
         written = f"{lease.ref} <> held.token"  # unless a trigger has undone the change
         if not lease.time.precise:  # a rounded expiry may already be late enough
@@ -417,7 +457,10 @@ class LeaseStatements(PostgresStatements):
         self.expiry = f"SELECT {lease.time.exact(expiry)}, set_config('lock_timeout', '1s', true)"
 
     def _key_hash(self, key: PostgresColumn) -> str:
-        """Return the hash of an array that holds a key. It follows the key's type and collation, as equality does."""
+        """Return SQL for the number of a partition key's advisory lock: the hash of an array that holds the key.
+
+        That hash follows the key's type and collation, as equality does.
+        """
         if key.base_type in ("text", "varchar", "bpchar"):
             # This is the same number. PostgreSQL 12.3 cannot hash an array whose elements have a collation.
             return f"hashtextextended({key.ref}, {self._queue_hash}) + 31"
@@ -438,7 +481,8 @@ class LeaseStatements(PostgresStatements):
 
     def _lease_rows(self, source: str, cte: str = "") -> str:
         """Lease the rows that `source` locks for `lease` seconds, and return the token and `selected` of each."""
-        table, (inner, outer) = self.schema.sql, self._claimed_columns("d", "l.attempt")
+        table = self.schema.sql
+        inner, outer = self._claimed_columns("d", "l.attempt")
         return (
             f"WITH {cte}due AS MATERIALIZED (SELECT {inner} {source}), "
             "numbered AS MATERIALIZED (SELECT row_number() OVER () AS n, * FROM due), "
@@ -450,7 +494,7 @@ class LeaseStatements(PostgresStatements):
         )
 
     def _held(self, strength: str, condition: str = "") -> str:
-        """Return a CTE that locks the rows that still have their tokens."""
+        """Return the CTE `held`, which locks those of the given rows whose lease expiry and attempt are unchanged."""
         arrays = (
             f"{self.id.bound('ids')}[], %(tokens)s::{self._time.type}[], %(attempts)s::bigint[], %(delays)s::float8[]"
         )
@@ -479,7 +523,7 @@ class LeaseStatements(PostgresStatements):
         return f"{self._held('UPDATE')} {delete} RETURNING held.n, true"
 
     def headers_with_cause(self, column: Column) -> str:
-        """Take each row's cause from the JSON array `causes`."""
+        """Return SQL for a row's headers with the cause of its retry, which is taken from the JSON array `causes`."""
         if column.type == "name":  # it is too short for any cause, and would truncate without an error
             return column.ref
         cause = "(%(causes)s::jsonb ->> (held.n::int - 1))"
@@ -499,7 +543,9 @@ class LeaseStatements(PostgresStatements):
 
     @cached_property
     def finish_or_fail(self) -> str | None:
-        """Like `finish` for one row, but much quicker to plan. None if a failure would be routine, or repeat a trigger.
+        """The statement that finishes one leased row, or fails if the row is locked or its lease is lost.
+
+        It is much quicker to plan than `finish`. None if a failure would be routine, or repeat a trigger.
 
         SQL has no statement that raises an error, so a cast does. Its text appears only in the server's log.
         """
@@ -529,7 +575,7 @@ class LeaseStatements(PostgresStatements):
         )
 
     def checked_move(self, dead: TableSchema[Any], check: str, *, recorded: bool) -> str:
-        """Move claimed rows with their ids, or none unless `check` holds.
+        """Return a statement that moves leased rows, with their ids, to the table `dead` if the SQL `check` holds.
 
         If they are `recorded`, add to each row's jsonb headers its element of the JSON array `records`. A row is then
         left out if its headers are neither NULL nor an object.
@@ -553,6 +599,7 @@ _HELD = """held AS MATERIALIZED (
     SELECT (classid::bigint << 32) | objid::bigint AS key FROM pg_catalog.pg_locks
     WHERE locktype = 'advisory' AND objsubid = 1 AND granted
       AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())), """
+"""A CTE that lists the keys of the advisory locks that any session holds in this database."""
 
 
 class AdvisoryStatements(PostgresStatements):
@@ -560,9 +607,9 @@ class AdvisoryStatements(PostgresStatements):
 
     Attributes:
         claim: Lock up to `wanted` of the first `limit` rows. See `_claim`.
-        claim_unlocked: The same, ignoring rows whose lock is held. Slower, because it reads all of the server's locks.
-        claim_free: The same, also ignoring rows that another transaction has locked. It locks all that it examines.
-        claim_one: The same, for the row `id`.
+        claim_unlocked: Like `claim`, ignoring rows whose lock is held. Slower, because it reads all the server's locks.
+        claim_free: Like `claim_unlocked`, also ignoring rows that a transaction has locked. It locks all that it reads.
+        claim_one: Like `claim`, for the row `id`.
         key_texts: For custom locks, select the id and key text of the next rows whose keys are not in `tried`.
         take: For custom locks, count the attempt of the row `id`. Returns whether that worked, and `selected`.
     """
@@ -572,12 +619,14 @@ class AdvisoryStatements(PostgresStatements):
     def __init__(self, spec: QueueSpec, schema: PostgresSchema) -> None:
         super().__init__(spec, schema)
         text = f"pg_catalog.concat({', '.join(self.key_parts(self._as_text))})"
-        self._key, one = f"pg_catalog.hashtextextended({text}, 0)", f"{self.id.ref} = {self.id.bound('id')}"
+        self._key = f"pg_catalog.hashtextextended({text}, 0)"
+        one = f"{self.id.ref} = {self.id.bound('id')}"
         self._inner, self._outer = self._claimed_columns("m", "t.attempt")
-        self.claim, self.claim_one = self._claim(), self._claim(one)
-        self.claim_unlocked, self.claim_free = (
-            self._claim(f"{self._key} NOT IN (SELECT key FROM held)", _HELD, lock) for lock in ("", self.settle_lock)
-        )
+        self.claim = self._claim()
+        self.claim_one = self._claim(one)
+        unlocked = f"{self._key} NOT IN (SELECT key FROM held)"
+        self.claim_unlocked = self._claim(unlocked, _HELD)
+        self.claim_free = self._claim(unlocked, _HELD, self.settle_lock)
         self.key_texts = f"SELECT {self.id.as_id}, {text} {self.next_rows(f'NOT ({text} = ANY (%(tried)s::text[]))')}"
         self.take = (
             f"WITH {self._take(one)} SELECT t.c0 IS NOT NULL, {self._outer} FROM mine m LEFT JOIN taken t USING (c0)"
@@ -585,13 +634,15 @@ class AdvisoryStatements(PostgresStatements):
 
     @staticmethod
     def _as_text(column: PostgresColumn) -> str:
-        """Read a column independently of the session's settings."""
+        """Return SQL that reads a column as a part of a lock's key, independently of the session's settings."""
         if column.base_type == "timestamptz":
             return f"({column.ref} AT TIME ZONE 'UTC')"
         return f"encode({column.ref}, 'hex')" if column.binary else column.ref
 
     def _claim(self, condition: str = "", cte: str = "", lock: str = "") -> str:
-        """Try the locks one by one, since a lock function in a WHERE clause could be called for every row.
+        """Return a statement that takes the advisory locks of the next claimable rows, and counts their attempts.
+
+        It tries the locks one by one, since a lock function in a WHERE clause could be called for every row.
 
         Returns at least one row: how many rows were examined and, for each lock that was acquired, its key, whether
         its row is still claimable, whether the attempt was counted, and `selected`.

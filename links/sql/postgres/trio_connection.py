@@ -41,9 +41,9 @@ from links.sql.postgres.readiness import ready
 
 R = TypeVar("R")
 _FINAL_READS: Final = 4
-"""Enough reads to reach the end of a server's last messages."""
+"""How many reads suffice to reach the end of a server's last messages, before a close or at a pipeline's end."""
 _MAX_BUSY: Final = 0.005
-"""Seconds after which other tasks get to run. A large COPY may never have to wait."""
+"""The seconds of I/O without a wait after which a connection lets other tasks run. A large COPY may never wait."""
 
 
 def flush(pgconn: PGconn) -> Generator[Wait, Ready, None]:
@@ -77,9 +77,13 @@ def _discard_output(pgconn: PGconn) -> Generator[Wait, Ready, None]:
         while pgconn.is_busy():
             yield Wait.R
             pgconn.consume_input()
-        if (result := pgconn.get_result()) is None or result.status in (ExecStatus.COPY_IN, ExecStatus.COPY_BOTH):
+        result = pgconn.get_result()
+        if result is None or result.status in (ExecStatus.COPY_IN, ExecStatus.COPY_BOTH):
             return
-        while result.status == ExecStatus.COPY_OUT and (size := pgconn.get_copy_data(1)[0]) >= 0:
+        while result.status == ExecStatus.COPY_OUT:
+            size = pgconn.get_copy_data(1)[0]
+            if size < 0:  # the COPY has ended
+                break
             if not size:
                 yield Wait.R
                 pgconn.consume_input()
@@ -89,12 +93,12 @@ class _Lock(Mutex):
     """Replaces psycopg's `asyncio.Lock`. All objects that wrap one libpq connection share it."""
 
     waits: int | None = None
-    """The socket, while a task is waiting for it."""
+    """The descriptor of the connection's socket while a task is waiting for it, and otherwise None."""
     busy_since: float | None = None
-    """When the first step after the latest wait began. Idle time does not count, or it would delay the next query."""
+    """When the connection began to work without waiting. Idle time does not count, or it would delay the next query."""
     replies = 0
     pinged: int | None = None
-    """While a heartbeat has no reply, the status of the transaction."""
+    """While a heartbeat has no reply, the transaction status from before it was sent. Otherwise None."""
 
     @property
     def held(self) -> bool:
@@ -102,7 +106,7 @@ class _Lock(Mutex):
 
 
 class _Driver(Generic[R]):
-    """Drives one of psycopg's generators."""
+    """Runs one of psycopg's I/O generators, waiting with trio for the socket events that it yields."""
 
     def __init__(self, steps: Generator[Wait, Ready, R], connection: TrioConnection) -> None:
         self._steps = steps
@@ -142,10 +146,13 @@ class _Driver(Generic[R]):
 
 
 class TrioConnection(AsyncConnection[TupleRow]):
-    """Create one with `open`. Concurrent tasks take turns, as with any psycopg connection."""
+    """A psycopg connection that waits with trio. Create one with `open`. Concurrent tasks use it one at a time."""
 
     warns_of_cancelled_pipelines = True
-    """False if all pipelines are the library's own, which expects a cancellation to cost the connection."""
+    """Whether to log a warning when a cancelled pipeline closes the connection.
+
+    False if all pipelines are the library's own, which expects a cancellation to cost the connection.
+    """
 
     def __init__(self, pgconn: Any, *arguments: Any) -> None:
         super().__init__(pgconn, *arguments)
@@ -165,7 +172,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
     # --- psycopg's hooks
 
     async def wait(self, gen: Generator[Wait, Ready, R], interval: float = 0.0, timeout: float | None = None) -> R:  # noqa: ASYNC109 -- psycopg's signature
-        """Drive a generator. psycopg calls this for every statement.
+        """Run one of psycopg's I/O generators on trio. psycopg calls this for every statement.
 
         Cancellation: see the module's docstring.
         """
@@ -190,7 +197,10 @@ class TrioConnection(AsyncConnection[TupleRow]):
         raise wait_timeout()
 
     async def _wait_shielded(self, driver: _Driver[R]) -> R:
-        """Cancellation: shielded for up to `TIMING.cancellation`. Then the connection is closed."""
+        """Run a statement to its end even if the task is cancelled.
+
+        Cancellation: shielded for up to `TIMING.cancellation`. Then the connection is closed.
+        """
         self.lock.waits = self.pgconn.socket
         try:
             while True:
@@ -253,7 +263,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
 
     @property
     def transaction_status(self) -> int:
-        """Libpq's status, as it would be without a heartbeat."""
+        """The transaction status that libpq would report if no heartbeat were awaiting its reply."""
         pinged: int | None = self.lock.pinged
         return self.pgconn.transaction_status if pinged is None or self.closed else pinged
 
@@ -283,7 +293,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
         return self.closed if self.lock.waits is not None else self.read_idle_input()
 
     def read_idle_input(self) -> bool:
-        """Read notifications, a heartbeat's reply and the server's last words. Return whether it has closed."""
+        """Read notifications, a heartbeat's reply and any final error. Return whether the connection is closed."""
         for _ in range(_FINAL_READS):
             if self.closed or not readable(self.pgconn.socket):
                 break
@@ -300,7 +310,8 @@ class TrioConnection(AsyncConnection[TupleRow]):
     def _parse_idle_input(self) -> None:
         while not self.pgconn.is_busy() and self.lock.pinged is not None:  # this also parses a final notice
             if (result := self.pgconn.get_result()) is None:
-                self.lock.pinged, self.lock.replies = None, self.lock.replies + 1
+                self.lock.pinged = None
+                self.lock.replies += 1
             elif result.status == ExecStatus.FATAL_ERROR:
                 raise errors.OperationalError(str(error_of(result)))
         dispatch_notifications(self.pgconn)
@@ -375,7 +386,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
             request.finish()
 
     async def close(self) -> None:
-        """Call `finish`. This is not a checkpoint."""
+        """Close the connection. This is not a checkpoint."""
         if not self.closed:
             self.finish()
 
@@ -383,7 +394,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
     async def transaction(
         self, savepoint_name: str | None = None, force_rollback: bool = False
     ) -> AsyncGenerator[AsyncTransaction]:
-        """Like psycopg's, but a cancelled COMMIT or ROLLBACK is shielded for up to `TIMING.cancellation`.
+        """Open a transaction block, whose cancelled COMMIT or ROLLBACK is shielded for up to `TIMING.cancellation`.
 
         Raises `psycopg.OperationalError` if that COMMIT takes longer; its result is then unknown.
         """
@@ -393,7 +404,7 @@ class TrioConnection(AsyncConnection[TupleRow]):
 
     @asynccontextmanager
     async def pipeline(self) -> AsyncGenerator[AsyncPipeline]:
-        """Like psycopg's, but the connection stays usable after an error at the end, such as a deferred constraint.
+        """Open a pipeline block. The connection stays usable after an error at its end, as of a deferred constraint.
 
         psycopg would stay in pipeline mode, and later statements would get the wrong results.
         """
@@ -436,6 +447,8 @@ class _Interrupted(OperationalError):
 
 
 class _Transaction(AsyncTransaction):
+    """A psycopg transaction block whose opening and closing statements are shielded from cancellation."""
+
     async def __aenter__(self) -> Self:
         await trio.lowlevel.checkpoint_if_cancelled()
         with cast("TrioConnection", self.connection).uninterrupted():

@@ -19,7 +19,10 @@ from links.sql.postgres.ddl import DDL
 
 URL_FORM: Final = "'postgresql://user:password@host:5432/database'"
 _CREDENTIALS: Final = re.compile(r"\A[^@/]*@")
-"""Unlike urllib, libpq ends the credentials at the first '@', and allows '#', '?' and brackets in them."""
+"""Matches the user and password that follow a URL's scheme.
+
+Unlike urllib, libpq ends the credentials at the first '@', and allows '#', '?' and brackets in them.
+"""
 _PORTS: Final = re.compile(r"[\d\s,+]*")
 
 
@@ -31,7 +34,7 @@ class PostgresUrl:
         name: The URL without credentials and query, for logs and errors.
         ambiguous: The host, port or database may contain part of a password, so they must not be shown.
         parameters: libpq's connection parameters.
-        fetch_password: See `Dialect.use_password`.
+        fetch_password: Returns the password for each new connection; see `Dialect.use_password`.
     """
 
     name: str
@@ -54,8 +57,11 @@ def parse(url: str) -> PostgresUrl:
         return _parse_pairs(url)
     scheme, _, rest = url.partition("://")
     remainder = _CREDENTIALS.sub("", rest)
-    credentials, (location, _, query) = rest.removesuffix(remainder), remainder.partition("?")
-    query = _libpq_query(query.replace("+", "%20") if "+" in scheme else query)  # as SQLAlchemy reads it
+    credentials = rest.removesuffix(remainder)
+    location, _, query = remainder.partition("?")
+    if "+" in scheme:  # the URL names a driver, so read it as SQLAlchemy does
+        query = query.replace("+", "%20")
+    query = _libpq_query(query)
     parameters = _parameters(f"postgresql://{credentials}{location}?{query}")
     if parameters is None:
         raise ValueError(f"url must be {URL_FORM}, with only libpq parameters after a '?'; {ESCAPING}")
@@ -74,10 +80,14 @@ def _name(hosts: str, database: str, parameters: Mapping[str, str]) -> str:
 
 
 def _parse_pairs(text: str) -> PostgresUrl:
-    """After an empty value or a wrong separator, libpq reads the password as part of a value that errors quote."""
+    """Parse a key=value connection string. Raises `ValueError` if it is malformed or could reveal its password.
+
+    After an empty value or a wrong separator, libpq reads the password as part of a value that errors quote.
+    """
     parameters = _parameters(text)
     shown = " ".join(value for key, value in (parameters or {}).items() if not key.endswith(("password", "issuer")))
-    if parameters is None or not _has_valid_address(parameters) or re.search(r"(?i)(pass\w*|pwd)\s*=|://", shown):
+    reveals_password = re.search(r"(?i)(pass\w*|pwd)\s*=|://", shown)
+    if parameters is None or not _has_valid_address(parameters) or reveals_password:
         raise ValueError(
             "url must be libpq parameters separated by spaces, as in 'host=db dbname=shop'; put a value in single "
             "quotes if it is empty or contains spaces"
@@ -87,7 +97,7 @@ def _parse_pairs(text: str) -> PostgresUrl:
 
 
 def _libpq_query(query: str) -> str:
-    """Translate the parameters of asyncpg, Prisma and SQLAlchemy. Values stay percent-encoded."""
+    """Translate the URL parameters of asyncpg, Prisma and SQLAlchemy for libpq. Values stay percent-encoded."""
     pairs = [pair.partition("=") for pair in query.split("&") if pair]
     given = {key: value for key, _, value in pairs}
     added = dict[str, str]()
@@ -102,12 +112,17 @@ def _libpq_query(query: str) -> str:
         added["options"] = given.get("options", "") + quote(f" -csearch_path={escaped}", errors="replace")
     hosts = [re.fullmatch(r"([\w.-]+)(?::|%3A)(\d+)", value) for key, _, value in pairs if key == "host"]
     if hosts and all(hosts):
-        added["host"], added["port"] = (",".join(each[part] for each in hosts if each) for part in (1, 2))
-    return "&".join([*("".join(pair) for pair in pairs if pair[0] not in removed), *map("=".join, added.items())])
+        added["host"] = ",".join(each[1] for each in hosts if each)
+        added["port"] = ",".join(each[2] for each in hosts if each)
+    kept = [key + equals + value for key, equals, value in pairs if key not in removed]
+    return "&".join([*kept, *map("=".join, added.items())])
 
 
 def _parameters(text: str) -> dict[str, str] | None:
-    """Return None for a malformed URL: the driver's exception quotes it, and so must not be chained."""
+    """Parse a URL or connection string into libpq's parameters, or return None if it is malformed.
+
+    The driver's exception quotes the text, and so must not be chained.
+    """
     if "\0" in text:  # libpq would ignore what follows
         return None
     try:
@@ -117,6 +132,6 @@ def _parameters(text: str) -> dict[str, str] | None:
 
 
 def _has_valid_address(parameters: Mapping[str, str]) -> bool:
-    """Detect the end of a password in the place of a host or port, before it is sent to a name server."""
+    """Return False if a host or port looks like the end of a password, which must not reach a name server."""
     names = [host for host in parameters.get("host", "").split(",") if not host.startswith(("/", "@"))]
     return not any("@" in name for name in names) and bool(_PORTS.fullmatch(parameters.get("port", "")))
