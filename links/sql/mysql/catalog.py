@@ -31,9 +31,12 @@ _ID_TYPES: Final = {
     *_INTEGER_TYPES, *_TIME_TYPES, "decimal", "char", "varchar", "binary", "varbinary", "uuid", "inet4", "inet6",
     "date", "enum",
 }  # fmt: skip
-"""The types whose values compare equal after being read and bound again."""
+"""The column types allowed for ids, because their values compare equal after being read and bound again."""
 _EXACT_COLLATIONS: Final = (" utf8mb4_0900_bin", " utf8mb4_nopad_bin")
-"""The others ignore case, accents or trailing spaces, or cannot hold every character."""
+"""The collations that compare text exactly.
+
+The others ignore case, accents or trailing spaces, or cannot hold every character.
+"""
 _LOCAL_TIME: Final = re.compile(r"current_timestamp|now\(|localtime|sysdate", re.IGNORECASE)
 
 _COLUMNS = """SELECT COLUMN_NAME, DATA_TYPE, COLUMN_TYPE, IS_NULLABLE, COLUMN_DEFAULT, EXTRA, DATETIME_PRECISION,
@@ -66,13 +69,18 @@ def _locate(session: MysqlSession, table: str) -> dict[str, str]:
 
 
 def _column(row: Sequence[Any]) -> MysqlColumn:
+    """Build a column's description from a row of the catalog query `_COLUMNS`."""
     name, base, spelled, nullable, default, extra, decimals, collation = row
     base = base.lower()
     declared = spelled.lower()
     extra = extra.lower()
     default = None if default is None or default == "NULL" else str(default)
-    if default is not None and "default_generated" not in extra and base in _TEXT_TYPES and not default.startswith("'"):
+    is_constant_text = base in _TEXT_TYPES and "default_generated" not in extra
+    if default is not None and is_constant_text and not default.startswith("'"):
         default = literal(default)  # MySQL shows a string without its quotes
+    length = None
+    if base in ("varchar", "varbinary"):
+        length = int(declared.partition("(")[2].partition(")")[0])
     return MysqlColumn(
         name=name,
         sql=DDL.quote(name).replace("%", "%%"),
@@ -88,7 +96,7 @@ def _column(row: Sequence[Any]) -> MysqlColumn:
         integer=base in _INTEGER_TYPES,
         temporal=base in _TIME_TYPES,
         time=MysqlTime(f"column {name!r} is {declared}, which", decimals or 0, timestamp=base == "timestamp"),
-        length=int(declared.partition("(")[2].partition(")")[0]) if base in ("varchar", "varbinary") else None,
+        length=length,
         base_type=base,
         on_update="on update" in extra,
         folds=collation is not None and not collation.endswith(("_bin", "_cs")),
@@ -96,6 +104,7 @@ def _column(row: Sequence[Any]) -> MysqlColumn:
 
 
 def _indexes(rows: Sequence[Mapping[str, Any]]) -> list[Index]:
+    """Build a table's visible B-tree indexes from its rows in `information_schema.STATISTICS`."""
     found: dict[str, list[Mapping[str, Any]]] = {}
     for row in rows:
         unused = row.get("IS_VISIBLE") == "NO" or row.get("IGNORED") == "YES"  # MySQL; MariaDB
@@ -113,7 +122,7 @@ def _indexes(rows: Sequence[Mapping[str, Any]]) -> list[Index]:
 
 
 class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
-    """The catalog of MySQL and MariaDB."""
+    """Reads table definitions from MySQL and MariaDB, and makes the checks that only these servers need."""
 
     ddl = DDL
     advice: ClassVar[Mapping[str, str]] = {
@@ -178,7 +187,7 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
 
     @staticmethod
     async def _on_delete(session: MysqlSession, table: Name, key: str) -> str:
-        """Read a key's action from its table's definition, or return "unknown".
+        """Read a foreign key's ON DELETE action from its table's definition, or return "unknown".
 
         MariaDB hides REFERENTIAL_CONSTRAINTS from a user whose privileges were granted table by table.
         """
@@ -192,14 +201,15 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
         line = re.search(rf"\n  CONSTRAINT (?:{'|'.join(map(re.escape, spellings))}) FOREIGN KEY .*", definition)
         if line is None:
             return "unknown"
-        return action[1] if (action := _ON_DELETE.search(line[0])) else "RESTRICT"
+        action = _ON_DELETE.search(line[0])
+        return action[1] if action else "RESTRICT"
 
     async def has_index(self, session: MysqlSession, table: str, name: str) -> bool:
         found = await session.execute(_INDEXES, _locate(session, table))
         return any(row[found.columns.index("INDEX_NAME")].lower() == name.lower() for row in found.rows)
 
     def identity(self, session: MysqlSession, schema: MysqlSchema) -> tuple[str, Parameters]:
-        """Use only names, since server ids differ between the nodes of a cluster."""
+        """Return SQL that identifies a table by its names alone, since server ids differ between a cluster's nodes."""
         return "%(origin)s", {"origin": "{schema}/{table}".format(**_locate(session, schema.name)).lower()}
 
     async def connection_limit(self, session: MysqlSession) -> tuple[int, str]:
@@ -207,7 +217,7 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
         return min(total, per_user or total), "max_connections, max_user_connections"
 
     async def dry_run(self, session: MysqlSession, sql: str, parameters: Parameters, *, custom: bool) -> None:
-        """Run a built-in statement for no rows, which also detects a read-only server."""
+        """EXPLAIN a custom statement, or run a built-in one for no rows, which also detects a read-only server."""
         await session.execute(f"EXPLAIN {sql}" if custom else sql, parameters)
 
     async def dry_run_together(self, session: MysqlSession, statements: Sequence[tuple[str, Parameters]]) -> None:
@@ -217,7 +227,10 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
         return (await session.batch(f"SELECT ({column.default}) + 0"))[0].value
 
     def has_type(self, column: Column, name: str) -> bool:
-        """MariaDB shows integers with a width, and JSON as the text type that it stands for."""
+        """Return whether a column has the type that the generated DDL calls `name`.
+
+        MariaDB shows integers with a width, and JSON as the text type that it stands for.
+        """
         return re.sub(r"(?<=int)\(\d+\)", "", column.type).replace("longtext", "json") == name.lower()
 
     def name_problem(self, name: str) -> str | None:
@@ -237,7 +250,9 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
         if (column := schema[table.id]).base_type not in _ID_TYPES:
             return f"is {column.type}, which is not supported for ids; use a type such as BIGINT or VARCHAR(190)"
         width = schema.narrowest_key(table.id)
-        return NOT_UNIQUE if width is None else None if width == 1 else composite_key_problem(schema, table)
+        if width is None:
+            return NOT_UNIQUE
+        return None if width == 1 else composite_key_problem(schema, table)
 
     async def inexact_columns(
         self, session: MysqlSession, schema: MysqlSchema, key: Sequence[str]
@@ -245,12 +260,13 @@ class MysqlCatalog(Catalog[MysqlSession, MysqlSchema]):
         wanted = {*map(schema.fold, key)}
         if not any(index.unique and index.complete and {*index.columns} == wanted for index in schema.indexes):
             return None
-        return {
-            name: f"is {column.declared}"
-            for name in key
-            if (column := schema[name]).base_type != "varbinary"
-            and not (column.base_type == "varchar" and column.declared.endswith(_EXACT_COLLATIONS))
-        }
+        inexact: dict[str, str] = {}
+        for name in key:
+            column = schema[name]
+            is_exact_text = column.base_type == "varchar" and column.declared.endswith(_EXACT_COLLATIONS)
+            if column.base_type != "varbinary" and not is_exact_text:
+                inexact[name] = f"is {column.declared}"
+        return inexact
 
     def column_problem(self, schema: MysqlSchema, role: str, column: str, *, fifo: bool = False) -> str | None:
         found = schema[column]

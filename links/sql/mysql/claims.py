@@ -1,4 +1,20 @@
-"""Lease, row lock and advisory lock primitives for MySQL and MariaDB."""
+"""Lease, row lock and advisory lock primitives for MySQL and MariaDB.
+
+These servers have neither UPDATE … RETURNING nor UPDATE … SKIP LOCKED, and MySQL cannot wait less than a second for a
+lock. So a change of leases is a transaction of two round trips. The first locks and reads rows, skipping those that are
+locked. The second writes them by id, and commits. A leased row is written only if it still has its *token*: the id,
+lease expiry and attempt that its claim or renewal set. If the table has triggers, the rows are read back before the
+commit, and a change that a trigger has undone does not count.
+
+For example, `settle_and_claim` gets acks for the rows 7 and 8, and a request for two rows. The first round trip begins
+a transaction, reads the tokens of 7 and 8, and locks the due rows 9 and 10. Another consumer has leased row 8
+meanwhile, so its token differs. The second round trip finishes 7, leases 9 and 10, and commits. The result has the
+index 0, for the row that was changed, and the rows 9 and 10.
+
+A *guard* is a named lock (GET_LOCK) on a FIFO group, or on a key of an ordered table. If another consumer has a FIFO
+group's guard, the claim returns None instead of no rows. Named locks outlast transactions, so every path must release
+them explicitly. The advisory strategy holds one for each claimed row.
+"""
 
 from __future__ import annotations
 
@@ -31,24 +47,34 @@ from settlement.sql import SettlementAction
 _LOOKAHEAD: Final = 31
 """How many extra candidates an advisory claim reads, for later claims and in case others take the first ones."""
 _CANDIDATE_LIFETIME: Final = 0.05
-"""For how many seconds they serve later claims. A more urgent row can be overtaken for that long."""
+"""For how many seconds the rows that one advisory claim has listed are candidates for later claims.
+
+A more urgent row can be overtaken for that long.
+"""
 _UNLOCK_KEYS: Final = "DO RELEASE_ALL_LOCKS()"
 _NO_WAIT: Final = "/*M! SET STATEMENT innodb_lock_wait_timeout = 0 FOR */ "
-"""Only MariaDB executes this prefix. MySQL cannot wait for less than a second."""
+"""A prefix that makes a statement fail at once on a locked row.
+
+Only MariaDB executes it. MySQL cannot wait for less than a second.
+"""
 
 
 class _TwoTrips:
-    """A transaction of two round trips, one that locks and reads and one that writes. It joins one that is open.
+    """A transaction of two round trips, one that locks and reads and one that writes.
 
-    A `last` statement follows its COMMIT in the same round trip.
+    A `last` statement follows its COMMIT in the same round trip. With `no_wait`, MariaDB's writes do not wait for row
+    locks. If a transaction is already open, this joins it, does not commit, and ignores both options.
     """
 
-    def __init__(self, session: MysqlSession, *, hurried: bool, last: str = "") -> None:
+    def __init__(self, session: MysqlSession, *, no_wait: bool, last: str = "") -> None:
         self._session = session
         self._own = not session.in_transaction
-        self._end = ["COMMIT", *filter(None, [last])] if self._own else []
+        self._end: list[str] = []
+        if self._own:
+            self._end = ["COMMIT", last] if last else ["COMMIT"]
         self.ended = False
-        self._prefix = _NO_WAIT if hurried and self._own else ""
+        """Whether the COMMIT and any `last` statement have run."""
+        self._prefix = _NO_WAIT if no_wait and self._own else ""
 
     async def __aenter__(self) -> Self:
         return self
@@ -62,9 +88,11 @@ class _TwoTrips:
         return (await self._session.batch(*begin, *statements))[len(begin) :]
 
     async def write(self, writes: list[Query], check: Statement | None = None) -> dict[Any, _Stored]:
-        """Write and commit. Returns the rows of `check`, by id."""
+        """Run the writes and then the query `check`, and commit. Returns the leases that `check` has read, by id."""
         statements: list[Statement] = [(self._prefix + sql, parameters) for sql, parameters in writes]
-        statements += [*([check] if check else []), *self._end]
+        if check:
+            statements.append(check)
+        statements += self._end
         results = await self._session.batch(*statements) if statements else []
         self.ended = self._own
         rows = results[-1 - len(self._end)].rows if check else ()
@@ -72,7 +100,7 @@ class _TwoTrips:
 
 
 class _Stored(NamedTuple):
-    """A row of `read_leases`."""
+    """A row's lease as the table has it, read back with `Statements.read_leases`."""
 
     id: Any
     until: Any
@@ -81,11 +109,14 @@ class _Stored(NamedTuple):
 
 
 class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
-    """Leases. A settlement and the next claim share both round trips."""
+    """Claims, renews and settles leased rows on MySQL. A settlement and the next claim share both round trips."""
 
     @property
     def sharing_key(self) -> Hashable:
-        """Two groups that a collation takes for equal must not share, or both claims would select the same rows."""
+        """A value that is equal for queues that must not share a transaction, or None if this one can share none.
+
+        Two groups that a collation takes for equal must not share, or both claims would select the same rows.
+        """
         table = self.queue.table
         group = self.queue.group or ""
         if table.fifo or table.ordered:  # their claims release named locks after the commit
@@ -98,7 +129,8 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
         return {"group": self.queue.group, "lease": self.queue.statements.lease.time.offset(self.duration), **more}
 
     @property
-    def _hurried(self) -> bool:
+    def _no_wait(self) -> bool:
+        """Whether writes should give up at once on a lock, because the table has just had a lock timeout."""
         return self.queue.statements.schema.rows_may_wait and not self.waits.limit()
 
     def _check(self, ids: list[Any]) -> Statement | None:
@@ -109,16 +141,25 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
     async def _commit(
         self, trips: _TwoTrips, writes: list[Query], settled: dict[int, Any], claim: Result | None
     ) -> tuple[Collection[int], list[ClaimedRow] | None]:
-        """Run the writes that settle rows, given as ids by index, and lease the rows that `claim` has locked."""
+        """Run the writes that settle rows, given as ids by index, and lease the rows that `claim` has locked.
+
+        Returns the indexes of the settled rows, and the claimed rows or None if there was no claim.
+        """
         statements = self.queue.statements
         rows = [statements.row(values, until) for until, *values in claim.rows] if claim else []
         if ids := [row.id for row in rows]:
             writes.append((statements.take, {"ids": ids, "until": rows[0].until}))
-        if stored := await trips.write(writes, self._check([*settled.values(), *ids])):
+        stored = await trips.write(writes, self._check([*settled.values(), *ids]))
+        if stored:
+            # A row that still has a lease was not settled, and one without an unexpired lease was not claimed.
             settled = {index: key for index, key in settled.items() if key not in stored or stored[key].until is None}
             for row in rows:
                 state = stored.get(row.id)
-                row.until, row.attempt = (state.until, state.attempt) if state and state.unexpired else (None, None)
+                if state and state.unexpired:
+                    row.until = state.until
+                    row.attempt = state.attempt
+                else:
+                    row.until = row.attempt = None
         return settled, rows if claim else None
 
     async def claim(self, session: MysqlSession, request: ClaimRequest, only: Any = None) -> list[ClaimedRow] | None:
@@ -127,7 +168,7 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
         if fifo and (await session.execute(*statements.take_guard)).value != 1:
             return None
         try:
-            async with _TwoTrips(session, hurried=self._hurried) as trips:
+            async with _TwoTrips(session, no_wait=self._no_wait) as trips:
                 if fifo:  # claim nothing while a row of the group is leased or held; lock expired ones against renewal
                     group = self._parameters(held=[*request.held])
                     leased, expired = await trips.read(
@@ -139,28 +180,36 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
                 (found,) = await trips.read(
                     (sql, self._parameters(limit=request.limit, skip=request.excluded(), id=only))
                 )
-                return (await self._commit(trips, [], {}, found))[1]
+                _, rows = await self._commit(trips, [], {}, found)
+                return rows
         finally:
             if fifo:
                 await session.rollback(statements.release_guard)  # noqa: ASYNC102 -- runs in a thread
 
     async def claim_heads(self, session: MysqlSession, heads: Mapping[Any, Any], request: ClaimRequest) -> HeadsClaimed:
-        """Choosing among more heads than are wanted takes a round trip of its own."""
+        """Lock keys of an ordered table, and lease the next row of each. `heads` maps row ids to their keys.
+
+        Choosing among more keys than are wanted takes a round trip of its own.
+        """
         statements = self.queue.statements
         ids = [*heads]
         rows = list[ClaimedRow]()
         guards: list[Query] = [(statements.guard_keys, self._parameters(ids=ids, limit=request.limit))]
-        trips = _TwoTrips(session, hurried=self._hurried, last=_UNLOCK_KEYS)
+        trips = _TwoTrips(session, no_wait=self._no_wait, last=_UNLOCK_KEYS)
         try:
             if len(ids) > request.limit:
-                ids = [row_id for (row_id,) in (await session.execute(*guards.pop())).rows]
+                chosen = await session.execute(*guards.pop())
+                ids = [row_id for (row_id,) in chosen.rows]
             tried = ids if len(ids) == request.limit else heads
-            if keys := {f"key{number}": heads[row_id] for number, row_id in enumerate(ids)}:
+            keys = {f"key{number}": heads[row_id] for number, row_id in enumerate(ids)}
+            if keys:
                 claim = statements.claim_heads_of([*keys]), self._parameters(skip=request.excluded(), **keys)
                 async with trips:
                     *guarded, found = await trips.read(*guards, claim)
-                    ids = [row_id for (row_id,) in guarded[0].rows] if guarded else ids
-                    rows = (await self._commit(trips, [], {}, found))[1] or []
+                    if guarded:
+                        ids = [row_id for (row_id,) in guarded[0].rows]
+                    _, claimed = await self._commit(trips, [], {}, found)
+                    rows = claimed or []
             return HeadsClaimed(rows, tried, ids)
         finally:
             if ids and not trips.ended:
@@ -169,7 +218,8 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
     async def settle(
         self, session: MysqlSession, actions: Sequence[SettlementAction], tokens: Sequence[Token]
     ) -> Collection[int]:
-        return (await self.settle_and_claim(session, actions, tokens, None))[0]
+        changed, _ = await self.settle_and_claim(session, actions, tokens, None)
+        return changed
 
     async def settle_and_claim(
         self,
@@ -182,7 +232,7 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
         reads = [self.lock_statement(tokens)]
         if request is not None and not self.queue.table.fifo:
             reads.append((statements.claim, self._parameters(limit=request.limit, skip=request.excluded())))
-        async with _TwoTrips(session, hurried=self._hurried) as trips:
+        async with _TwoTrips(session, no_wait=self._no_wait) as trips:
             locked, *claim = await trips.read(*reads)
             held = {index: tokens[index].id for index in self.locked(locked, tokens)}
             writes = statements.settlements((row_id, actions[index]) for index, row_id in held.items())
@@ -191,18 +241,22 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
     async def extend(self, session: MysqlSession, tokens: Sequence[Token]) -> dict[int, Token]:
         statements = self.queue.statements
         fifo = self.queue.table.fifo
-        async with _TwoTrips(session, hurried=self._hurried) as trips:
+        async with _TwoTrips(session, no_wait=self._no_wait) as trips:
             (locked,) = await trips.read(
                 (statements.lock_to_extend, self._parameters(ids=[each.id for each in tokens]))
             )
+            # An expired FIFO lease is not renewed, because its group may have moved on.
             expiries = {Token(*token): until for *token, unexpired, until in locked.rows if unexpired or not fifo}
             renewed = {
                 index: token._replace(until=expiries[token]) for index, token in enumerate(tokens) if token in expiries
             }
-            if not (ids := [token.id for token in renewed.values()]):
+            ids = [token.id for token in renewed.values()]
+            if not ids:
                 return {}
-            write = statements.extend, {"ids": ids, "until": next(iter(expiries.values()))}
-            if not (stored := await trips.write([write], self._check(ids))):
+            new_expiry = next(iter(expiries.values()))  # one statement computes the same time for all rows
+            write = statements.extend, {"ids": ids, "until": new_expiry}
+            stored = await trips.write([write], self._check(ids))
+            if not stored:
                 return renewed
         live = {row.id: row.until for row in stored.values() if row.unexpired}
         return {index: token._replace(until=live[token.id]) for index, token in renewed.items() if token.id in live}
@@ -212,7 +266,7 @@ class MysqlLeases(LeaseStore[MysqlSession, LeaseStatements]):
 
 
 class MysqlRowLocks(RowLockStore[MysqlSession, MysqlStatements]):
-    """Row locks. The guard is a named lock, which outlasts the transaction."""
+    """Claims rows with row locks on MySQL. A FIFO group is locked with a named lock, which outlasts the transaction."""
 
     def begin(self) -> Sequence[Statement]:
         level = [] if self.isolation == "READ COMMITTED" else [f"SET TRANSACTION ISOLATION LEVEL {self.isolation}"]
@@ -228,7 +282,7 @@ class MysqlRowLocks(RowLockStore[MysqlSession, MysqlStatements]):
 
 
 class MysqlAdvisoryLocks(AdvisoryStore[MysqlSession, AdvisoryStatements]):
-    """Named locks. One query finds candidates for several claims, and each candidate takes one round trip.
+    """Claims rows with named locks. One query finds candidates for several claims, and each takes one round trip.
 
     The link's connections use this from their threads, so each change to its state is a single atomic operation.
     """
@@ -247,6 +301,8 @@ class MysqlAdvisoryLocks(AdvisoryStore[MysqlSession, AdvisoryStatements]):
             self._reserved.pop(lock, None)
 
     def _reserve(self, request: ClaimRequest) -> Candidate | None:
+        """Take the next listed row whose lock no connection of this link holds or is trying, or return None."""
+        # Another thread could empty the deque between a test and `popleft`.
         with contextlib.suppress(IndexError):
             while candidate := self._candidates.popleft():
                 wanted = candidate.id not in request.skipped
@@ -255,14 +311,21 @@ class MysqlAdvisoryLocks(AdvisoryStore[MysqlSession, AdvisoryStatements]):
         return None
 
     async def candidates(self, session: MysqlSession, request: ClaimRequest, tried: Sequence[Candidate]) -> Candidates:
-        """After a lock timeout, leave out locked rows. Not always, because that hides rows from other claims."""
+        """Return due rows whose named locks may be free, from a recent list or a new query, and whether they are all.
+
+        After a lock timeout, the query leaves out locked rows. It does not always, because that hides rows from other
+        claims.
+        """
         reserved = iter(partial(self._reserve, request), None)
-        if not tried and time.monotonic() < self._valid_until and (first := next(reserved, None)):
-            return chain([first], reserved), False
+        if not tried and time.monotonic() < self._valid_until:
+            first = next(reserved, None)
+            if first:
+                return chain([first], reserved), False
         parameters = {"group": self.queue.group, "skip": [*request.skipped], "limit": request.limit + _LOOKAHEAD}
         locking = " FOR UPDATE SKIP LOCKED" if self.waits.recent else ""
         found = (await session.execute(self.queue.statements.unlocked + locking, parameters)).rows
-        self._candidates, self._valid_until = deque(map(Candidate._make, found)), time.monotonic() + _CANDIDATE_LIFETIME
+        self._candidates = deque(map(Candidate._make, found))
+        self._valid_until = time.monotonic() + _CANDIDATE_LIFETIME
         return iter(partial(self._reserve, request), None), len(found) < request.limit + _LOOKAHEAD
 
     async def take(self, session: MysqlSession, keys: dict[Any, Any], candidate: Candidate) -> ClaimResult:
@@ -271,9 +334,10 @@ class MysqlAdvisoryLocks(AdvisoryStore[MysqlSession, AdvisoryStatements]):
         started = time.monotonic()
         parameters = {"id": candidate.id, "key": candidate.key.encode().hex().upper(), "group": self.queue.group}
         keys[candidate.id] = candidate.key  # so that it is released after an error
-        unlocked = self.waits.recent  # otherwise the row itself may be locked
+        skips_locked_rows = self.waits.recent  # see `candidates`
         prefix = _NO_WAIT if statements.schema.rows_may_wait and not self.waits.limit() else ""
         take = [(prefix + sql, parameters) for sql in (statements.take, statements.read) if sql]
+
         failure: StatementFailed | None = None
         try:
             # A variable is cheaper than a result set.
@@ -285,11 +349,13 @@ class MysqlAdvisoryLocks(AdvisoryStore[MysqlSession, AdvisoryStatements]):
                 failure = NoRowsAffected("the attempt column could not be incremented")
         except StatementFailed as error:
             failure = error
+
         await session.batch(f"DO IF(@won, RELEASE_LOCK({name}), 0)")
         self.forget([keys.pop(candidate.id, None)])
-        if failure is not None and (unlocked or not self.waits.note(failure, started)):
-            raise failure
         if failure is not None:
+            if skips_locked_rows or not self.waits.note(failure, started):
+                raise failure
+            # The row itself may be locked. Now that the timeout is noted, a new list will leave it out.
             self._candidates.clear()
         return ClaimResult()
 
@@ -297,5 +363,9 @@ class MysqlAdvisoryLocks(AdvisoryStore[MysqlSession, AdvisoryStatements]):
         return "DO " + ", ".join(f"RELEASE_LOCK({literal(lock)})" for lock in locks)
 
     async def unlock(self, session: MysqlSession, locks: Sequence[Any]) -> bool:
-        """Check the result, since a handler may have had the connection."""
-        return not locks or all((await session.batch(f"SELECT {self.unlock_statement(locks)[3:]}"))[0].rows[0])
+        """Release named locks, and return whether all were still held, since a handler may have had the connection."""
+        if not locks:
+            return True
+        releases = self.unlock_statement(locks).removeprefix("DO ")
+        (result,) = await session.batch(f"SELECT {releases}")
+        return all(result.rows[0])

@@ -11,13 +11,17 @@ from links.sql.table import MAX_INBOX_ID
 from settlement.delivery import MAX_UNIQUE_KEY
 
 MAX_NAME: Final = 64
+"""The most characters that MySQL allows in the name of a table or index."""
 _CASE_SENSITIVE: Final = "CHARACTER SET utf8mb4 COLLATE utf8mb4_bin"
 _EXACT: Final = "CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */"
-"""These also compare trailing spaces. MySQL executes only the first comment, and MariaDB only the second."""
+"""The clause that makes a text column compare exactly, including trailing spaces.
+
+MySQL executes only the first comment, and MariaDB only the second.
+"""
 
 
 class MysqlDdl(Ddl):
-    """Declares indexes within the table, because MySQL has no CREATE INDEX IF NOT EXISTS."""
+    """Builds MySQL's CREATE statements. Indexes are declared in the table, for lack of CREATE INDEX IF NOT EXISTS."""
 
     types: ClassVar[Mapping[str, str]] = {
         "id": "BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY",
@@ -54,7 +58,7 @@ class MysqlDdl(Ddl):
         return f"{name[-1][: MAX_NAME - len(index.suffix) - 1]}_{index.suffix}"
 
     def _index(self, name: Name, index: IndexSpec) -> IndexLayout:
-        """There are no partial indexes, so the tested column is part of the key."""
+        """Lay out an index with the columns that are tested for NULL in its key, as MySQL has no partial indexes."""
         return super()._index(name, index._replace(equal=[*index.equal, *index.tested], tested=()))
 
 

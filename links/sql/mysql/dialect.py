@@ -28,7 +28,7 @@ from settlement.sql import AdvisoryLock, Lease, RowLock
 
 
 class MysqlDialect(Dialect):
-    """One database on a server."""
+    """Creates the sessions and claim stores for one MySQL or MariaDB database."""
 
     title = "MySQL and MariaDB"
     isolation_levels = ("read uncommitted", "read committed", "repeatable read", "serializable")
@@ -71,7 +71,7 @@ class MysqlDialect(Dialect):
         return ".".join(split_name(table)).removeprefix(f"{self.url.database}.")
 
     def is_same_database(self, other: Self) -> bool:
-        """Take a named lock through one URL, and look for it through the other."""
+        """Return whether both URLs reach one database: a named lock taken through one must show through the other."""
 
         async def same_server() -> bool:
             name = f"'trio_settlement.{uuid.uuid4().hex}'"

@@ -17,14 +17,15 @@ from links.sql.mysql.url import MysqlUrl
 NO_SUCH_TABLE: Final = frozenset({1049, 1059, 1103, 1146})
 NO_SUCH_SAVEPOINT: Final = 1305
 OPTION_PREVENTS_STATEMENT: Final = 1290
-"""What an ordinary account gets for a write under `read_only=ON`."""
+"""The error number that an ordinary account gets for a write under `read_only=ON`."""
 DEADLOCK: Final = {1213, 1614, 3101}
 _CONFLICT: Final = {1020, 1205, 3572, *DEADLOCK}
 _READ_ONLY: Final = {1015, 1036, 1047, 1290, 1792, 1836, 1874, 1881, 3100, 3783, 3796, 3989}
-"""The server is read-only, or a node of a cluster is not ready. A new connection may reach another."""
+"""The error numbers of a read-only server, or a cluster node that is not ready. A new connection may reach another."""
 LOST: Final = {1053, 1152, 1158, 1159, 1160, 1161, 1184, 1927, 2006, 2013, 2014, 2027, 2055, 4031}
+"""The error numbers that mean that the connection is lost."""
 INTERRUPTED: Final = 1317
-"""MySQL sends this for `KILL QUERY`, and also just before it closes a connection for `KILL`."""
+"""The error number that MySQL sends for `KILL QUERY`, and also just before it closes a connection for `KILL`."""
 _LIMITS: Final = {
     20, 1021, 1114, 1878, 3019, 3675, 4139,  # disk space
     5, 1037, 1038, 1041, 1135, 1206, 3015, 3044, 3170, 3985,  # memory and threads
@@ -62,14 +63,17 @@ def code_of(error: BaseException | None) -> int:
 
 def describe(error: BaseException) -> str:
     """Return the first line of an error's message."""
-    return str(error.args[-1] if isinstance(error, pymysql.MySQLError) and error.args else error).partition("\n")[0]
+    message = error.args[-1] if isinstance(error, pymysql.MySQLError) and error.args else error
+    return str(message).partition("\n")[0]
 
 
 def classify(error: BaseException) -> Failure:
     """Classify the error of a statement. A trigger's SIGNAL can have any number, but has an SQLSTATE of its own."""
     failure = Failure(sum(flag.value for flag, codes in _CODES.items() if code_of(error) in codes))
     signalled = (getattr(error, "sqlstate", None) or "").startswith("45")  # old releases of PyMySQL lack it
-    return failure if failure & (Failure.TRANSIENT | Failure.DENIED) and not signalled else failure | Failure.BAD_ROW
+    if signalled or not failure & (Failure.TRANSIENT | Failure.DENIED):
+        failure |= Failure.BAD_ROW
+    return failure
 
 
 def connect_error(error: Exception, url: MysqlUrl) -> LinkRefused | ConnectionBroken:

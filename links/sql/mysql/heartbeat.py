@@ -14,6 +14,7 @@ from typing import Final, Protocol
 import trio
 
 _INTERVAL: Final = 0.5
+"""The seconds between two checks for sessions whose heartbeat is due."""
 
 
 class _Probe(Protocol):
@@ -23,12 +24,16 @@ class _Probe(Protocol):
 
 
 class _Pacemaker:
+    """Runs the thread that sends the heartbeats of all MySQL sessions in this process."""
+
     def __init__(self) -> None:
         self.reset()
 
     def reset(self) -> None:
         """Start without sessions or a thread, as in a forked process."""
-        self._lock, self._sessions, self._running = threading.Lock(), weakref.WeakSet[_Probe](), False
+        self._lock = threading.Lock()
+        self._sessions = weakref.WeakSet[_Probe]()
+        self._running = False
 
     def add(self, session: _Probe) -> None:
         """Keep a session alive until it is closed. Called in any thread."""
@@ -43,6 +48,7 @@ class _Pacemaker:
             time.sleep(_INTERVAL)
 
     def _beat(self) -> bool:
+        """Send the heartbeats that are due, and return whether any session is still open."""
         with self._lock:
             sessions = [each for each in self._sessions if not each.closed]
             self._running = bool(sessions)

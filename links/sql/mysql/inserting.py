@@ -37,16 +37,23 @@ _TRUNCATES: Final = (
     "INSTR(@@sql_mode, 'TIME_TRUNCATE_FRACTIONAL') > 0 "
     "OR (INSTR(VERSION(), 'MariaDB') > 0 AND INSTR(@@sql_mode, 'TIME_ROUND_FRACTIONAL') = 0)"
 )
-"""Whether the session truncates fractional seconds instead of rounding them."""
+"""A SQL condition that holds if the session truncates fractional seconds instead of rounding them."""
 _REQUIRED: Final = "IS_NULLABLE = 'NO' AND COLUMN_DEFAULT IS NULL AND EXTRA = ''"
 _NEEDS_TEXT: Final = "DATA_TYPE = 'json' OR COALESCE(LEFT(CHARACTER_SET_NAME, 4) <> 'utf8', FALSE)"
-"""A UTF-8 column takes bytes as they are, whatever the character set of the application's connection."""
+"""A catalog condition for the columns to which a payload must be sent as text instead of bytes.
+
+A UTF-8 column takes bytes as they are, whatever the character set of the application's connection.
+"""
 _COUNTS: Final = "INSTR(EXTRA, 'auto_increment') > 0"
 _IF_STRICT: Final = (
     "CASE WHEN (SELECT 1 UNION ALL SELECT 2 FROM DUAL WHERE INSTR(@@sql_mode, 'STRICT_') = 0) THEN {} END"
 )
-"""Makes a value fail unless the session is strict. A subquery with two rows is an error in every mode."""
+"""A SQL template that wraps a value so that its statement fails unless the session's `sql_mode` is strict.
+
+It uses a subquery with two rows, which is an error in every mode.
+"""
 _TOO_MANY_ROWS: Final = 1242
+"""The error number for a subquery with several rows, with which `_IF_STRICT` fails."""
 _ZONE: Final = "@@session.time_zone"
 
 
@@ -58,7 +65,10 @@ def _column(table: Table[Any], column: str, bind: Binding) -> str:
 
 
 def _is_unique(table: Table[Any]) -> str:
-    """Return a condition for the catalog's row of `unique_key`. Without an index, no INSERT would fail."""
+    """Return a catalog condition that holds if `unique_key` has a unique index that compares keys exactly.
+
+    Without that index, no INSERT of a duplicate would fail.
+    """
     same_table = "{0}.TABLE_SCHEMA = COLUMNS.TABLE_SCHEMA AND {0}.TABLE_NAME = COLUMNS.TABLE_NAME"
     further_column = (
         f"SELECT 1 FROM information_schema.STATISTICS t WHERE {same_table.format('t')} "
@@ -107,7 +117,7 @@ def _in_session_zone(utc: str) -> str:
 
 
 def _as_pymysql(error: Exception) -> pymysql.MySQLError:
-    """Convert the error of any driver or framework."""
+    """Convert the error of any MySQL driver or framework to PyMySQL's, so that it can be classified."""
     return pymysql.MySQLError(*(getattr(error, "orig", None) or error).args)
 
 
@@ -128,7 +138,10 @@ class _UniqueKeySql(UniqueKeySql):
         return f" ON DUPLICATE KEY UPDATE {self._set(action, columns, same_key)}"
 
     def lock(self) -> Query:
-        """A settlement locks the row and then its entry in the unique index. The other order would deadlock."""
+        """Return a query that locks the row that has the unique key, through the row's id.
+
+        A settlement locks the row and then its entry in the unique index. The other order would deadlock.
+        """
         bind = self._bind()
         row_id = self._name(self.table.id)
         found = f"SELECT {row_id} FROM {self._source} WHERE {self._has_key(bind)} LIMIT 1"
@@ -136,7 +149,7 @@ class _UniqueKeySql(UniqueKeySql):
 
 
 class MysqlInserter(Inserter):
-    """The inserts of MySQL and MariaDB."""
+    """Builds and runs INSERT statements for MySQL and MariaDB, on the library's connections and the application's."""
 
     driver = "pymysql"
     unique_keys = _UniqueKeySql
@@ -150,7 +163,10 @@ class MysqlInserter(Inserter):
         return column.integer and column.filled and column.default is None
 
     def max_bytes(self, session: MysqlSession) -> int:
-        """Bytes are sent in hexadecimal, and text may be escaped."""
+        """Return the size limit for the messages of one `insert_rows`: a quarter of the server's largest packet.
+
+        Bytes are sent in hexadecimal, and text may be escaped.
+        """
         return session.max_packet // 4
 
     async def insert_rows(
@@ -177,7 +193,10 @@ class MysqlInserter(Inserter):
         return result._replace(rowcount=1) if end else result  # the count depends on whether a value has changed
 
     def statement(self, row: ApplicationRow, style: Style, guarded: str | None = None) -> tuple[str, dict[str, Any]]:
-        """The column `guarded` makes the statement fail unless the session is strict."""
+        """Build an INSERT for the application to run.
+
+        If `guarded` names a column, its value is wrapped so that the statement fails unless the session is strict.
+        """
         table = row.table
         bind = Binding(style, DDL.quote)
         columns = {bind.name(name): bind.value(value) for name, value in row.columns.items()}
@@ -211,7 +230,10 @@ class MysqlInserter(Inserter):
         return row.completed([name for name in row.omitted if await holds(name, _REQUIRED)], (dict, list))
 
     async def _check_modes(self, connection: Any, rows: Sequence[ApplicationRow]) -> None:
-        """The server does the comparing, since the application decides how strings are decoded."""
+        """Raise `PublishNotAccepted` if the session's `sql_mode` could truncate a value or replace the id 0.
+
+        The server does the comparing, since the application decides how strings are decoded.
+        """
         has_mode = "SELECT 1 FROM DUAL WHERE INSTR(@@sql_mode, %(mode)s) > 0"
         table = rows[0].table
         if not (await self.execute(connection, has_mode, {"mode": "STRICT_"})).rows:
@@ -231,11 +253,17 @@ class MysqlInserter(Inserter):
         return await super().completed(connection, rows)
 
     async def max_size(self, connection: Any) -> int:
-        """Bytes may be sent in hexadecimal, and text escaped. A statement that is too long ends the connection."""
+        """Return the size limit for the values of one `insert_all`: two fifths of the server's largest packet.
+
+        Bytes may be sent in hexadecimal, and text escaped. A statement that is too long ends the connection.
+        """
         return int((await self.execute(connection, "SELECT @@max_allowed_packet", {})).value) * 2 // 5
 
     async def insert_all(self, connection: Any, rows: Sequence[ApplicationRow]) -> int:
-        """Compute the times first, because each takes several looks at the catalog."""
+        """Insert rows with one statement on the application's connection, and return how many were written.
+
+        A query computes their times first, because each time takes several looks at the catalog.
+        """
         first = rows[0]
         bind = Binding("pyformat", DDL.quote)
         times = list[str]()
@@ -259,16 +287,19 @@ class MysqlInserter(Inserter):
         except Exception as error:
             if code_of(_as_pymysql(error)) == _TOO_MANY_ROWS:
                 await self._check_modes(connection, [row])  # noqa: ASYNC120 -- the driver blocks
-            duplicate, bind = _is_duplicate(error), Binding("pyformat", DDL.quote)
+            duplicate = _is_duplicate(error)
+            bind = Binding("pyformat", DDL.quote)
             if duplicate and row.once:
                 # A locking read also sees rows newer than a REPEATABLE READ snapshot. The INSERT already has the lock.
                 exists = f"{bind.exists(row)} LOCK IN SHARE MODE"
-                if (await self.execute(connection, exists, bind.values)).rows:  # noqa: ASYNC120 -- the same
+                if (await self.execute(connection, exists, bind.values)).rows:  # noqa: ASYNC120 -- it blocks
                     return False
             if duplicate and row.keyed is KeyAction.KEEP:
                 return False
             raise
-        return (row.columns.get(row.table.id) or result.last_id,) if row.returning else True
+        if not row.returning:
+            return True
+        return (row.columns.get(row.table.id) or result.last_id,)
 
 
 INSERTER: Final = MysqlInserter()
@@ -291,8 +322,9 @@ class MysqlRecorder(Recorder):
         return bool(automatic and not status & SERVER_STATUS.SERVER_STATUS_IN_TRANS)
 
     async def batch(self, *queries: Query) -> list[Result]:
-        """Read the catalog, with the names of the results' columns."""
-        if isinstance(session := self.inserter.owner(self.connection), MysqlSession):
+        """Run catalog queries on the application's connection, and return results that name their columns."""
+        session = self.inserter.owner(self.connection)
+        if isinstance(session, MysqlSession):
             return await session.batch(*queries)  # a handler's statements do not get those names
         return [await self.execute(*query) for query in queries]
 
@@ -302,12 +334,13 @@ class MysqlRecorder(Recorder):
         with closing(self.connection.cursor(Cursor)) as cursor:
             cursor.execute(sql, parameters)
             columns: Sequence[Any] = cursor.description or ()
-            numeric = [column[1] == pymysql.NUMBER for column in columns]  # the connection may have no decoders
-            rows = [
-                tuple(int(each) if each and number else each for each, number in zip(row, numeric, strict=True))
-                for row in cursor.fetchall()
-            ]
-            return Result(rows, cursor.rowcount, [column[0] for column in columns])
+            # The connection may have no decoders, and then returns numbers as text.
+            numeric = [type_code == pymysql.NUMBER for _, type_code, *_ in columns]
+            rows: list[tuple[Any, ...]] = []
+            for row in cursor.fetchall():
+                cells = zip(row, numeric, strict=True)
+                rows.append(tuple(int(value) if value and is_number else value for value, is_number in cells))
+            return Result(rows, cursor.rowcount, [name for name, *_ in columns])
 
     async def _check(self, table: InboxColumns) -> TableSchema[Column]:
         self.database = (await self.execute("SELECT DATABASE()")).value

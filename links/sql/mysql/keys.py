@@ -5,6 +5,10 @@ happen to favor that. So a fixed number of index entries is read. If those have 
 statement of its own, in which the previous key is a constant.
 
 These queries select a key's oldest row, even if a later one has a lease. The claim then finds the head.
+
+For example, ten keys have 1,000 rows each. A page reads 512 entries, which all belong to the first key. That is fewer
+than 32 keys, so the next round trip seeks 2 more keys, and the one after it 16. It finds only 7, so the page ends
+there, without the last round trip for 128.
 """
 
 from __future__ import annotations
@@ -21,13 +25,16 @@ from links.sql.model.statements import Statements
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
 _ENTRIES: Final = 4
-"""How many index entries a page reads, as a multiple of `PAGE`."""
+"""How many index entries the query for a page of keys reads, as a multiple of `KeyStatements.PAGE`."""
 _SEEK: Final = 16
-"""From this many rows per key on, a statement for each key takes fewer round trips and little more time."""
+"""The number of rows per key above which each further key is found by a statement of its own.
+
+That takes fewer round trips than reading all their index entries, and little more time.
+"""
 
 
 class MysqlKeys(KeyStatements):
-    """`hint` returns the clause that forces an index."""
+    """The queries that search an ordered table for keys on MySQL. `hint` returns the clause that forces an index."""
 
     def __init__(self, queue: Statements[Any], hint: Callable[[IndexSpec], str]) -> None:
         super().__init__(queue)
@@ -55,6 +62,7 @@ class MysqlKeys(KeyStatements):
         return f"SELECT w.{key}, {head}, w.found_1 FROM {rows} ORDER BY w.{key}"
 
     def _seek(self, condition: str) -> str:
+        """Return a query for the first key that meets a comparison, with its oldest row's id if that is claimable."""
         return self._entries(condition, f"CASE WHEN {self._queue.claimable} THEN h.{self._queue.id.sql} END", 1)
 
     @cached_property
@@ -72,19 +80,29 @@ class MysqlKeys(KeyStatements):
     async def page(self, session: Session, after: Any, *also: Query) -> tuple[Rows, Any, list[Result]]:
         found, _, others = await super().page(session, after, *also)
         rows = [*found]
-        after = rows[-1][0] if sum(count for *_, count in rows) == _ENTRIES * self.PAGE else None
-        if len(rows) * _SEEK < _ENTRIES * self.PAGE:
+        entries = _ENTRIES * self.PAGE
+        is_full = sum(count for *_, count in rows) == entries
+        after = rows[-1][0] if is_full else None
+        if len(rows) * _SEEK < entries:
             for count in (2, self.PAGE // 8, self.PAGE):  # a few at first, in case there are no more
-                if after is not None:
-                    (values,) = (await session.batch(*(self._query(sql, after) for sql in self._seeks(count))))[-1].rows
-                    rows += [row for row in zip(values[:count], values[count:], strict=True) if row[0] is not None]
-                    after = values[count - 1]
+                if after is None:
+                    break
+                results = await session.batch(*(self._query(sql, after) for sql in self._seeks(count)))
+                (values,) = results[-1].rows
+                keys = values[:count]
+                ids = values[count:]
+                rows += [(key, row_id) for key, row_id in zip(keys, ids, strict=True) if key is not None]
+                after = keys[-1]
         return rows, after, others
 
     def _seeks(self, count: int) -> list[str]:
-        """Return statements of which the last selects one row: `count` keys after `key` or NULLs, then their ids."""
+        """Return statements that find the `count` keys after the parameter `key`, one key per statement.
+
+        The last statement selects one row: the keys, padded with NULLs, and then the ids of their rows.
+        """
         if count not in self._known:
-            keys, ids = ([f"@{name}{number}" for number in range(count)] for name in ("key", "id"))
+            keys = [f"@key{number}" for number in range(count)]
+            ids = [f"@id{number}" for number in range(count)]
             conditions = ["> %(key)s", *(f"> {key} AND {key} IS NOT NULL" for key in keys[:-1])]
             self._known[count] = [
                 "SET " + ", ".join(f"{name} = NULL" for name in keys),

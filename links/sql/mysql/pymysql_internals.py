@@ -15,7 +15,7 @@ import pymysql
 from links.extras import unsupported_version
 
 _FOREVER: Final = 2_000_000.0
-"""Nearly the longest timeout of a socket. With None it would be blocking, which its duplicates can undo."""
+"""Nearly the longest timeout of a socket, in seconds. None would make it blocking, which its duplicates can undo."""
 _COM_RESET_CONNECTION: Final = 0x1F
 _SUPPORTED: Final = ">=1.1,<=1.2.4"
 """The PyMySQL releases known to work. Any other release that passes the check is accepted too."""
@@ -33,7 +33,7 @@ _check()
 
 
 def set_read_timeout(connection: Any, seconds: float) -> None:
-    """PyMySQL has no public setter."""
+    """Set how long a connection waits for a reply. PyMySQL has no public setter."""
     connection._read_timeout = seconds  # noqa: SLF001 -- checked on import
 
 
@@ -61,7 +61,7 @@ def reset_connection(connection: Any) -> None:
 
 @contextlib.contextmanager
 def no_read_timeout(connection: Any) -> Generator[None, None, None]:
-    """Let statements take any time. The watch still detects a server that has vanished."""
+    """Lift a connection's read timeout during the block. `Watch` still detects a server that has vanished."""
     previous = connection._read_timeout  # noqa: SLF001 -- checked on import
     set_read_timeout(connection, _FOREVER)
     try:

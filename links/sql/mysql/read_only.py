@@ -15,16 +15,22 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 IS_READ_ONLY: Final = "CONCAT(@@read_only) NOT IN ('0', 'OFF')"
-"""A SQL condition. The variable is text from MariaDB 12 on, and MySQL's super_read_only implies it."""
+"""A SQL condition that holds if the server's `read_only` is on.
+
+The variable is text from MariaDB 12 on, and MySQL's super_read_only implies it.
+"""
 BEGIN: Final = "START TRANSACTION"
 
 _CHECK: Final = f"SET SESSION completion_type = IF({IS_READ_ONLY}, 'read-only', @@completion_type)"
-"""MySQL has no conditional SIGNAL outside stored programs, so this assigns an invalid value, or changes nothing."""
+"""A statement that fails if the server is read-only.
+
+MySQL has no conditional SIGNAL outside stored programs, so this assigns an invalid value, or changes nothing.
+"""
 CHECK_FAILED: Final = 1231
-"""The server's error number for that invalid value."""
+"""The error number with which the check for a read-only server fails: an invalid value for a variable."""
 
 _WRITE: Final = re.compile(r"\s*(?:/\*[^*]*\*/\s*)?(?:INSERT|UPDATE|DELETE|REPLACE)\b")
-"""How the library's own writes begin. DDL and the application's SQL always run in a transaction."""
+"""Matches the start of the library's own writes. DDL and the application's SQL always run in a transaction."""
 _GLOBAL_GRANT: Final = re.compile(r"GRANT (.+?) ON \*\.\* TO ")
 _EXEMPTING: Final = frozenset({"ALL PRIVILEGES", "CONNECTION_ADMIN", "READ_ONLY ADMIN"})
 _SUPER_OBEYS_FROM: Final = (10, 11)
@@ -68,7 +74,10 @@ class Step(NamedTuple):
 
 
 def with_checks(statements: Sequence[str], *, in_transaction: bool) -> list[Step]:
-    """Add a check before each transaction, and on both sides of each commit. Reads outside transactions get none."""
+    """Add a check for a read-only server before each transaction, and on both sides of each commit.
+
+    Reads outside transactions get none.
+    """
     steps: list[Step] = []
     for position, sql in enumerate(statements):
         commits = sql == "COMMIT" or (not in_transaction and _WRITE.match(sql) is not None)

@@ -21,7 +21,7 @@ from typing import Any, Final, cast
 
 import pymysql
 import trio
-from pymysql.constants import CLIENT, SERVER_STATUS
+from pymysql.constants import CLIENT, CR, ER, SERVER_STATUS
 from pymysql.converters import conversions, escape_item, escape_string
 
 from links.errors import ConnectionBroken, LinkError, LinkRefused, TransactionUsageError
@@ -74,12 +74,13 @@ from links.sql.mysql.time_limits import lock_probes, within
 from links.sql.mysql.url import MysqlUrl, peek_greeting
 
 _CONNECT_TIMEOUT: Final = 5.0
+"""The seconds allowed for connecting the socket, unless the URL sets `connect_timeout`."""
 _LOCK_CHECK: Final = 0.025
 """A table counts as locked if a query for none of its rows takes so many seconds."""
 _OLDEST: Final = {"MySQL": (8, 0, 1), "MariaDB": (10, 6, 0)}
-"""The first versions with SKIP LOCKED."""
+"""The oldest supported version of each server, which is its first with SKIP LOCKED."""
 _JOIN_FROM: Final = "in_predicate_conversion_threshold"
-"""MariaDB turns a list of so many ids into a join, for which it may scan and lock every row of the table."""
+"""The MariaDB setting for the length from which an IN list becomes a join, which may scan and lock every row."""
 _SERVER: Final = (
     "SELECT VERSION(), @@max_allowed_packet, CONNECTION_ID(), DATABASE(), IF(@@log_bin, @@binlog_format, ''), "
     "@@init_connect, @@innodb_flush_log_at_trx_commit, @@sql_mode "
@@ -95,20 +96,29 @@ _SETTINGS: Final = {
     "sql_safe_updates": "0",
     "max_sort_length": "1024",
 }
-"""For the library's statements. A handler gets the values that the session began with."""
+"""The session settings for the library's statements. A handler gets the values that the session began with."""
 _OTHER_SETTINGS: Final = (
     "completion_type = 'NO_CHAIN', sql_select_limit = 18446744073709551615, unique_checks = 1, "
     "foreign_key_checks = @@GLOBAL.foreign_key_checks"  # DEFAULT is 0 on MySQL
     " /*M! , system_versioning_asof = DEFAULT */"
 )
-"""Without both checks, MariaDB would lock a whole table to insert its first row."""
+"""The assignments of the session settings that the library needs, and whose initial values it does not record.
+
+Without both `unique_checks` and `foreign_key_checks`, MariaDB would lock a whole table to insert its first row.
+"""
 _IDLE_SETTINGS: Final = (
     "wait_timeout = {0}, net_read_timeout = {0}, net_write_timeout = {0} /*M! , idle_transaction_timeout = 0, "
     "idle_readonly_transaction_timeout = 0, idle_write_transaction_timeout = 0 */"
 )
-"""The server has no other way to notice a machine that has vanished. Heartbeats keep a healthy session from idling."""
+"""A template for the assignments that make the server end a session after some seconds of silence.
+
+The server has no other way to notice a machine that has vanished. Heartbeats keep a healthy session from idling.
+"""
 _HANDLER_SETTINGS: Final = "sql_select_limit = DEFAULT, autocommit = 0"
-"""Without autocommit, what a handler writes after an implicit commit or rollback is not committed at once."""
+"""The assignments that a handler's session gets in addition to its initial settings.
+
+Without autocommit, what a handler writes after an implicit commit or rollback is not committed at once.
+"""
 _WORKING: Final = (
     "COMMAND <> 'Sleep' AND COALESCE(STATE, '') NOT IN "
     "('Sending to client', 'Receiving from client', 'Writing to net', 'Reading from net')"
@@ -117,23 +127,32 @@ _IDENTITY: Final = "CONCAT_WS(' ', @@hostname, @@port, @@server_id)"
 _SESSIONS: Final = "FROM information_schema.PROCESSLIST WHERE"
 _REQUIRED_MODES: Final = ("STRICT_ALL_TABLES", "NO_ENGINE_SUBSTITUTION", "NO_AUTO_VALUE_ON_ZERO")
 _ROUNDING_MODES: Final = {"MySQL": (), "MariaDB": ("TIME_ROUND_FRACTIONAL",)}
-"""By default, MariaDB truncates fractional seconds."""
+"""The SQL modes that make each server round fractional seconds. By default, MariaDB truncates them."""
 _EXCLUDED_MODES: Final = frozenset(
     {
         "TIME_TRUNCATE_FRACTIONAL", "PAD_CHAR_TO_FULL_LENGTH", "NO_BACKSLASH_ESCAPES", "EMPTY_STRING_IS_NULL",
         "NO_ZERO_DATE", "NO_ZERO_IN_DATE", "TRADITIONAL",
     }
 )  # fmt: skip
-"""These would change the statements' meaning, or reject the move of a row that has a zero date."""
+"""The SQL modes that the library turns off for its own statements.
+
+They would change the statements' meaning, or reject the move of a row that has a zero date.
+"""
 _TRANSACTION_CONTROL: Final = re.compile(
     r"(?:\s|/\*.*?\*/|--\s[^\n]*\n|\#[^\n]*\n)*"
     r"(?:COMMIT\b|ROLLBACK\b(?!\s+(?:WORK\s+)?TO\b)|BEGIN\b|START\s+TRANSACTION\b|SET\s+.*\bautocommit\b|XA\b)",
     re.IGNORECASE | re.DOTALL,
 )
-"""Implicit commits, such as by DDL, are detected at settlement."""
+"""Matches the statements that begin or end a transaction, which a handler must not run.
+
+Implicit commits, such as by DDL, are detected at settlement.
+"""
 _DML: Final = re.compile(r"[\s(]*(?:SELECT|INSERT|UPDATE|DELETE|REPLACE|WITH)\b", re.IGNORECASE)
 _SIDE_EFFECT: Final = re.compile(r":=|\bINTO\s*@|\bGET_LOCK\b|;\s*\S", re.IGNORECASE)
-"""DML that matches none of this leaves nothing in the session, unless a trigger or stored function does."""
+"""Matches what lets DML leave state in the session: a variable, a named lock or a further statement.
+
+Other DML leaves nothing, unless a trigger or stored function does.
+"""
 _SET_ROLE: Final = re.compile(r"\bSET\s+ROLE\b(?!\s*=)", re.IGNORECASE)
 _READ_COMMITTED: Final = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
 _READ_ONLY: Final = "the server is running with the --read-only option, which this library obeys with any account"
@@ -154,7 +173,10 @@ _ENCODERS: Final[Mapping[Any, Any]] = {kind: each for kind, each in conversions.
 _CONVERSIONS: Final[Mapping[Any, Any]] = {
     kind: _tolerant(each) if isinstance(kind, int) and callable(each) else each for kind, each in conversions.items()
 }
-"""A value that Python cannot represent is read as text, so that it fails no other rows."""
+"""PyMySQL's encoders and decoders, changed so that decoding cannot fail.
+
+A value that Python cannot represent is read as text, so that it fails no other rows.
+"""
 
 
 def literal(value: Any) -> str:
@@ -186,7 +208,10 @@ def _inline(sql: str, parameters: Parameters) -> str:
 
 
 class _Exchange:
-    """Held during a round trip, because heartbeats come from other threads. It records what the watch needs."""
+    """A lock that is held during each round trip, because heartbeats come from other threads.
+
+    It also records, for `Watch`, whether a reply is awaited, how many round trips have ended, and when the last did.
+    """
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
@@ -199,12 +224,15 @@ class _Exchange:
         self.waiting = True
 
     def __exit__(self, *_: object) -> None:
-        self.waiting, self.count, self.ended_at = False, self.count + 1, time.monotonic()
+        now = time.monotonic()
+        self.waiting = False
+        self.count += 1
+        self.ended_at = now
         self.lock.release()
 
 
 class MysqlSession(Session):
-    """One connection."""
+    """One connection to MySQL or MariaDB, whose methods block their thread."""
 
     usual_lock_waits: Sequence[Query] = (
         (f"SET SESSION lock_wait_timeout = {_SETTINGS['lock_wait_timeout']}", NO_PARAMETERS),
@@ -222,12 +250,14 @@ class MysqlSession(Session):
     def __init__(self, url: MysqlUrl, *, end_sessions: bool = True) -> None:
         self.url = url
         self.exchange = _Exchange()
-        self.handler, self.probe = MysqlHandlerHost(self), MysqlProbe(self, end_sessions=end_sessions)  # pyright: ignore[reportIncompatibleVariableOverride] -- set only here
+        self.handler = MysqlHandlerHost(self)  # pyright: ignore[reportIncompatibleVariableOverride] -- set only here
+        self.probe = MysqlProbe(self, end_sessions=end_sessions)  # pyright: ignore[reportIncompatibleVariableOverride] -- set only here
         self.connection: pymysql.Connection[Any] | None = None
         self.socket: socket.socket | None = None
         """A duplicate of the driver's socket, for watching and interrupting it."""
         self._closed = self._in_transaction = False
         self.our_settings: Sequence[str] = ()
+        """The statements that apply the library's session settings, at first and after each handler."""
 
     async def open(self) -> None:
         try:
@@ -261,6 +291,7 @@ class MysqlSession(Session):
             for option, value in zip(("TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_KEEPCNT"), TIMING.keepalive, strict=True):
                 with contextlib.suppress(AttributeError, OSError):  # not on every platform
                     link.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+
         greeting = peek_greeting(link, url.connect_timeout or TIMING.statement, lambda: self.closed)
         context = url.tls.context_for(greeting, url.name)
         self.connection = connection = pymysql.Connection(
@@ -288,6 +319,7 @@ class MysqlSession(Session):
             raise ConnectionBroken(f"{url.name} was closed")
 
     def _configure(self) -> None:
+        """Check the server's version and settings, record the settings for handlers, and apply the library's own."""
         names = ", ".join(f"@@{name}" for name in _SETTINGS)
         server, initial = self.send([_SERVER, f"SELECT {names} LIMIT 1"])
         ((release, packet, number, database, binlog, init, flush, mode, *of_mariadb),) = server.rows
@@ -308,10 +340,12 @@ class MysqlSession(Session):
                 f"{self.url.name}: innodb_flush_log_at_trx_commit is {flush}, so a crash of the server can lose "
                 "confirmed messages and repeat settled ones; to prevent that, set it to 1 on the server"
             )
+
         self.max_packet = packet
         self.database = database
         self.connection_id = number
         self.handler.resettable = not init
+
         theirs = dict(zip(_SETTINGS, map(literal, initial.rows[0]), strict=True), sql_mode=literal(mode))
         modes = dict.fromkeys(
             each
@@ -326,13 +360,15 @@ class MysqlSession(Session):
         if secure_timestamp == "NO":  # otherwise MariaDB may refuse even to unfreeze the clock
             ours["timestamp"] = "DEFAULT"
         if join_from is not None:
-            ours[_JOIN_FROM], theirs[_JOIN_FROM] = "0", literal(join_from)
+            ours[_JOIN_FROM] = "0"
+            theirs[_JOIN_FROM] = literal(join_from)
         self.handler.settings = f"SET SESSION {_assignments(theirs)}, {_HANDLER_SETTINGS}"
         self.our_settings = (
             "SET NAMES utf8mb4",
             f"USE {DDL.quote(database)}",
             f"SET SESSION {_assignments(ours)}, {_OTHER_SETTINGS}, {_IDLE_SETTINGS.format(self.probe.idle_limit)}",
         )
+
         grants = self._set_up_and_read_grants()
         self.exempt = grants is None or is_exempt(grants, product, version)
 
@@ -365,7 +401,10 @@ class MysqlSession(Session):
         self._shut_down(socket.SHUT_RD if self.connection_id is None else socket.SHUT_RDWR)
 
     def retire(self) -> None:
-        """Leave the socket writable for COM_QUIT. Without that, the server logs the connection as aborted."""
+        """Shut down the reading side of an idle connection that is about to be closed.
+
+        The socket stays writable for COM_QUIT. Without that, the server logs the connection as aborted.
+        """
         self._shut_down(socket.SHUT_RD)
 
     def _shut_down(self, how: int) -> None:
@@ -375,7 +414,10 @@ class MysqlSession(Session):
                 watched.shutdown(how)
 
     async def stop_on_server(self) -> None:
-        """The server notices a closed socket only when the statement ends."""
+        """Kill the running statement, or its whole session, from another connection.
+
+        The server notices a closed socket only when the statement ends.
+        """
         await self.probe.kill("KILL" if self.probe.end_sessions else "KILL QUERY")
 
     def close(self) -> None:
@@ -395,7 +437,10 @@ class MysqlSession(Session):
             watched.close()
 
     def is_lost(self) -> bool:
-        """An idle connection becomes readable only when the server closes it."""
+        """Check, without a round trip, whether either side has closed the idle connection.
+
+        An idle connection becomes readable only when the server closes it.
+        """
         if self._closed or (watched := self.socket) is None:
             return True
         if not self.exchange.lock.acquire(blocking=False):  # a reply may be arriving
@@ -421,7 +466,7 @@ class MysqlSession(Session):
         return (await self.batch((sql, parameters)))[0]
 
     async def execute_custom(self, sql: str, parameters: Parameters) -> Result:
-        """A CALL has several results. Use the first that has columns, and the total row count."""
+        """Run a user's statement. Of a CALL's results, return the first that has columns, with the total row count."""
         with lock_timeouts_fail():  # the caller's error says which of the user's statements has waited
             results = await self.batch((sql, parameters))
         first = next((result for result in results if result.columns), results[0])
@@ -451,7 +496,7 @@ class MysqlSession(Session):
             return await self.execute(within(limit, sql), parameters)
 
     def limit_lock_waits(self, seconds: float) -> Sequence[Query]:
-        """This concerns locked tables. A locked row is waited for only a second anyway."""
+        """Return a statement that limits waits for locked tables. A locked row is waited for only a second anyway."""
         return [(f"SET SESSION lock_wait_timeout = {max(math.ceil(seconds), 1)}", NO_PARAMETERS)]
 
     def lock_probes(self, seconds: float, table: str, rows: Sequence[Row]) -> Sequence[Query]:
@@ -472,14 +517,15 @@ class MysqlSession(Session):
             self.read_only |= Failure.READ_ONLY in failure
             with contextlib.suppress(pymysql.MySQLError):
                 if self._in_transaction and not self._transaction_survived(failure):
-                    self._in_transaction, failure = False, failure | Failure.TX_ABORTED
+                    self._in_transaction = False
+                    failure |= Failure.TX_ABORTED
                     self.handler.deadlocked |= self.handler.active
                 return self._failed(describe(error), failure)
         self.close()
         return Disconnected(describe(error))
 
     def _transaction_survived(self, failure: Failure) -> bool:
-        """Ask the server, because an error's code does not tell.
+        """Ask the server whether the transaction is still open after an error, whose code does not tell.
 
         A lock timeout ends the transaction under innodb_rollback_on_timeout, and a trigger can signal a deadlock's code
         without ending it.
@@ -489,11 +535,11 @@ class MysqlSession(Session):
         return bool(connection.server_status & SERVER_STATUS.SERVER_STATUS_IN_TRANS)
 
     def send(self, statements: Sequence[str]) -> list[Result]:
-        """Make one round trip. Raises the driver's errors."""
+        """Run SQL statements in one round trip, and return their results. Raises the driver's errors."""
         query = "; ".join(statements).encode()
         if len(query) >= self.max_packet:
             raise pymysql.DataError(
-                1153,
+                ER.NET_PACKET_TOO_LARGE,
                 f"a query of {len(query)} bytes exceeds max_allowed_packet and was not sent; raise that server setting "
                 "or send less data",
             )
@@ -508,14 +554,14 @@ class MysqlSession(Session):
                     self.completed += 1
         except (OSError, AttributeError, ValueError, AssertionError) as error:  # it lost its socket, or read garbage
             self.close()
-            raise pymysql.OperationalError(2013, f"connection lost: {error}") from error
+            raise pymysql.OperationalError(CR.CR_SERVER_LOST, f"connection lost: {error}") from error
         finally:
             if not connection.open:
                 self.close()
         return results
 
     def _send_with_checks(self, statements: Sequence[str]) -> list[Result]:
-        """Like `send`, but on a read-only server, fail as an ordinary account would.
+        """Run statements in one round trip, failing on a read-only server as an ordinary account would.
 
         If a commit may have followed the demotion, close the connection, so that its result counts as unknown.
         """
@@ -563,7 +609,10 @@ class MysqlSession(Session):
         self._in_transaction = False
 
     def _boundaries(self, count: int) -> tuple[Sequence[str], Sequence[str]]:
-        """A single statement commits by itself, even if others follow in the same round trip."""
+        """Return what must precede and follow `count` statements so that they commit together.
+
+        A single statement commits by itself, even if others follow in the same round trip.
+        """
         return ((), ()) if count == 1 and not self.in_transaction else super()._boundaries(count)
 
     async def rollback(self, *after: Statement) -> None:
@@ -572,7 +621,7 @@ class MysqlSession(Session):
 
 
 class MysqlProbe(Probe):
-    """Heartbeats, which come from other threads, and the server's list of sessions."""
+    """Sends a MySQL session's heartbeats from other threads, and inspects or ends sessions in the process list."""
 
     _proof = ""
     """After `identify`, a condition that no other session meets, even one that has this id after a restart."""
@@ -585,11 +634,12 @@ class MysqlProbe(Probe):
 
     def closing(self, *, unread: bool) -> None:
         """Note the state in which the connection is closed. An unread reply counts as a loss, which does no harm."""
-        self._broken, self.unanswered = unread, self.waiting
+        self._broken = unread
+        self.unanswered = self.waiting
 
     @property
     def closed(self) -> bool:
-        """Whether heartbeats can stop."""
+        """Whether the session is closed, so that its heartbeats can stop."""
         return self.session.closed
 
     @property
@@ -609,7 +659,7 @@ class MysqlProbe(Probe):
         return self._pinging
 
     def ping_if_due(self) -> None:
-        """Called in any thread."""
+        """Send a heartbeat if the connection has been idle for long enough. Called in any thread."""
         if time.monotonic() - self.session.exchange.ended_at >= self.heartbeat:
             self.ping()
 
@@ -639,26 +689,28 @@ class MysqlProbe(Probe):
         return MysqlSession(self.session.url, end_sessions=self.end_sessions)
 
     def fileno(self) -> int:
-        return watched.fileno() if (watched := self.session.socket) else -1
+        watched = self.session.socket
+        return watched.fileno() if watched else -1
 
     def descriptors(self) -> Sequence[int]:
         return [self.fileno(), self.session.drivers_descriptor]
 
     async def identify(self) -> None:
         connection: Any = self.session.connection
-        if (
-            connection and connection.thread_id() == self.session.connection_id
-        ):  # a proxy that shares sessions has its own ids
-            (found,) = await self.session.batch(
-                f"SELECT HOST, {_IDENTITY} {_SESSIONS} ID = {self.session.connection_id}"
-            )
-            if found.rows:
-                ((host, self.server),) = found.rows
-                self.backend = f"ID = {self.session.connection_id} AND HOST = {literal(host)}"
-                self._proof = self.backend if ":" in host else f"{self.backend} AND ID = {await self._mark()}"
+        if not connection or connection.thread_id() != self.session.connection_id:
+            return  # a proxy that shares sessions has its own ids
+        (found,) = await self.session.batch(f"SELECT HOST, {_IDENTITY} {_SESSIONS} ID = {self.session.connection_id}")
+        if not found.rows:
+            return
+        ((host, self.server),) = found.rows
+        self.backend = f"ID = {self.session.connection_id} AND HOST = {literal(host)}"
+        if ":" in host:  # it includes the client's port
+            self._proof = self.backend
+        else:
+            self._proof = f"{self.backend} AND ID = {await self._mark()}"
 
     async def _mark(self) -> str:
-        """Hold a named lock, since the client has no port to tell it from others. Return SQL for the holder's id."""
+        """Take a unique named lock, to identify a session whose client has no port. Return SQL for its holder's id."""
         name = f"'trio-settlement.session.{uuid.uuid4().hex}'"
         take = f"DO IS_USED_LOCK({name}) OR GET_LOCK({name}, 0)"
         await self.session.batch(take)
@@ -685,11 +737,11 @@ class MysqlProbe(Probe):
 
 
 class MysqlHandlerHost(HandlerHost[MysqlSession]):
-    """A handler gets the server's own settings."""
+    """Lends a MySQL session to a handler, with the server's own settings instead of the library's."""
 
     driver_error = pymysql.InterfaceError
     settings = ""
-    """The statement that applies them."""
+    """The SET statement that gives a handler the server's own settings."""
     resettable = False
     """Whether a reset gives the state of a new connection. It neither repeats init_connect nor undoes SET ROLE."""
     deadlocked = _cancelled = False
@@ -728,9 +780,12 @@ class MysqlHandlerHost(HandlerHost[MysqlSession]):
             )
 
     def lacks_savepoint(self, error: StatementFailed) -> bool:
-        if lacks := code_of(error.__cause__) == NO_SUCH_SAVEPOINT:
-            self.dirty, self.resettable = True, False  # ROLLBACK would not undo LOCK TABLES, so `clean` must close it
-        return lacks
+        if code_of(error.__cause__) != NO_SUCH_SAVEPOINT:
+            return False
+        # ROLLBACK would not undo LOCK TABLES, so `clean` must close the connection.
+        self.dirty = True
+        self.resettable = False
+        return True
 
     async def savepoint(self, savepoint: str, *, undo: bool) -> None:
         await super().savepoint(savepoint, undo=undo)
@@ -741,7 +796,7 @@ class MysqlHandlerHost(HandlerHost[MysqlSession]):
             raise TransactionUsageError(EXPLICIT_TRANSACTION)
         if self.deadlocked:
             raise pymysql.OperationalError(
-                1213,
+                ER.LOCK_DEADLOCK,
                 "a deadlock rolled back the handler transaction; no further statements can run in it. Let this error "
                 "propagate or return Retry()",
             )

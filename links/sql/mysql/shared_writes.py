@@ -19,7 +19,10 @@ from links.sql.writing.inserter import Binding, NewRow, SharedWrites, column_for
 from links.sql.writing.unique_keys import KeyAction
 
 _TRIES: Final = 3
-"""Several processes often publish the same keys at once. Those that lose then find them in use."""
+"""How often a shared insert is tried if it meets a duplicate key.
+
+Several processes often publish the same keys at once. Those that lose then find them in use.
+"""
 
 
 def _holders(schema: MysqlSchema, table: Table[Any], group: str | None, keys: Sequence[str], condition: str) -> Query:
@@ -32,7 +35,7 @@ def _holders(schema: MysqlSchema, table: Table[Any], group: str | None, keys: Se
 
 
 class MysqlSharedWrites(SharedWrites):
-    """`insert_rows` is that of the inserter."""
+    """Serves concurrent inserts with unique keys in one transaction, using `MysqlInserter.insert_rows`."""
 
     calls = (KeyAction.KEEP.value,)
 
@@ -64,7 +67,8 @@ class MysqlSharedWrites(SharedWrites):
                     await self._insert_rows(session, schema, [rows[key] for key in new], once=None, returning=None)
                 if new and (ahead or schema.suppresses_writes):
                     after = (await session.execute(*holders)).rows
-                    if not {keys[position - 1] for position, is_due in after if not is_due}.issuperset(new):
+                    written_in_time = {keys[position - 1] for position, is_due in after if not is_due}
+                    if not written_in_time.issuperset(new):
                         raise StatementFailed("some of the concurrent writes need a transaction of their own")
             return {key: key not in used for key in keys}
 

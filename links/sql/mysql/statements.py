@@ -36,6 +36,8 @@ NOW: Final = "UTC_TIMESTAMP(6)"
 FIRST_TIMESTAMP: Final = datetime(1970, 1, 1, 0, 0, 1)  # noqa: DTZ001 -- as stored
 _LAST_TIMESTAMP: Final = datetime(2038, 1, 19, 3, 14, 7)  # noqa: DTZ001 -- as stored
 _YEAR: Final = 365 * 86_400.0
+_MAX_OFFSET: Final = 1e11
+"""The furthest that a computed time lies from now, in seconds: about 3,000 years."""
 _CUSTOM: Final = {name: f"%({name})s" for name in CUSTOM_PARAMETERS}
 _TOKENS: Final = re.compile(
     r"""'(?:[^'\\]|\\.|'')*' | "(?:[^"\\]|\\.|"")*" | `[^`]*` | --\s[^\n]* | \#[^\n]* | /\*.*?\*/
@@ -46,7 +48,7 @@ _TOKENS: Final = re.compile(
 
 
 class MysqlTime(TimeCodec):
-    """A DATETIME column, by default in UTC, or a TIMESTAMP column. `subject` names it in errors."""
+    """Converts times for a DATETIME column, by default in UTC, or a TIMESTAMP column. `subject` names it in errors."""
 
     def __init__(
         self, subject: str, decimals: int = 6, *, timestamp: bool = False, stored: TimeFormat | None = None
@@ -55,9 +57,9 @@ class MysqlTime(TimeCodec):
         self._timestamp = timestamp
         self.stored = stored
         self.unit = 10 ** (6 - decimals)
-        self._zone = (stored and stored.zone) or UTC
+        self._zone = stored.zone if stored and stored.zone else UTC
         self.now = self.convert(NOW)
-        if stored and stored.shifts:
+        if stored and stored.shifts:  # a time in a repeated hour counts as its second occurrence
             self.now = f"LEAST({self.now}, {self.convert(f'{NOW} + INTERVAL 1 HOUR')} - INTERVAL 1 HOUR)"
 
     @property
@@ -76,8 +78,9 @@ class MysqlTime(TimeCodec):
 
     def offset(self, duration: float) -> int:
         if math.copysign(1, duration) < 0:
-            return math.floor(max(duration, -(50 if self._timestamp else 1000) * _YEAR) * 1_000_000)
-        return math.ceil(min(duration, 1e11) * 1_000_000) + self.bias(duration)
+            years_back = 50 if self._timestamp else 1000  # a TIMESTAMP begins in 1970, and a DATETIME in 1000
+            return math.floor(max(duration, -years_back * _YEAR) * 1_000_000)
+        return math.ceil(min(duration, _MAX_OFFSET) * 1_000_000) + self.bias(duration)
 
     def instant(self, due: datetime) -> datetime:
         stored: datetime | None
@@ -100,7 +103,7 @@ class MysqlTime(TimeCodec):
 
 
 class MysqlUnixTime(TimeCodec):
-    """An integer column whose values go up to `largest`."""
+    """Converts times for an integer column that holds Unix times up to `largest`."""
 
     _MICROS = f"TIMESTAMPDIFF(MICROSECOND, '1970-01-01', {NOW})"
 
@@ -114,7 +117,7 @@ class MysqlUnixTime(TimeCodec):
         return f"LEAST(({self._MICROS} + {placeholder} + {self.unit // 2}) DIV {self.unit}, {self._largest})"
 
     def offset(self, duration: float) -> int:
-        return math.ceil(max(min(duration, 1e11), -1e11) * 1_000_000) + self.bias(duration)
+        return math.ceil(max(min(duration, _MAX_OFFSET), -_MAX_OFFSET) * 1_000_000) + self.bias(duration)
 
     def instant(self, due: datetime) -> int:
         return max(to_micros(due, self.unit) // self.unit, 0)
@@ -122,7 +125,7 @@ class MysqlUnixTime(TimeCodec):
 
 @attrs.frozen(kw_only=True)
 class MysqlColumn(Column):
-    """A column.
+    """A column of a MySQL or MariaDB table.
 
     Attributes:
         base_type: Its type without length or sign.
@@ -138,7 +141,8 @@ class MysqlColumn(Column):
         if stored.unit and self.base_type == "bigint":
             return MysqlUnixTime(stored)
         if stored.name == "seconds" and self.base_type == "int":
-            return MysqlUnixTime(stored, 2 ** (32 if "unsigned" in self.type else 31) - 1)
+            bits = 32 if "unsigned" in self.type else 31
+            return MysqlUnixTime(stored, 2**bits - 1)
         if stored.zone and self.base_type == "datetime":
             return MysqlTime(f"column {self.name!r}", self.time.decimals, stored=stored)
         return None
@@ -172,7 +176,7 @@ class Index(NamedTuple):
 
 @attrs.frozen(kw_only=True)
 class MysqlSchema(TableSchema[MysqlColumn]):
-    """A table.
+    """A MySQL or MariaDB table, as the catalog describes it.
 
     Attributes:
         indexes: Its visible B-tree indexes.
@@ -188,26 +192,32 @@ class MysqlSchema(TableSchema[MysqlColumn]):
 
     @staticmethod
     def exact_text(text: str) -> bytes:
-        """Bytes are sent in hexadecimal. Escaped text would be misread under NO_BACKSLASH_ESCAPES."""
+        """Encode text as bytes, which are sent in hexadecimal. NO_BACKSLASH_ESCAPES would garble escaped text."""
         return text.encode()
 
     def narrowest_key(self, column: str) -> int | None:
-        """Return the number of columns of the smallest unique key that includes this one."""
+        """Return the number of columns of the smallest unique key that includes `column`, or None."""
         keys = (index.columns for index in self.indexes if index.unique and index.complete)
         return min((len(key) for key in keys if column.lower() in key), default=None)
 
     @property
     def suppresses_writes(self) -> bool:
-        """A trigger can change or reject a write, but not skip it."""
+        """Whether a write can be skipped silently. Never on MySQL, where a trigger can only change or reject it."""
         return False
 
     @property
     def rows_may_wait(self) -> bool:
-        """An insert that meets a duplicate keeps that entry of the unique index locked, but not its row."""
+        """Whether changing a row can wait despite SKIP LOCKED, because of a trigger or a second unique index.
+
+        An insert that meets a duplicate keeps that entry of the unique index locked, but not its row.
+        """
         return self.triggers or sum(index.unique for index in self.indexes) > 1
 
     def by_key(self, key: str) -> str:
-        """The optimizer would rather scan a small table, and wait for every locked or uncommitted row on the way."""
+        """Name the table, as `j`, with a hint that forces the unique index of the column `key`.
+
+        The optimizer would rather scan a small table, and wait for every locked or uncommitted row on the way.
+        """
         names = [index.name for index in self.indexes if index.unique and index.columns == (key.lower(),)]
         return f"{self.sql} AS j{_forced(names[0] if names else None)}"
 
@@ -253,7 +263,7 @@ def choose_index(indexes: Sequence[Index], constant: Sequence[str], order: Seque
 
 
 class MysqlStatements(Statements[MysqlSchema]):
-    """The statements for row locks, and the base of the others."""
+    """A queue's SQL for the row lock strategy on MySQL, and the base class for the other strategies."""
 
     checked: Sequence[str] = ("lock_next", "relock", "verify_claim")
 
@@ -266,19 +276,28 @@ class MysqlStatements(Statements[MysqlSchema]):
         index, leading = choose_index(schema.indexes, [*constant, *keyless], self.order)
         self.index_hint = _forced(index)
         self._has_own_index = index not in (None, "PRIMARY")
-        self.index_is_selective = leading >= len(constant) - bool(self.dead_at)  # dead letters are few
+        needed = len(constant)
+        if self.dead_at:  # dead letters are few, so the index need not exclude them
+            needed -= 1
+        self.index_is_selective = leading >= needed
         guard = self._lock_name("%(group)s")
         self.take_guard = f"SELECT GET_LOCK({guard}, 0)", {"group": spec.group}
         self.release_guard = f"DO RELEASE_LOCK({guard})", {"group": spec.group}
 
     def _lock_name(self, parts: str) -> str:
-        """Name a lock on a part of the table. The name is shared between versions, and has at most 64 characters."""
+        """Return SQL for the name of the lock on a group or key of the table.
+
+        All library versions must use the same name, which has at most 64 characters.
+        """
         whole = f"CONCAT(CONVERT(DATABASE() USING utf8mb4), '.', {self.literal(self.table.name)}, ':', {parts})"
         return f"CONCAT('trio-settlement.', LEFT(SHA2({whole}, 256), 40))"
 
     @cached_property
     def relock(self) -> str:
-        """Also lock each row's entry in the claim's index if it is free, or the next claim to pass it would."""
+        """The query that locks the rows `ids` that are still claimable, and selects each id with its next attempt.
+
+        It also locks each row's entry in the claim's index if that is free, or the next claim to pass it would.
+        """
         schema = self.schema
         entry = None
         if self._has_own_index and not self.table.fifo:
@@ -299,7 +318,7 @@ class MysqlStatements(Statements[MysqlSchema]):
         return f"CASE {self.id.sql} {cases} END", parameters
 
     def _in_ranges(self, ranges: Sequence[str], where: str, lock: str) -> str:
-        """One index scan can read several ranges."""
+        """Return clauses that read the first rows in several ranges of priorities, with one index scan."""
         return self._first(f"({' OR '.join(ranges)}) AND {where}", lock)
 
     def literal(self, text: str) -> str:
@@ -312,18 +331,20 @@ class MysqlStatements(Statements[MysqlSchema]):
 
 
 class LeaseStatements(MysqlStatements):
-    """There is no UPDATE … SKIP LOCKED, so rows are first locked and read, and then written by id.
+    """A queue's SQL for leases on MySQL.
+
+    There is no UPDATE … SKIP LOCKED, so rows are first locked and read, and then written by id.
 
     Attributes:
         expiry: Select the end of a lease of `lease` microseconds.
         claim: Lock the next rows, and select the expiry and `selected`.
-        claim_one: The same, for the row `id`.
+        claim_one: Like `claim`, for the row `id`.
         take: Lease rows until `until`, and count their attempts.
         lock: Lock the rows `ids`, and select their tokens.
-        lock_to_extend: The same, also selecting `unexpired` and the expiry.
+        lock_to_extend: Like `lock`, also selecting `unexpired` and the expiry.
         extend: Lease rows until `until`.
         count_leased: Count the rows of a FIFO group that have a lease, expired or not.
-        lock_expired: Lock those whose lease has expired, except for `held`.
+        lock_expired: Lock the rows of a FIFO group whose lease has expired, except for `held`.
         guard_keys: Take named locks for the keys of up to `limit` of the rows `ids`, and select those. Names are shared
             between versions.
     """
@@ -346,6 +367,7 @@ class LeaseStatements(MysqlStatements):
         expiry = self.lease.time.exact(self.lease.time.from_now("%(lease)s"))
         until = f"{self.lease.sql} = %(until)s"
         self.expiry = f"SELECT {expiry}"
+
         self.guard_keys = self.claim_heads = ""
         if self.table.ordered:
             self.keys = self._keys = MysqlKeys(self, self._hint)
@@ -356,14 +378,16 @@ class LeaseStatements(MysqlStatements):
             self.guard_keys = f"SELECT {self.id.as_id} {rows} AND {won} LIMIT %(limit)s"
             self._guarded = all_of(self.claimable, self.not_skipped, f"IS_USED_LOCK({name}) = CONNECTION_ID()")
             self.claim_heads = self.claim_heads_of(["key"])
-        self.claim, self.claim_one = (
-            f"SELECT {expiry}, {', '.join(self.selected())} {self.next_rows(only, lock=self.claim_lock)}"
-            for only in ("", self.id.equals("id"))
-        )
-        self.take, self.extend = self.update(", ".join(filter(None, (until, self.increment)))), self.update(until)
+
+        select = f"SELECT {expiry}, {', '.join(self.selected())}"
+        self.claim = f"{select} {self.next_rows(lock=self.claim_lock)}"
+        self.claim_one = f"{select} {self.next_rows(self.id.equals('id'), lock=self.claim_lock)}"
+        self.take = self.update(", ".join(filter(None, (until, self.increment))))
+        self.extend = self.update(until)
         locked = f"FROM {schema.by_key(self.table.id)} WHERE {self.by_ids}{self.claim_lock}"
         self.lock = f"SELECT {self.token} {locked}"
         self.lock_to_extend = f"SELECT {self.token}, {self.unexpired}, {expiry} {locked}"
+
         self.count_leased = self.lock_expired = ""
         if self.table.fifo:
             leased = f"{self.unfinished} AND {self.lease.sql}"
@@ -386,7 +410,10 @@ class LeaseStatements(MysqlStatements):
         return f"COALESCE(CONCAT({start}, %(cause)s, '}}'), {stored})"
 
     def settlements(self, actions: Iterable[tuple[Any, SettlementAction]]) -> list[tuple[str, dict[str, Any]]]:
-        """Let retries share a statement although their causes, which include a time, are all different."""
+        """Return the statements that apply settlement actions, given pairs of a row's id and its action.
+
+        Retries share a statement although their causes, which include a time, are all different.
+        """
         others: list[tuple[Any, SettlementAction]] = []
         retries: dict[str, dict[Any, dict[str, Any]]] = {}
         for row_id, action in actions:
@@ -412,7 +439,10 @@ class LeaseStatements(MysqlStatements):
         return _forced(next((each.name for each in indexes if index.is_served_by(sorted_by(each, indexes))), None))
 
     def claim_heads_of(self, keys: Sequence[str]) -> str:
-        """Like `claim`, for the heads of the keys in these parameters, as far as this session has locked them."""
+        """Return a query that locks and reads the next row of each key whose named lock this session holds.
+
+        `keys` has the names of the parameters that hold the keys. The columns are those of `claim`.
+        """
         heads = " UNION ALL ".join(f"SELECT {self._keys.head(f'%({name})s')} AS found_0" for name in keys)
         rows = f"({heads}) AS found STRAIGHT_JOIN {self.schema.by_key(self.table.id)} ON {self.id.ref} = found.found_0"
         return f"{self.expiry}, {', '.join(self.selected())} FROM {rows} WHERE {self._guarded}{self.claim_lock}"
@@ -430,7 +460,7 @@ class LeaseStatements(MysqlStatements):
         )
 
     def _first(self, where: str, lock: str = "") -> str:
-        """Find rows without locking, then lock each by id and check that it is still claimable."""
+        """Return clauses that find the next rows without locking, then lock each by id if it is still claimable."""
         if not (lock and self._has_own_index and self.schema.merges):
             return super()._first(where, lock)
         source = self._found(self.index_hint, where, self.order)

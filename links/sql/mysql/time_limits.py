@@ -13,7 +13,10 @@ from links.sql.table import split_name
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
 _SHORTEST_PROBE: Final = 0.005
-"""With fewer seconds, a query that meets no lock would often fail too."""
+"""The shortest time limit of a query that tests for a lock, in seconds.
+
+With fewer seconds, a query that meets no lock would often fail too.
+"""
 
 
 def within(seconds: float, sql: str) -> str:
@@ -27,7 +30,10 @@ def within(seconds: float, sql: str) -> str:
 
 
 def lock_probes(seconds: float, table: str, rows: Sequence[Row]) -> list[Query]:
-    """Implement `Session.lock_probes`. The rows get the same lock as in an insert's check for a duplicate."""
+    """Return queries that time out if a table, or one of these rows, stays locked for `seconds`.
+
+    The rows get the same lock as in an insert's check for a duplicate.
+    """
     seconds = max(seconds, _SHORTEST_PROBE)
     select = within(seconds, f"SELECT 1 FROM {_escaped(DDL.qualified(split_name(table)))} WHERE")
     probes: list[Query] = [(f"{select} FALSE FOR UPDATE", {})]

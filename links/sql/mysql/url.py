@@ -34,12 +34,14 @@ _ALIASES: Final = {
 }
 _BOOLEANS: Final = {"1": "1", "true": "1", "0": "0", "false": "0"}
 _HEADER: Final = 4
+"""The bytes in the header of a MySQL packet: three for the length, and a sequence number."""
 _MAX_GREETING: Final = 1024
-"""Bytes. A real greeting has about 100, and an error packet at most 521."""
+"""The most bytes accepted in a server's first packet. A real greeting has about 100, and an error at most 521."""
 _ERROR_PACKET: Final = b"\xff"
 _CAPABILITIES: Final = slice(13, 15)
 """The position of the lower capability flags after the server version, in Protocol::HandshakeV10."""
 _PEEK_INTERVAL: Final = 0.01
+"""The seconds between two looks at a server's greeting that has arrived only in part."""
 
 
 class TlsMode(enum.IntEnum):
@@ -99,7 +101,7 @@ class Tls:
             ) from error
 
     def _context(self) -> ssl.SSLContext:
-        """Read the files for every connection, so that renewed certificates take effect without a restart."""
+        """Build the TLS context, reading the files anew so that renewed certificates take effect without a restart."""
         # Not create_default_context: since Python 3.13 it rejects the certificates that MySQL generates.
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # ssl_ca may be an intermediate authority
@@ -155,7 +157,7 @@ class MysqlUrl:
         tls: The TLS settings.
         connect_timeout: Seconds allowed for connecting, and again for the greeting; 0 for the defaults.
         wait_timeout: Seconds for which the server keeps a session without a heartbeat; 0 for the default.
-        fetch_password: See `Dialect.use_password`.
+        fetch_password: Returns the password for each new connection; see `Dialect.use_password`.
     """
 
     name: str
@@ -204,7 +206,7 @@ def parse(url: str) -> MysqlUrl:
 
 
 def _split(url: str) -> SplitResult | None:
-    """Return None for a malformed URL: the original exception quotes it, and so must not be chained."""
+    """Split a URL, or return None if it is malformed: urllib's exception quotes it, and so must not be chained."""
     try:
         url.encode()
         parts = urlsplit(url)
@@ -215,6 +217,7 @@ def _split(url: str) -> SplitResult | None:
 
 
 def _options(query: str, *, show_names: bool) -> dict[str, str]:
+    """Parse and check a URL's query. Errors quote an unknown name only with `show_names`, as it may be a password."""
     options = dict[str, str]()
     spellings = dict[str, str]()
     for given, value in parse_qsl(query, keep_blank_values=True):
@@ -224,7 +227,9 @@ def _options(query: str, *, show_names: bool) -> dict[str, str]:
             raise ValueError(f"url must be {_URL_FORM}, with only {', '.join(_OPTIONS)} after a '?'{detail}")
         if name in options and (name == "ssl_mode" or spellings[name] != given):
             raise ValueError(f"url sets {name} twice; remove one of the two parameters")
-        options[name], spellings[name] = value, given
+        options[name] = value
+        spellings[name] = given
+
     for name in options.keys() & _FLAGS:
         if options[name].lower() not in _BOOLEANS:
             raise ValueError(f"{name} in the url must be 1 or 0 (or true or false)")
@@ -233,10 +238,8 @@ def _options(query: str, *, show_names: bool) -> dict[str, str]:
         raise ValueError("charset in the url must be utf8mb4 or utf8: the library's connections always use utf8mb4")
     if not re.fullmatch(r"\d{1,8}(\.\d+)?", options.get("connect_timeout", "0")):
         raise ValueError("connect_timeout in the url must be a number of seconds")
-    if not re.fullmatch(r"[1-9]\d{0,5}", options.get("wait_timeout", "25")) or options.get("wait_timeout") in (
-        "1",
-        "2",
-    ):
+    wait_timeout = options.get("wait_timeout", "25")
+    if not re.fullmatch(r"[1-9]\d{0,5}", wait_timeout) or wait_timeout in ("1", "2"):
         raise ValueError("wait_timeout in the url must be a whole number of seconds, from 3 to 999999")
     return options
 
