@@ -29,7 +29,10 @@ from links.sql.table import Table, split_name
 _COMMENTS_AND_STRINGS: Final = re.compile(r"--[^\n]*|/\*.*?(?:\*/|$)|'(?:[^']|'')*'", re.DOTALL)
 _REPLACE: Final = re.compile(r"\bON\s+CONFLICT\s+REPLACE\b", re.IGNORECASE)
 _AFFINITIES: Final = {"INTEGER": "INT", "TEXT": "CHAR|CLOB|TEXT", "BLOB": "BLOB|^$", "REAL": "REAL|FLOA|DOUB"}
-"""https://www.sqlite.org/datatype3.html#determination_of_column_affinity"""
+"""For each column affinity, in order of precedence, a pattern for the declared types that have it.
+
+See https://www.sqlite.org/datatype3.html#determination_of_column_affinity.
+"""
 # A key that names no column of its parent refers to the primary key.
 _FOREIGN_KEYS: Final = """
 SELECT m.name, k.id, k.on_delete, k."from",
@@ -37,6 +40,9 @@ SELECT m.name, k.id, k.on_delete, k."from",
 FROM {database}.sqlite_master m, pragma_foreign_key_list(m.name, ?) k
 WHERE m.type = 'table' AND lower(k."table") = lower(?) ORDER BY m.name, k.id"""
 _SAMPLED_ROWS: Final = 1000
+"""How many of a table's newest rows are checked for times in a wrong format."""
+_GENERATED: Final = (2, 3)
+"""The values of `hidden` in `PRAGMA table_xinfo` for virtual and stored generated columns."""
 _EXPLAINED: Final = count()
 
 
@@ -69,6 +75,8 @@ def evaluate_default(declared: str, default: str | None) -> Any:
 
 
 class _Index(NamedTuple):
+    """An index of a table, as a row of `PRAGMA index_list` describes it."""
+
     position: int
     name: str
     unique: int
@@ -82,7 +90,7 @@ def _indexes(session: SqliteSession, table: str) -> list[_Index]:
 
 
 def _unique_keys(session: SqliteSession, table: str, columns: Sequence[str]) -> Iterator[dict[str, str]]:
-    """For each complete unique index on just these columns, yield the collation of each."""
+    """For each unique index on exactly these columns that is not partial, yield its collations by column."""
     for index in _indexes(session, table):
         parts = session.query(f"PRAGMA {quote(locate(table)[0])}.index_xinfo({quote(index.name)})")
         keys = [(str(name).lower(), str(used).upper()) for _, _, name, _, used, is_key in parts if is_key]
@@ -124,7 +132,7 @@ def _uses_partial_index(session: SqliteSession, table: str, column: str, plan: S
 
 
 class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
-    """SQLite's catalog."""
+    """Reads table definitions and query plans from SQLite, and makes the checks that only SQLite needs."""
 
     ddl = DDL
     advice: ClassVar[Mapping[str, str]] = {**DDL.types, "id": f"{DDL.types['id']} (not INT, DESC or WITHOUT ROWID)"}
@@ -152,7 +160,7 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
                 storage=affinity,
                 nullable=not not_null and not rowid,
                 default=default if has_default else None,
-                computed=hidden in (2, 3),
+                computed=hidden in _GENERATED,
                 filled=has_default or rowid,
                 textual=affinity == "TEXT",
                 binary=affinity == "BLOB",
@@ -162,6 +170,7 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
                 json=declared in ("JSON", "JSONB"),
                 rowid=rowid,
             )
+
         triggers = any(
             session.query(f"SELECT 1 FROM {master} WHERE type = 'trigger' AND lower(tbl_name) = lower(?)", name)
             for master in (f"{quote(database)}.sqlite_master", "sqlite_temp_master")
@@ -172,6 +181,7 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
             if index.unique:
                 parts = session.query(f"PRAGMA {quote(database)}.index_info({quote(index.name)})")
                 unique.append(frozenset(column.lower() for _, _, column in parts if column))
+
         sql = _escaped(*split_name(table))
         location = session.path.name, canonical_name(table)
         return SqliteSchema(
@@ -207,7 +217,9 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
         blocking: list[ForeignKey] = []
         for key, join in self._references(session, schema):
             if key.restricts:  # references among the deleted rows do not count
-                child_id = f"c.{schema[column].sql}" if key.table.lower() == locate(schema.name)[1].lower() else "NULL"
+                _, name = locate(schema.name)
+                refers_to_itself = key.table.lower() == name.lower()
+                child_id = f"c.{schema[column].sql}" if refers_to_itself else "NULL"
                 query = f"SELECT DISTINCT {child_id} FROM {schema.sql} j {join} WHERE {schema[column].ref} = %(ids)s"
                 if any(child not in ids for (child,) in (await session.execute(query, {"ids": [*ids]})).rows):
                     blocking.append(key)
@@ -226,7 +238,7 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
         return bool(session.query(query, name))
 
     def identity(self, session: SqliteSession, schema: SqliteSchema) -> tuple[str, Parameters]:
-        """Use the file's inode, since its path differs between mounts."""
+        """Return SQL that identifies a table by its name and the file's inode, since paths differ between mounts."""
         try:
             return "%(origin)s", {"origin": f"{session.path.stat().st_ino}/{locate(schema.name)[1].lower()}"}
         except OSError as error:
@@ -255,7 +267,8 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
                 f"affect more than one row; make its unique index COLLATE {collation}, or declare the column COLLATE "
                 f"{unique_under[0]}"
             )
-        if column.nullable and not schema.fills(table.id) and (table.id in table.generated or not column.textual):
+        expects_generated_id = table.id in table.generated or not column.textual
+        if expects_generated_id and column.nullable and not schema.fills(table.id):
             return (
                 "is not generated by the database, so a row inserted without an id gets a NULL id and is never "
                 f"delivered; declare it {self.advice['id']}, or, if producers supply the id, declare it NOT NULL and "
@@ -278,8 +291,9 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
 
     def column_problem(self, schema: SqliteSchema, role: str, column: str, *, fifo: bool = False) -> str | None:
         found = schema[column]
-        # With `times`, inserts do not use the defaults of the last two.
-        if role != "locked_until" and (role not in ("retry_after", "sent_at") or found.time.stored):
+        # With `Table.times`, inserts set these two columns themselves.
+        uses_default = role in ("retry_after", "sent_at") and not found.time.stored
+        if role != "locked_until" and not uses_default:
             return None
         value = evaluate_default(found.type, found.default)
         if value is None or found.time.is_plausible(value):
@@ -293,7 +307,10 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
         return role != "locked_until" and evaluate_default(column.type, column.default) is not None
 
     async def default_is_now(self, session: SqliteSession, column: Column) -> bool:
-        """`column_problem` has already checked that the value is plausible."""
+        """Return whether a time column defaults to the current time, which any default but NULL is taken to do.
+
+        `column_problem` has already checked that the value is plausible.
+        """
         return evaluate_default(column.type, column.default) is not None
 
     def declaration(self, role: str, column: Column) -> str:
@@ -303,9 +320,14 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
         return declared if role in ("locked_until", "processed_at") else self.advice[role]
 
     async def claim_scan(self, session: SqliteSession, statements: Statements[SqliteSchema]) -> str | None:
-        table, plan = statements.table, await _plan(session, statements, statements.lock_next)
+        table = statements.table
+        plan = await _plan(session, statements, statements.lock_next)
         # A step looks like `SEARCH j USING INDEX i (grp=? AND due<?)`.
-        terms = {term for step in plan if step.endswith(")") for term in step[:-1].rpartition(" (")[2].split(" AND ")}
+        terms: set[str] = set()
+        for step in plan:
+            if step.endswith(")"):
+                _, _, conditions = step.removesuffix(")").rpartition(" (")
+                terms.update(conditions.split(" AND "))
         searched = {term.removesuffix("=?").lower() for term in terms if term.endswith("=?")}
         if any("TEMP B-TREE" in step for step in plan):
             return "reads and sorts every row that is due"
@@ -334,6 +356,7 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
             warnings["id"] = (
                 f"there are rows whose {key.name!r} (id) is NULL; they are not delivered until you give them an id"
             )
+
         # Without a rowid, the primary key's index has the table's name.
         database, name = locate(schema.name)
         has_rowid = "_rowid_" not in schema and not session.query(f"PRAGMA {quote(database)}.index_info({quote(name)})")
@@ -343,7 +366,7 @@ class SqliteCatalog(Catalog[SqliteSession, SqliteSchema]):
             if column is None:
                 continue
             sample = f"SELECT {column.sql} AS v, {done} AS done {newest}"
-            with contextlib.suppress(StatementFailed):  # before SQLite 3.30, that test finds a rowid in every table
+            with contextlib.suppress(StatementFailed):  # before SQLite 3.30, `has_rowid` is true of every table
                 query = f"SELECT v FROM ({sample}) WHERE done IS NULL AND {column.time.malformed('v')} LIMIT 1"
                 for (value,) in (await session.execute(query)).rows:
                     warnings[role] = (

@@ -17,7 +17,12 @@ from links.sql.model.timing import TIMING
 from links.sql.sqlite.session import SqliteSession
 
 _PAUSE_PER_QUEUE: Final = 0.01
-"""Each queue looks for rows after a commit, so with many queues, commits are noticed less often."""
+"""The seconds that each woken queue adds to the pause before the next check for commits.
+
+Each queue looks for rows after a commit, so with many queues, commits are noticed less often.
+"""
+_LONGEST_PAUSE: Final = 1.0
+"""The longest pause between two checks for commits, in seconds, however many queues there are."""
 
 
 class ChangeWatch(Notifier):
@@ -46,7 +51,9 @@ class ChangeWatch(Notifier):
         try:
             while True:
                 version = await runner.run(partial(session.until_changed, version))
-                await trio.sleep(max(TIMING.change_check, min(self._consumers.changed() * _PAUSE_PER_QUEUE, 1.0)))
+                queues = self._consumers.changed()
+                pause = min(queues * _PAUSE_PER_QUEUE, _LONGEST_PAUSE)
+                await trio.sleep(max(TIMING.change_check, pause))
         finally:
             with cleaning_up(TIMING.cancellation):  # only the last connection to close removes the write-ahead log
                 await runner.aclose()  # noqa: ASYNC102 -- shielded, with a deadline

@@ -22,15 +22,22 @@ from links.sql.sqlite.statements import AdvisoryStatements, LeaseStatements, Sql
 from settlement.sql import SettlementAction
 
 _TOKEN: Final = ("id", "token", "attempt")
+"""The names of the parameters to which the fields of a `Token` are bound."""
 
 
 class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
-    """Leases. No row is ever locked by another transaction, so only a trigger can make a write miss a held row."""
+    """Claims, renews and settles leased rows on SQLite.
+
+    No row is ever locked by another transaction, so only a trigger can make a write miss a held row.
+    """
 
     _last_expiry = 0
 
     async def expiry(self, session: SqliteSession) -> Any:
-        """Never repeat an expiry of the last second, even if the clock stands still or is set back a little."""
+        """Return the expiry for a new lease, in the format of the lease column.
+
+        It never repeats an expiry of the last second, even if the clock stands still or is set back a little.
+        """
         expiry = from_now(self.duration)
         if self._last_expiry - 1_000_000 < expiry <= self._last_expiry:
             expiry = self._last_expiry + 1
@@ -75,7 +82,8 @@ class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
         """Lease rows that the open transaction has read."""
         if not found:
             return []
-        statements, until = self.queue.statements, await self.expiry(session)
+        statements = self.queue.statements
+        until = await self.expiry(session)
         rows = [statements.row(values, until) for values in found]
         count = session.write_many(statements.take, {"until": until}, ("ids",), [(row.id,) for row in rows])
         if statements.schema.triggers or count != len(rows):
@@ -92,7 +100,11 @@ class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
     async def _write(
         self, session: SqliteSession, statement: tuple[str, Parameters], tokens: Sequence[Token]
     ) -> Collection[int]:
-        """Write all of the rows, or a single one unless its lease is lost. Anything else is rolled back."""
+        """Run a write for each leased row, and return the indexes of the rows that were changed.
+
+        Those are all rows, or none if the only row has lost its lease. Any other result raises `NoRowsAffected`, so
+        that the caller rolls back.
+        """
         sql, parameters = statement
         if session.write_many(sql, parameters, _TOKEN, tokens) == len(tokens):
             return range(len(tokens))
@@ -109,10 +121,11 @@ class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
         async with session.atomic():
             if actions.count(actions[0]) == len(actions):
                 return await self._write(session, settlement(actions[0]), tokens)
-            pairs = enumerate(zip(actions, tokens, strict=True))
-            return [
-                index for index, (action, token) in pairs if await self._write(session, settlement(action), [token])
-            ]
+            changed: list[int] = []
+            for index, (action, token) in enumerate(zip(actions, tokens, strict=True)):
+                if await self._write(session, settlement(action), [token]):
+                    changed.append(index)
+            return changed
 
     async def settle_and_claim(
         self,
@@ -139,14 +152,14 @@ class SqliteLeases(LeaseStore[SqliteSession, LeaseStatements]):
 
 
 class SqliteAdvisoryLocks(AdvisoryStore[SqliteSession, AdvisoryStatements]):
-    """Advisory locks in this process's `HeldKeys`.
+    """Claims rows with advisory locks on SQLite, which are entries in this process's `HeldKeys`.
 
     A claim holds the row as well as its key, because a handler may change the columns that the key is made of.
     """
 
     _keys: HeldKeys | None = None
     _registry: HeldKeys
-    """Those of the running claim, which may outlast the link."""
+    """The process's set of held advisory keys, as the running claim uses it. That claim may outlast the link."""
     _closed = False
 
     def __init__(self, queue: PreparedQueue[AdvisoryStatements], path: Path) -> None:
@@ -189,7 +202,9 @@ class SqliteAdvisoryLocks(AdvisoryStore[SqliteSession, AdvisoryStatements]):
 
         def available(candidate: tuple[Any, bytes]) -> bool:
             row_id, key = candidate
-            if key in held or key in seen or request.excludes(row_id) or (self._table, row_id) in held:
+            if key in held or key in seen:
+                return False
+            if request.excludes(row_id) or (self._table, row_id) in held:
                 return False
             seen.add(key)
             return True
@@ -200,7 +215,8 @@ class SqliteAdvisoryLocks(AdvisoryStore[SqliteSession, AdvisoryStatements]):
 
     async def take(self, session: SqliteSession, keys: dict[Any, Any], candidate: Candidate) -> ClaimResult:
         rows: list[ClaimedRow] = []
-        if self._registry.acquire(names := [candidate.key, (self._table, candidate.id)]):
+        names = [candidate.key, (self._table, candidate.id)]
+        if self._registry.acquire(names):
             keys[candidate.id] = self._registry, names
             try:
                 rows = await self._take(session, candidate.id, candidate.key)
@@ -210,6 +226,7 @@ class SqliteAdvisoryLocks(AdvisoryStore[SqliteSession, AdvisoryStatements]):
         return ClaimResult(rows)
 
     async def _take(self, session: SqliteSession, row_id: Any, key: bytes) -> list[ClaimedRow]:
+        """Read a row and count its attempt, if it is still claimable and still has this advisory key."""
         statements = self.queue.statements
         parameters = {"id": row_id, "key": key, "group": self.queue.group}
         async with session.atomic():
@@ -227,7 +244,7 @@ class SqliteAdvisoryLocks(AdvisoryStore[SqliteSession, AdvisoryStatements]):
         return (await session.execute(self.queue.statements.read_attempt, {"id": row.id})).rows == [(row.attempt,)]
 
     async def verify(self, session: SqliteSession, row: ClaimedRow) -> None:
-        """Compare the attempt, since SQLite may give a deleted row's id to a new row."""
+        """Raise `NoRowsAffected` if a claimed row is gone or has another attempt. SQLite may reuse a deleted id."""
         if not await self._unchanged(session, row):
             raise NoRowsAffected("the row was deleted or changed by another connection")
 

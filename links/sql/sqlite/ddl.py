@@ -28,7 +28,10 @@ DEFAULTS: Mapping[str, str] = {
 
 
 class SqliteDdl(Ddl):
-    """Uses AUTOINCREMENT, so that ids are never reused and a row can keep its id in the dead-letter table."""
+    """Builds SQLite's CREATE statements.
+
+    They use AUTOINCREMENT, so that ids are never reused and a row can keep its id in the dead-letter table.
+    """
 
     types: ClassVar[Mapping[str, str]] = {
         "id": "INTEGER PRIMARY KEY AUTOINCREMENT",
@@ -56,7 +59,10 @@ class SqliteDdl(Ddl):
         return '"' + name.replace('"', '""') + '"'
 
     def _index(self, name: Name, index: IndexSpec) -> IndexLayout:
-        """The planner prefers an index that has the key among its columns, even if it must then sort."""
+        """Lay out an index. The index of rows without a partition key gets that column too, although it is NULL.
+
+        The planner prefers an index that has the key among its columns, even if it must then sort.
+        """
         if index.suffix.startswith("no_key"):
             index = index._replace(equal=[*index.equal, index.tested[-1]])
         return super()._index(name, index)

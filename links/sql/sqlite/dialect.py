@@ -26,7 +26,7 @@ from settlement.sql import Lease
 
 _URL_FORMS = "'sqlite:///relative/path.db' or 'sqlite:////absolute/path.db'"
 _DRIVER_OPTIONS: Final = re.compile(r"\?(?:(?:timeout|check_same_thread)=[\w.]+(?:&|\Z))+\Z")
-"""These concern only the application's connections, and are ignored."""
+"""Matches the URL options that concern only the application's connections, and that the library ignores."""
 
 
 def _path(url: str) -> Path:
@@ -50,7 +50,7 @@ def _path(url: str) -> Path:
 
 
 class SqliteDialect(Dialect):
-    """One database file."""
+    """Creates the sessions, claim stores and lock files for one SQLite database file."""
 
     title = "SQLite"
     isolation_levels = ()

@@ -22,10 +22,13 @@ from links.errors import LinkRefused
 # ruff: noqa: PTH116 -- os.stat costs half as much as Path.stat, and runs for every transaction
 
 Identity: TypeAlias = tuple[int, int]
+"""The device and inode numbers of a file."""
 _QUIET: Final = 3_000_000_000
 """The age in nanoseconds from which a directory's mtime will reveal its next change. Its resolution can be 2 s."""
 _TRUST: Final = 1.0
-"""For how many seconds the mtime is trusted, in case the file system does not maintain it."""
+"""For how many seconds a directory's unchanged mtime is trusted, in case the file system does not maintain it."""
+_LOCK_TRIES: Final = 4
+"""How often `LockFile.lock` tries to lock a file that keeps being deleted."""
 
 
 def _identity(file: str | int) -> Identity:
@@ -42,7 +45,10 @@ class FileWatch:
     """
 
     def __init__(self, path: Path, opened: Identity) -> None:
-        """`opened` is the database's identity before it was opened. Raises `OSError` if a file is missing."""
+        """Record the identities of the database's files. Raises `OSError` if one is missing.
+
+        `opened` is the identity that the database had before it was opened.
+        """
         real = Path(os.path.realpath(path))
         self._directory = str(real.parent)
         self._has_symlink = real != path
@@ -64,7 +70,8 @@ class FileWatch:
             name = Path(error.filename or self._directory).name
             return f"a database file is no longer accessible: {name}: {error.strerror}"
         if not self._has_symlink and time.time_ns() - directory.st_mtime_ns > _QUIET:
-            self._trusted, self._trusted_until = state, time.monotonic() + _TRUST
+            self._trusted = state
+            self._trusted_until = time.monotonic() + _TRUST
         return None
 
 
@@ -91,7 +98,7 @@ class LockFile:
             raise LinkRefused(
                 "advisory locks and outboxes on SQLite need flock, which this platform does not provide"
             ) from None
-        for _ in range(4):
+        for _ in range(_LOCK_TRIES):
             if self.locked():
                 return True
             self.release()
@@ -111,7 +118,10 @@ class LockFile:
         raise LinkRefused(f"the lock file {self.name} keeps being deleted; stop the program that deletes it")
 
     def release(self, *, inherited: bool = False) -> None:
-        """Unlock explicitly, because a forked child may have the file open. Such a child only closes it."""
+        """Unlock the file and close it. Closing is not enough, because a forked child may have the file open.
+
+        Such a child passes `inherited`, and only closes the file.
+        """
         descriptor = self._descriptor
         self._descriptor = None
         if descriptor is not None:
@@ -143,7 +153,7 @@ class HeldKeys:
         self._file = LockFile(path, "advisory-lock")
         self._locking = threading.Lock()
         self.held: set[Hashable] = set()
-        """The keys, and a token for each user."""
+        """The advisory keys that are held, and a placeholder for each user that needs the lock file to stay locked."""
 
     @classmethod
     @contextmanager
@@ -155,7 +165,8 @@ class HeldKeys:
             raise LinkRefused(f"{path}: {error.strerror}") from error
         with cls._guard:
             keys = cls._all[identity] = cls._all.get(identity) or cls(path, identity)
-            keys.held.add(user := object())
+            user = object()
+            keys.held.add(user)
         try:
             keys._lock_file()  # noqa: SLF001 -- the same class
             yield keys
@@ -178,7 +189,7 @@ class HeldKeys:
             return free
 
     def release(self, keys: Iterable[Hashable]) -> None:
-        """Release keys."""
+        """Release advisory keys, and unlock the lock file if nothing is held any more."""
         with self._guard:
             self.held.difference_update(keys)
             if not self.held and self._all.get(self._identity) is self:
@@ -190,7 +201,8 @@ class HeldKeys:
         """Forget the parent's locks."""
         cls._guard = threading.Lock()
         while cls._all:
-            cls._all.popitem()[1]._file.release(inherited=True)  # noqa: SLF001 -- the same class
+            _, keys = cls._all.popitem()
+            keys._file.release(inherited=True)  # noqa: SLF001 -- the same class
 
 
 if hasattr(os, "register_at_fork"):  # not on Windows

@@ -35,14 +35,20 @@ from links.sql.writing.recorder import Recorder
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
 _FAIL: Final = "abs(-9223372036854775807 - 1 + 0 * changes())"
-"""Raises "integer overflow". Old versions of SQLite would evaluate a constant even in a branch that is not taken."""
+"""A SQL expression that fails its statement with "integer overflow".
+
+It calls `changes()`, because old versions of SQLite would evaluate a constant even in a branch that is not taken.
+"""
 _TEXTUAL: Final = (
     "NOT instr(upper(type), 'INT') AND instr(upper(type), 'CHAR') + instr(upper(type), 'CLOB') + "
     "instr(upper(type), 'TEXT')"
 )
-"""SQLite's rule for text affinity."""
+"""A condition on `pragma_table_info` for the columns that have text affinity."""
 _MARKS: Final = WeakValueDictionary[int, Any]()
-"""By the `id` of a `sqlite3.Connection`, a function that only this connection keeps alive."""
+"""Stand-ins for `sqlite3.Connection` objects, which cannot be referenced weakly, by the connection's `id`.
+
+Each is a function that only its connection keeps alive.
+"""
 
 
 def _column(table: Table[Any], name: str, bind: Binding, what: str = "upper(trim(type))") -> str:
@@ -56,7 +62,10 @@ def _time(table: Table[Any], name: str, when: When, bind: Binding) -> str:
     stored = time_format(table, name)
 
     def value(affinity: str) -> str:
-        if codec := (stored and time_codec(affinity, stored)) or TIMES.get(affinity):
+        codec = time_codec(affinity, stored) if stored else None
+        if codec is None:
+            codec = TIMES.get(affinity)
+        if codec:
             return bind.value(codec.instant(when) if isinstance(when, datetime) else codec.offset(when))
         return _FAIL  # NULL would make the row due at once
 
@@ -65,7 +74,7 @@ def _time(table: Table[Any], name: str, when: When, bind: Binding) -> str:
 
 
 class SqliteInserter(Inserter):
-    """SQLite's inserts."""
+    """Builds and runs INSERT statements for SQLite, on the library's connections and the application's."""
 
     driver = "sqlite3"
     style = "named"
@@ -93,7 +102,7 @@ class SqliteInserter(Inserter):
         return Result((), session.write_many(sql, {}, names, values))
 
     def statement(self, row: ApplicationRow, style: Style) -> tuple[str, dict[str, Any]]:
-        """The statement chooses the time format itself. A delay counts from this call."""
+        """Build an INSERT for the application to run, which finds the time format itself. A delay counts from now."""
         table = row.table
         bind = Binding(style, quote)
         columns = {bind.name(name): bind.value(value) for name, value in row.columns.items()}
@@ -109,11 +118,15 @@ class SqliteInserter(Inserter):
             return result_of(cursor.execute(sql, values))
 
     def owner(self, connection: Any) -> object:
-        """A `sqlite3.Connection` takes neither weak references nor attributes, but it owns its functions."""
+        """Return an object that lives as long as the application's connection, and can be referenced weakly.
+
+        A `sqlite3.Connection` takes neither weak references nor attributes, but it owns its functions.
+        """
         if type(connection) is not sqlite3.Connection:
             return super().owner(connection)
         if (mark := _MARKS.get(id(connection))) is None:
-            connection.create_function("trio_settlement_mark", 0, mark := lambda: None)
+            mark = lambda: None  # noqa: E731 -- only its lifetime matters
+            connection.create_function("trio_settlement_mark", 0, mark)
             _MARKS[id(connection)] = mark
         return mark
 
@@ -126,9 +139,11 @@ class SqliteInserter(Inserter):
         unadapted = [kind for kind in (dict, list) if (kind, sqlite3.PrepareProtocol) not in sqlite3.adapters]
         required = [name for name in row.omitted if await holds(name, "`notnull` AND dflt_value IS NULL")]
         row = row.completed(required, unadapted)
-        if (payload := table.payload) and row.text is not None:
+        payload = table.payload
+        if payload and row.text is not None:
             declared_json = "" if looks_numeric(row.columns[payload]) else " OR upper(type) IN ('JSON', 'JSONB')"
-            row = row.with_text() if await holds(payload, _TEXTUAL + declared_json) else row
+            if await holds(payload, _TEXTUAL + declared_json):
+                row = row.with_text()
         for name in row.times:
             if not time_format(table, name) and not await holds(name, f"upper(trim(type)) IN {tuple(TIMES)}"):
                 raise PublishNotAccepted(
@@ -149,16 +164,22 @@ class SqliteInserter(Inserter):
     async def insert(self, connection: sqlite3.Connection | ProxyConnection, row: ApplicationRow) -> Any:
         row = await self._completed(connection, row)
         bind = Binding("named", quote)
-        if (result := await self.execute(connection, *self.statement(row, "named"))).rowcount > 0:
+        result = await self.execute(connection, *self.statement(row, "named"))
+        if result.rowcount > 0:
             return (await self._new_id(connection, row, result.last_id),) if row.returning else True
-        if row.keyed or (row.once and (await self.execute(connection, bind.exists(row), bind.values)).rows):
+        if row.keyed:
+            return False
+        if row.once and (await self.execute(connection, bind.exists(row), bind.values)).rows:
             return False
         raise insert_suppressed(row.table.name)
 
     async def _new_id(self, connection: Any, row: ApplicationRow, rowid: Any) -> Any:
         """Return the id of the row that has just been inserted. It need not be the rowid."""
-        if (given := row.columns.get(row.table.id)) is not None or row.returning is int:
-            return rowid if given is None else given
+        given = row.columns.get(row.table.id)
+        if given is not None:
+            return given
+        if row.returning is int:
+            return rowid
         bind = Binding("named", quote)
         source = f"{bind.name(*split_name(row.table.name))} WHERE _rowid_ = {bind.value(rowid)}"
         return (await self.execute(connection, f"SELECT {bind.name(row.table.id)} FROM {source}", bind.values)).value
@@ -173,15 +194,19 @@ class SqliteRecorder(Recorder):
     catalog = SqliteCatalog()
     inserter = INSERTER
     path = Path()
-    """The catalog asks for it, but nothing here depends on it."""
+    """A dummy for the database's path. The catalog reads this attribute of a session, but no record depends on it."""
 
     @staticmethod
     def commits_at_once(driver: Any) -> bool:
         mode = getattr(driver, "autocommit", None)  # from Python 3.12, a bool overrides isolation_level
-        return (mode if isinstance(mode, bool) else driver.isolation_level is None) and not driver.in_transaction
+        autocommit = mode if isinstance(mode, bool) else driver.isolation_level is None
+        return autocommit and not driver.in_transaction
 
     def query(self, sql: str, *values: Any) -> Sequence[tuple[Any, ...]]:
-        """Read the catalog. The last question marks are placeholders, which Django takes only by name."""
+        """Run a catalog query on the application's connection, and return its rows.
+
+        The last question marks are the placeholders of `values`. They are given names, as Django takes no others.
+        """
         first, *rest = sql.replace("%", "%%").rsplit("?", len(values))
         named = first + "".join(f"%(v{index})s{text}" for index, text in enumerate(rest))
         return run_blocking(self.execute(named, {f"v{index}": value for index, value in enumerate(values)})).rows
@@ -191,7 +216,10 @@ class SqliteRecorder(Recorder):
         return await super()._run(sql % {name: f":{name}" for name in values}, values)
 
     async def _check(self, table: InboxColumns) -> TableSchema[Column]:
-        """Lock the database first. A transaction that has read does not wait for another writer, but fails."""
+        """Take the database's write lock, and then validate the inbox table and return its schema.
+
+        The lock comes first, because a transaction that has read does not wait for another writer, but fails.
+        """
         try:
             await self.execute(f"DELETE FROM {Binding('pyformat', quote).name(*split_name(table.name))} WHERE 0", {})
         except Exception:

@@ -43,13 +43,13 @@ from links.sql.sqlite.files import FileWatch
 from links.sql.sqlite.statements import CLOCKS, WITH_CAUSE, SqliteTime
 
 _BUSY_TIMEOUT: Final = 0.05
-"""How long the thread waits for a lock. Longer waits happen in trio, where they can be cancelled."""
+"""The seconds for which SQLite waits for a lock. Longer waits happen in trio, where they can be cancelled."""
 _BUSY = frozenset({sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_PROTOCOL})
 _NO_SPACE = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_NOLFS, sqlite3.SQLITE_NOMEM})
 _BAD_ROW = frozenset(
     {sqlite3.SQLITE_OK, sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_MISMATCH, sqlite3.SQLITE_TOOBIG}
 )
-"""The only codes that a value can cause: https://www.sqlite.org/rescode.html."""
+"""The only result codes that a row's value can cause: https://www.sqlite.org/rescode.html."""
 _FATAL = frozenset(
     {
         sqlite3.SQLITE_CANTOPEN,
@@ -62,15 +62,16 @@ _FATAL = frozenset(
 )
 _DUPLICATE: Final = (sqlite3.SQLITE_CONSTRAINT_PRIMARYKEY, sqlite3.SQLITE_CONSTRAINT_UNIQUE)
 _ERRORS: Final = (sqlite3.Error, ValueError, OverflowError, MemoryError)
-"""Includes what binding a value can raise, and SQLITE_NOMEM."""
+"""The exceptions that running a statement can raise, including those from binding a value and for SQLITE_NOMEM."""
+_PRIMARY_CODE: Final = 0xFF
+"""The mask that reduces an extended result code of SQLite to its primary code."""
 _NOTHING: Final = Result((), 0)
 
 
 def _code(error: BaseException) -> int:
     """Return the extended result code. Errors that the sqlite3 module raises itself have none."""
-    return getattr(
-        error, "sqlite_errorcode", sqlite3.SQLITE_NOMEM if isinstance(error, MemoryError) else sqlite3.SQLITE_OK
-    )
+    default = sqlite3.SQLITE_NOMEM if isinstance(error, MemoryError) else sqlite3.SQLITE_OK
+    return getattr(error, "sqlite_errorcode", default)
 
 
 def _decode(value: bytes) -> str | BadText:
@@ -85,13 +86,17 @@ def _compile(sql: str, bad_text: Container[str] = ()) -> tuple[str, Sequence[tup
     """Convert placeholders to `:name`, and list those that stand for the current time."""
 
     def convert(match: re.Match[str]) -> str:
-        return "%" if match[1] is None else f"CAST(:{match[1]} AS TEXT)" if match[1] in bad_text else f":{match[1]}"
+        name = match[1]
+        if name is None:
+            return "%"
+        return f"CAST(:{name} AS TEXT)" if name in bad_text else f":{name}"
 
     clocks = [(name, CLOCKS[name]) for name in set(PLACEHOLDER.findall(sql)) if name in CLOCKS]
     return PLACEHOLDER.sub(convert, sql), clocks
 
 
 def _bind(sql: str, parameters: Parameters) -> tuple[str, dict[str, Any]]:
+    """Return a statement and its parameters as `sqlite3` takes them, adding the current time where it is used."""
     text, clocks = _compile(sql)
     bound = {**parameters}
     if BadText in map(type, bound.values()):  # it would be bound as a BLOB
@@ -102,7 +107,7 @@ def _bind(sql: str, parameters: Parameters) -> tuple[str, dict[str, Any]]:
 
 
 class _Replay(Exception):
-    """Unwinds `run_combined`. No operation catches it."""
+    """Rolls back a transaction of `run_combined`, so that its operations run again separately. None catches it."""
 
 
 class _MustWait(Exception):
@@ -110,7 +115,7 @@ class _MustWait(Exception):
 
 
 class SqliteSession(Session):
-    """One connection to a file that must exist."""
+    """One connection to a SQLite file, which must already exist."""
 
     begin = "BEGIN IMMEDIATE"
     connection: sqlite3.Connection
@@ -183,7 +188,7 @@ class SqliteSession(Session):
         connection.execute("ROLLBACK")
 
     def _open_error(self, error: sqlite3.Error) -> Exception:
-        code = _code(error) & 0xFF
+        code = _code(error) & _PRIMARY_CODE
         if code in _BUSY:
             return Busy(str(error))
         if code in _NO_SPACE or code == sqlite3.SQLITE_IOERR:
@@ -200,7 +205,10 @@ class SqliteSession(Session):
         return self._closed
 
     def interrupt(self) -> None:
-        """Also prevent any later COMMIT, because SQLite ignores an interrupt between statements."""
+        """Make the running statement fail and, unless a handler has the session, prevent any later COMMIT.
+
+        The latter is needed because SQLite ignores an interrupt between statements.
+        """
         if not self.handler.active:  # a handler may continue after a cancelled statement
             self._interruption.set()
         if self._watch is not None and not self._closed:
@@ -214,7 +222,7 @@ class SqliteSession(Session):
                 self.connection.close()
 
     def _translate(self, error: Exception) -> Exception:
-        code = _code(error) & 0xFF
+        code = _code(error) & _PRIMARY_CODE
         if code in _BUSY and self._combining and not self._closed:
             if self.connection.total_changes != self._changes_before:
                 return _Replay()
@@ -227,9 +235,9 @@ class SqliteSession(Session):
         if self._combining:
             return _Replay()
         failure = Failure.BAD_ROW if code in _BAD_ROW else Failure.TRANSIENT
-        return StatementFailed(
-            str(error) or "out of memory", failure | Failure.DUPLICATE if _code(error) in _DUPLICATE else failure
-        )
+        if _code(error) in _DUPLICATE:
+            failure |= Failure.DUPLICATE
+        return StatementFailed(str(error) or "out of memory", failure)
 
     # --- statements
 
@@ -271,11 +279,12 @@ class SqliteSession(Session):
             raise self._translate(error) from error
 
     async def execute(self, sql: str, parameters: Parameters = NO_PARAMETERS) -> Result:
-        """If `ids` is a list, run the statement once for each element."""
+        """Run a statement that has `%(name)s` placeholders. If the parameter `ids` is a list, run it for each id."""
         if not self._combining and not self.in_transaction and not sql.startswith(("SELECT", "EXPLAIN")):
             async with self.atomic():
                 return await self.execute(sql, parameters)
-        if type(ids := parameters.get("ids")) is not list:
+        ids = parameters.get("ids")
+        if type(ids) is not list:
             return self._run(sql, parameters)
         results = [self._run(sql, {**parameters, "ids": row_id}) for row_id in cast("Sequence[Any]", ids)] or [_NOTHING]
         rows = [row for result in results for row in result.rows]
@@ -285,7 +294,8 @@ class SqliteSession(Session):
         return self._run(sql, parameters, describe=True)
 
     async def batch(self, *statements: Statement) -> list[Result]:
-        self.completed, results = 0, list[Result]()
+        self.completed = 0
+        results = list[Result]()
         for statement in statements:
             results.append(self._control(statement) if isinstance(statement, str) else await self.execute(*statement))
             self.completed += 1
@@ -299,9 +309,11 @@ class SqliteSession(Session):
             raise Disconnected("interrupted")
         self.query(statement)
         # Check after COMMIT: what went into deleted files must not be confirmed.
-        if statement == "COMMIT" and self._watch is not None and (problem := self._watch.check()):
-            self.close()
-            raise Disconnected(problem)
+        if statement == "COMMIT" and self._watch is not None:
+            problem = self._watch.check()
+            if problem:
+                self.close()
+                raise Disconnected(problem)
         return _NOTHING
 
     def schema_version(self) -> int:
@@ -324,7 +336,9 @@ class SqliteSession(Session):
         return not self._closed and self.connection.in_transaction
 
     async def run_combined(self, operation: Callable[[], Awaitable[None]]) -> bool:
-        """Take the write lock only at the first write, so that an empty poll or a count disturbs no other writer.
+        """Run all the transactions of `operation` as one. Returns False if a failure has rolled that back.
+
+        Take the write lock only at the first write, so that an empty poll or a count disturbs no other writer.
 
         SQLite does not let a transaction that has read wait for that lock. So if another writer is in the way, wait for
         the lock and call `operation` again, or raise `Busy`. In both cases, the first call has written nothing.
@@ -365,7 +379,7 @@ class SqliteSession(Session):
 
 
 class SqliteHandlerHost(HandlerHost[SqliteSession]):
-    """An authorizer keeps a handler from ending its transaction."""
+    """Lends a SQLite session to a handler. An authorizer keeps the handler from ending its transaction."""
 
     reusable = False  # a handler's PRAGMAs cannot be reset
     driver_error = sqlite3.OperationalError
@@ -378,7 +392,8 @@ class SqliteHandlerHost(HandlerHost[SqliteSession]):
     async def leave(self, *after: Statement, keep: bool) -> bool:
         self.check_writes(undoing=not keep)
         self.active = False
-        await self.session.batch(*([] if keep else [f"ROLLBACK TO {HANDLER_SAVEPOINT}"]), *after)
+        undo = [] if keep else [f"ROLLBACK TO {HANDLER_SAVEPOINT}"]
+        await self.session.batch(*undo, *after)
         return True
 
     def check_writes(self, *, undoing: bool) -> None:
@@ -413,7 +428,9 @@ def _positional(sql: str, names: tuple[str, ...]) -> tuple[str, Callable[[tuple[
     """
     text = sql % dict.fromkeys(names, "?")
     order = [names.index(name) for name in PLACEHOLDER.findall(sql) if name]
-    return text, itemgetter(*order) if len(order) > 1 else lambda values: [values[index] for index in order]
+    if len(order) > 1:  # only then does `itemgetter` return a tuple
+        return text, itemgetter(*order)
+    return text, lambda values: [values[index] for index in order]
 
 
 def _deny_transactions(action: int, *_: object) -> int:

@@ -27,28 +27,34 @@ from links.sql.times import TimeFormat, to_micros, wall_clock
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
 LAST: Final = to_micros(datetime.max.replace(tzinfo=UTC))
+"""The latest time that is stored, in Unix microseconds: the end of the year 9999."""
 _FIRST: Final = to_micros(datetime(1980, 1, 1, tzinfo=UTC))
-"""A smaller positive number is taken to be in another unit, such as Julian days."""
+"""The earliest plausible time, in Unix microseconds: the start of 1980.
+
+A smaller positive number is taken to be in another unit, such as Julian days.
+"""
 _HOUR: Final = 3_600_000_000
 _TEN_YEARS: Final = 3653 * 24 * _HOUR
 WITH_CAUSE: Final = "settlement_with_cause"
 """The name under which each session offers `links.sql.model.causes.with_cause` to SQL."""
 CLOCKS: Final[dict[str, SqliteTime]] = {}
-"""Each codec, by the name of the parameter in its `now`."""
+"""The codec of each time format, by the name of the SQL parameter that gets the current time in that format."""
 
 
 def now() -> int:
-    """Return the current time."""
+    """Return the current time in Unix microseconds."""
     return time.time_ns() // 1000
 
 
 def from_now(duration: float) -> int:
-    """Return the time after some seconds, rounded up and limited to the years 1970 to 9999."""
-    return max(min(now() + math.ceil(max(min(duration, 1e12), -1e12) * 1e6), LAST), 0)
+    """Return the Unix microseconds of `duration` seconds from now, rounded up and within the years 1970 to 9999."""
+    seconds = max(min(duration, 1e12), -1e12)  # `math.ceil` rejects infinity
+    micros = now() + math.ceil(seconds * 1e6)
+    return max(min(micros, LAST), 0)
 
 
 class SqliteTime(TimeCodec):
-    """One storage format. The session binds the current time to the parameter in `now`."""
+    """Converts times for one storage format of SQLite. The session binds the current time to the parameter in `now`."""
 
     def __init__(
         self,
@@ -71,7 +77,7 @@ class SqliteTime(TimeCodec):
         CLOCKS[name] = self
 
     def current(self) -> Any:
-        """Return the value of `now`."""
+        """Return the current time as the column stores it."""
         micros = now()
         if self.stored and self.stored.zone and self.stored.shifts:
             set_back = wall_clock(micros + _HOUR, self.stored.zone) - timedelta(hours=1)
@@ -79,11 +85,15 @@ class SqliteTime(TimeCodec):
         return self.encode(micros)
 
     def not_before(self, micros: int) -> Any:
-        """Encode a time, rounded up."""
+        """Encode Unix microseconds in the column's format, rounded up to its resolution."""
         return self.encode(min(micros + self.unit - 1, LAST))
 
     def reached(self, expression: str) -> str:
-        """If the unit is only assumed, also wait for a value that is a future time in seconds or milliseconds."""
+        """Return a condition that holds if a time is not in the future.
+
+        If an INTEGER column's unit is only assumed, a value that is a future time in seconds or milliseconds also
+        counts as future.
+        """
         units = (1_000_000, 1000) if self.declared == "INTEGER" and not self.stored else ()
         others = (f"{expression} NOT BETWEEN {self.now} / {unit} + 1 AND {10**16 // unit}" for unit in units)
         return all_of(super().reached(expression), *others)
@@ -92,7 +102,8 @@ class SqliteTime(TimeCodec):
         return placeholder
 
     def offset(self, duration: float) -> Any:
-        return (self.not_before if duration > 0 else self.encode)(from_now(duration))
+        micros = from_now(duration)
+        return self.not_before(micros) if duration > 0 else self.encode(micros)
 
     def instant(self, due: datetime) -> Any:
         return self.not_before(max(to_micros(due), _FIRST))
@@ -104,7 +115,10 @@ class SqliteTime(TimeCodec):
         return f"{expression} IS NOT NULL AND (typeof({expression}) <> '{self.declared.lower()}' OR {wrong})"
 
     def is_plausible(self, value: Any) -> bool:
-        """Check the value of a default. A number must be at most 0, or between 1980 and ten years from now."""
+        """Return whether the value of a column's default looks like a time in this format.
+
+        A number must be at most 0, or between 1980 and ten years from now.
+        """
         if type(value) is not type(self.encode(0)):
             return False
         if isinstance(value, str):
@@ -132,7 +146,8 @@ NOT_A_TIME: Final = SqliteTime("OTHER", "no time", _unsupported)
 def time_codec(affinity: str, stored: TimeFormat) -> SqliteTime | None:
     """Return the codec for a value of `Table.times`, or None if a column with this affinity would convert it."""
     name, unit, zone = stored
-    if affinity in (("TEXT",) if unit else ("INTEGER", "REAL")):
+    converting = ("TEXT",) if unit else ("INTEGER", "REAL")
+    if affinity in converting:
         return None
     if affinity == "REAL":
         return SqliteTime("REAL", f"Unix {name}", lambda micros: micros / unit, stored)
@@ -157,7 +172,7 @@ def quote(name: str) -> str:
 
 @attrs.frozen(kw_only=True)
 class SqliteColumn(Column):
-    """A column.
+    """A column of a SQLite table.
 
     Attributes:
         rowid: Whether it is an alias of the rowid, which SQLite numbers automatically.
@@ -172,16 +187,22 @@ class SqliteColumn(Column):
 
     @property
     def as_content(self) -> str:
-        """A JSON column stores a document that is a number as a number."""
+        """SQL that selects the column as bytes or text.
+
+        A JSON column stores a document that is a number as a number.
+        """
         text = f"CASE typeof({self.ref}) WHEN 'blob' THEN {self.ref} ELSE CAST({self.ref} AS TEXT) END"
         return text if self.json else self.ref
 
     def publishable(self, value: Any) -> Any:
-        """A column without a type is more likely to hold text than bytes."""
+        """Convert a value in the JSON of a delivered row to the JSON that inserts the same value again.
+
+        A column without a type is more likely to hold text than bytes.
+        """
         return super().publishable(value) if self.declared else value
 
     def among(self, name: str) -> str:
-        """The session runs the statement once for each element of a list."""
+        """Return a condition that compares the column with one element of a list. The session runs it for each."""
         return self.equals(name)
 
     def contains(self, name: str) -> str:
@@ -193,7 +214,7 @@ class SqliteColumn(Column):
 
 @attrs.frozen(kw_only=True)
 class SqliteSchema(TableSchema[SqliteColumn]):
-    """A table.
+    """A SQLite table, as the catalog describes it.
 
     Attributes:
         replaces: Whether one of its constraints has ON CONFLICT REPLACE.
@@ -207,7 +228,7 @@ class SqliteSchema(TableSchema[SqliteColumn]):
 
     @property
     def _on_conflict(self) -> str:
-        """Override ON CONFLICT IGNORE and REPLACE, which would silently lose a row.
+        """The clause that overrides a table's ON CONFLICT IGNORE and REPLACE, which would silently lose a row.
 
         That is impossible if there are triggers, whose statements would inherit the override.
         """
@@ -223,7 +244,10 @@ class SqliteSchema(TableSchema[SqliteColumn]):
         )
 
     def beside_key_range(self, condition: str) -> str:
-        """SQLite prefers any index with an equality, however many rows that matches. A unary plus hides it."""
+        """Hide a condition from the planner with a unary plus, so that a query reads a range of the unique column.
+
+        SQLite would prefer any index with an equality, however many rows that matches.
+        """
         return f"+({condition})"
 
     def update(self, assignments: str, condition: str) -> str:
@@ -235,7 +259,7 @@ class SqliteSchema(TableSchema[SqliteColumn]):
 
 
 class SqliteStatements(Statements[SqliteSchema]):
-    """The statements of both strategies."""
+    """The SQL that leases and advisory locks have in common on SQLite."""
 
     not_skipped = ""  # rows are filtered in Python, because the number of parameters is limited
     claim_lock = ""
@@ -249,7 +273,7 @@ class SqliteStatements(Statements[SqliteSchema]):
 
 
 class LeaseStatements(SqliteStatements):
-    """Identifies a claimed row by its token: `id`, `token` and `attempt`."""
+    """A queue's SQL for leases on SQLite. The parameters `id`, `token` (the expiry) and `attempt` identify a claim."""
 
     checked = ("claim", "claim_heads", "take", "extend", "leased_in_group", "read_leases")
 
@@ -263,7 +287,8 @@ class LeaseStatements(SqliteStatements):
             keys = self.keys = KeyStatements(self)
             heads = f"FROM {schema.sql} AS j WHERE {self.by_ids} AND {keys.claimable}"
             self.claim_heads = f"SELECT {', '.join(self.selected())} {heads}"
-        self.claim, self.lock = self.lock_next, self.read_leases
+        self.claim = self.lock_next
+        self.lock = self.read_leases
         self.claim_one = f"SELECT {', '.join(self.selected())} {self.next_rows(self.id.equals('id'))}"
         self.take = schema.update(", ".join(filter(None, (until, self.increment))), self.by_ids)
         self.extend = schema.update(until, all_of(self._by_token, self.unexpired if self.table.fifo else None))
@@ -284,7 +309,10 @@ class LeaseStatements(SqliteStatements):
 
 
 class AdvisoryStatements(SqliteStatements):
-    """A key is compared as bytes. In it, a BLOB counts as text, and NULL as empty text."""
+    """A queue's SQL for advisory locks on SQLite.
+
+    A key is compared as bytes. In it, a BLOB counts as text, and NULL as empty text.
+    """
 
     checked = ("claim", "read", "take")
 
