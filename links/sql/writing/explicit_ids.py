@@ -1,7 +1,9 @@
-"""Keep `publish_once` from taking a row with a generated id for an earlier copy of its message, or reordering a key.
+"""Detect explicit row ids that can collide with generated ids, or reorder the messages of a key.
+
+After a collision, `publish_once` would mistake an unrelated row for an earlier copy of its message.
 
 On MySQL, MariaDB and SQLite, generated ids continue from the highest id in the table, so any positive id can collide.
-On PostgreSQL, only one that the sequence has reached can.
+On PostgreSQL, only an id that the sequence has reached can collide.
 """
 
 from __future__ import annotations
@@ -26,6 +28,9 @@ from links.sql.table import Table
 NEAR: Final = 1_000_000
 """A sequence is expected to reach the ids that are less than this far ahead of it."""
 _REMEMBERED: Final = 10_000
+"""How many recent ids, and how many recent partition keys, are remembered for each table."""
+_UNORDERED_UUID_VERSIONS: Final = (3, 4, 5)
+"""The UUID versions that are hashed or random, so that a later id may be lower."""
 
 
 def _remedy(table: Table[Any]) -> str:
@@ -35,7 +40,7 @@ def _remedy(table: Table[Any]) -> str:
 
 
 def review_insert(table: Table[Any], row_id: Any, key: object) -> None:
-    """Warn of an id for `insert(once=True)` in the generated range, if the definition tells that there is one."""
+    """Warn if an id for `insert(once=True)` could collide or overtake, judging only by the table's definition."""
     if table.ordered and key is not None:
         _review_order(table, row_id)
     if type(row_id) is not int or row_id <= 0:
@@ -50,10 +55,12 @@ def review_insert(table: Table[Any], row_id: Any, key: object) -> None:
 
 def _review_order(table: Table[Any], row_id: Any, previous: Any = None) -> None:
     """Warn of an id that is lower than its key's `previous` one, or of a kind that does not increase."""
-    never = type(row_id) is int and row_id < 0
-    with contextlib.suppress(ValueError):
-        never = never or (type(row_id) in (str, UUID) and UUID(str(row_id)).version in (3, 4, 5))
-    if never or (type(row_id) is type(previous) and type(row_id) in (int, str, UUID) and row_id < previous):
+    never_increases = type(row_id) is int and row_id < 0
+    if type(row_id) in (str, UUID):
+        with contextlib.suppress(ValueError):
+            never_increases = UUID(str(row_id)).version in _UNORDERED_UUID_VERSIONS
+    comparable = type(row_id) is type(previous) and type(row_id) in (int, str, UUID)
+    if never_increases or (comparable and row_id < previous):
         warn_once(
             f"table {table.name!r} is ordered by id, but a message was inserted with an id that may be lower than "
             f"earlier ones, so it can overtake earlier messages of its key; {_remedy(table)}"
@@ -61,13 +68,14 @@ def _review_order(table: Table[Any], row_id: Any, previous: Any = None) -> None:
 
 
 def _remember(recent: dict[Any, Any], key: object, value: object) -> None:
+    """Add an entry to a dictionary, and drop the oldest entry if there are then too many."""
     recent[key] = value
     if len(recent) > _REMEMBERED:
         recent.pop(next(iter(recent)), None)
 
 
 class ExplicitIds:
-    """What one broker knows about the ids of one table."""
+    """Remembers the ids that one broker's `publish_once` has written to a table, and reports unsafe ids."""
 
     def __init__(self, catalog: Catalog[Any, Any], table: Table[Any]) -> None:
         self._catalog = catalog
@@ -75,11 +83,13 @@ class ExplicitIds:
         self.also_generated = table.id in table.generated
         """Whether the table is known to get rows without an explicit id."""
         self._written: dict[int, None] = {}
+        """The recent explicit ids that the database could also have generated, oldest first."""
         self._latest: dict[object, Any] = {}
+        """In an ordered table, the latest explicit id of each pair of group and partition key."""
         self._reviewed = False
 
     def _number(self, schema: TableSchema[Column], row_id: Any) -> int | None:
-        """Return the id if it is one that the database could generate."""
+        """Return a row's id as an integer if the database could generate that id, and otherwise None."""
         column = schema[self._table.id]
         with contextlib.suppress(TypeError, ValueError, OverflowError):
             if column.integer and column.filled and int(row_id) > 0:
@@ -88,7 +98,10 @@ class ExplicitIds:
 
     async def review(self, session: Session, schema: TableSchema[Column], row_id: Any) -> None:
         """Before an insert, warn of the first id in the generated range."""
-        if self._reviewed or (number := self._number(schema, row_id)) is None:
+        if self._reviewed:
+            return
+        number = self._number(schema, row_id)
+        if number is None:
             return
         upcoming = await self._catalog.next_id(session, schema, self._table.id)
         self._reviewed = True
@@ -105,37 +118,53 @@ class ExplicitIds:
         """Remember that an id was explicit. In an ordered table, warn if it goes before others of its group and key."""
         if (number := self._number(schema, row_id)) is not None:
             _remember(self._written, number, None)
-        if self._table.ordered and key[1] is not None:
+        _, partition_key = key
+        if self._table.ordered and partition_key is not None:
             _review_order(self._table, row_id, self._latest.pop(key, None))
             _remember(self._latest, key, row_id)
 
     async def check_duplicate(self, session: Session, schema: TableSchema[Column], row: Mapping[str, Any]) -> None:
         """Warn if the row that has this row's id may be an unrelated message, and raise if it probably is."""
         table = self._table
-        if (number := self._number(schema, row[table.id])) is None or number in self._written:
+        number = self._number(schema, row[table.id])
+        if number is None or number in self._written:
             return
         upcoming = await self._catalog.next_id(session, schema, table.id)
-        if (upcoming is not None and number >= upcoming) or not await self._differs(session, schema, row):
+        if upcoming is not None and number >= upcoming:  # The sequence cannot have generated this id yet.
             return
+        if not await self._differs(session, schema, row):
+            return
+
         problem = f"table {schema.name!r}: the id {number} belongs to a different message, and may have been generated"
         if self.also_generated:
             raise PublishNotAccepted(f"{problem}; nothing was written; {_remedy(table)}")
         log.warning("%s; publish_once has reported a duplicate and written nothing; %s", problem, _remedy(table))
 
     async def _differs(self, session: Session, schema: TableSchema[Column], row: Mapping[str, Any]) -> bool:
+        """Return whether the stored row with the id of `row` has another body or group."""
         table = self._table
         names = [table.payload] if table.payload else [name for name in row if type(row[name]) in (str, bytes, int)]
         names += filter(None, [table.group])
         columns = ", ".join(schema[name].as_content for name in names)
         query = f"SELECT {columns} FROM {schema.sql} AS j WHERE {schema[table.id].equals('id')}"  # noqa: S608 -- quoted
         found = await session.execute(query, {"id": row[table.id]})
-        return any(not _same(row[name], value) for each in found.rows for name, value in zip(names, each, strict=True))
+        for stored in found.rows:
+            if not all(_same(row[name], value) for name, value in zip(names, stored, strict=True)):
+                return True
+        return False
 
 
 def _same(given: Any, stored: Any) -> bool:
-    """Compare a value with what a column made of it. Other types than text, bytes and integers count as equal."""
+    """Return whether a column holds a given value, apart from JSON formatting.
+
+    NULL never matches. Any other stored type than text, bytes and integers always matches.
+    """
+    if stored is None:
+        return False
+    if type(stored) is int:
+        return str(stored) == str(given)
     if not isinstance(stored, str | bytes):
-        return stored is not None and (type(stored) is not int or str(stored) == str(given))
+        return True
     if not isinstance(given, str | bytes):
         given = str(given)
     with contextlib.suppress(ValueError, RecursionError):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
+from typing import Final, TypeAlias
 from uuid import UUID
 
 from links.sql.model.schema import Column
@@ -10,39 +10,52 @@ from links.sql.model.session import StatementFailed
 from links.sql.table import MAX_INBOX_ID
 
 MessageId: TypeAlias = str | bytes | int | UUID | None
+_MAX_INTEGER_BITS: Final = 1024
+"""A longer integer id has over 300 digits. It is refused before `str`, which has a limit of its own, converts it."""
 
 
 class Unstorable(StatementFailed):
-    """The table cannot hold an id unchanged."""
+    """A message's id is missing or invalid, or the inbox table cannot store it unchanged."""
 
 
 def length_problem(text: str, column: Column | None = None) -> str | None:
-    """Check that a consumer's name or a message's id fits in a column, or in any inbox."""
+    """Return why a consumer's name or a message's id is too long for `column` or for every inbox, or None."""
     if len(text) > MAX_INBOX_ID:
         return f"has {len(text)} characters, but an inbox allows {MAX_INBOX_ID}"
     if column is None or column.length is None:
         return None
-    length, unit = (len(text.encode()), "bytes") if column.binary else (len(text), "characters")
-    return f"has {length} {unit}, but column {column.name!r} holds {column.length}" if length > column.length else None
+    length = len(text.encode()) if column.binary else len(text)
+    if length <= column.length:
+        return None
+    unit = "bytes" if column.binary else "characters"
+    return f"has {length} {unit}, but column {column.name!r} holds {column.length}"
 
 
 def text_problem(text: str) -> str | None:
-    """Check that any inbox can store a consumer's name or a message's id."""
+    """Return why no inbox table can store a consumer's name or a message's id, or None if the text is valid."""
     if not text.isprintable() and any(each == "\0" or "\ud800" <= each <= "\udfff" for each in text):
         return "is not valid UTF-8 text without NUL characters"
     return length_problem(text)
 
 
 def as_text(value: object) -> str:
-    """Convert what an `id` function has returned. Raises `Unstorable`."""
+    """Convert a message's id to the text that an inbox stores. Raises `Unstorable`."""
     if isinstance(value, bool) or not isinstance(value, str | bytes | int | UUID):
         raise Unstorable("it is missing" if value is None else f"it has the type {type(value).__name__}")
-    if isinstance(value, int) and value.bit_length() > 1024:  # noqa: PLR2004 -- over 300 digits; `str` has a limit
+    if isinstance(value, int) and value.bit_length() > _MAX_INTEGER_BITS:
         raise Unstorable("it has too many digits")
+
+    # For a subclass of `str` or `int`, such as an enum, a plain `str(value)` may not give the value.
     if isinstance(value, bytes):
         text = value.decode(errors="surrogateescape")
-    else:  # the `str` of a subclass, such as an enum, may not be its value
-        text = str.__str__(value) if isinstance(value, str) else str(int(value) if isinstance(value, int) else value)
-    if problem := text_problem(text) if text else "is empty":
+    elif isinstance(value, str):
+        text = str.__str__(value)
+    elif isinstance(value, int):
+        text = str(int(value))
+    else:
+        text = str(value)
+
+    problem = text_problem(text) if text else "is empty"
+    if problem:
         raise Unstorable(f"it {problem}")
     return text

@@ -25,17 +25,19 @@ from links.sql.writing.known_tables import Facts, facts_of, forgetting
 from links.sql.writing.unique_keys import KeyAction, Now, UniqueKeySql, cancel_keyed, insert_keyed
 
 When: TypeAlias = float | datetime
-"""Seconds from now by the database's clock, or an instant."""
+"""A row's due time: either seconds from now by the database's clock, or an instant."""
 NewRow: TypeAlias = dict[str, Any]
 """The values to insert, by column name."""
 Style: TypeAlias = Literal["pyformat", "named", "text"]
 """A placeholder style: DB-API's `%(name)s` or `:name`, or `:name` in `sqlalchemy.text`."""
 _TIME_PARAMETERS: Final = 10
-"""More than any `Inserter.time` binds on a database that limits parameters."""
+"""An upper bound on the parameters that `Inserter.time` binds for one column, where the database limits them."""
+_VALUE_OVERHEAD: Final = 32
+"""The bytes that a statement is assumed to need for each value, besides the value itself."""
 
 
 class FromNow(NamedTuple):
-    """A value in a `NewRow` that must be written with `TimeCodec.from_now`."""
+    """A time in a `NewRow`, as an offset from the database's clock. It must be written with `TimeCodec.from_now`."""
 
     offset: Any
 
@@ -45,8 +47,8 @@ class Notify(enum.Enum):
 
     Attributes:
         NEVER: Consumers find the row at their next poll.
-        ALWAYS: It does, even if its commit must then wait for many others.
-        UNLESS_CROWDED: It does unless several other open transactions do.
+        ALWAYS: The transaction notifies, even if its commit must then wait for many others.
+        UNLESS_CROWDED: The transaction notifies, unless several other open transactions already do.
     """
 
     NEVER = enum.auto()
@@ -79,13 +81,13 @@ class ApplicationRow(NamedTuple):
 
     @property
     def times(self) -> dict[str, When]:
-        """The time columns to write."""
+        """The times to write, by column name: the due time, and the current time for each `stamped` column."""
         due = {} if self.due is None else {self.table.retry_after or "": self.due}
         return {**dict.fromkeys(self.stamped, 0.0), **due}
 
     @property
     def omitted(self) -> list[str]:
-        """The attempt and due time columns, as far as they are left to the database."""
+        """The names of the attempt and due time columns that get no value, and are not declared as generated."""
         table = self.table
         given = (*self.columns, *self.times, *self.table.generated)
         return [name for name in (table.attempt, table.retry_after) if name and name not in given]
@@ -99,17 +101,21 @@ class ApplicationRow(NamedTuple):
         return None
 
     def result(self, inserted: Any) -> Any:
-        """Convert the result of `Inserter.insert` to the application's."""
+        """Convert the result of `Inserter.insert` to what the application's call returns: an id, a bool or None."""
         if self.returning:
             return self.returning(inserted[0]) if inserted else None
         return None if self.keyed in (KeyAction.REPLACE, KeyAction.REPLACE_KEEPING_DUE) else inserted
 
     def with_text(self) -> ApplicationRow:
-        """Replace the payload with `text`."""
+        """Return a copy of the row whose payload is decoded from UTF-8."""
         return self._replace(columns={**self.columns, self.table.payload or "": self.text})
 
     def completed(self, required: Sequence[str] = (), as_json: Container[type] = ()) -> ApplicationRow:
-        """Add the definition's defaults and the `required` ones of `omitted`, and encode some types as JSON."""
+        """Return a copy of the row with the defaults of the table's definition added.
+
+        `required` names omitted columns that need a value: the attempt becomes 1, and the due time the current time.
+        Values whose type is in `as_json` are encoded as JSON.
+        """
         values = {name: json.dumps(each) if type(each) in as_json else each for name, each in self.columns.items()}
         values |= default_values(self.table, (*values, *self.times))
         if self.table.id_type != "integer" and type(values.get(self.table.id)) in (int, UUID):
@@ -142,9 +148,8 @@ def column_for(table: Table[Any], role: str) -> str:
     column: str | None = getattr(table, role)
     if column is not None and column not in table.generated:
         return column
-    what = {"partition_key": "a key", "retry_after": "a delay", "group": "a group", "priority": "a priority"}.get(
-        role, role
-    )
+    phrases = {"partition_key": "a key", "retry_after": "a delay", "group": "a group", "priority": "a priority"}
+    what = phrases.get(role, role)
     why = f"column {column!r} ({role}) is listed in generated=(…), so inserts omit it"
     if column is None:
         why = f"it has no {role} column; add one and name it in the table definition"
@@ -181,7 +186,11 @@ class Binding:
     def name(self, *parts: str) -> str:
         """Quote an identifier, and escape what the driver would take for a placeholder."""
         quoted = ".".join(map(self._quote, parts))
-        return {"pyformat": quoted.replace("%", "%%"), "text": quoted.replace(":", "\\:")}.get(self._style, quoted)
+        if self._style == "pyformat":
+            return quoted.replace("%", "%%")
+        if self._style == "text":
+            return quoted.replace(":", "\\:")
+        return quoted
 
     def exists(self, row: ApplicationRow) -> str:
         """Return a query for the row that has this row's id."""
@@ -198,11 +207,14 @@ class SharedWrites(ABC):
     """
 
     calls: ClassVar[Collection[str]]
-    """The calls that it serves, by name. With "return_id", `Inserter.insert_rows` returns the ids of several rows."""
+    """The names of the publisher's calls that this dialect can merge, such as "publish_once".
+
+    "return_id" means that `Inserter.insert_rows` returns the ids of several rows.
+    """
 
     @abstractmethod
     def can_identify(self, column: Column, value: Any) -> bool:
-        """Return whether a result can be matched with a call by this value."""
+        """Return whether a column stores an id or key exactly, so that a result row can be matched with its call."""
 
     async def insert_once(
         self, session: Any, schema: Any, column: str, rows: Mapping[Any, NewRow]
@@ -222,12 +234,12 @@ class SharedWrites(ABC):
         action: KeyAction,
         ahead: bool,
     ) -> Mapping[str, bool]:
-        """Insert rows, or replace waiting ones in place. With `ahead`, none may be due yet."""
+        """Insert rows by unique key, or replace waiting rows in place. With `ahead`, no new row may be due yet."""
 
     async def cancel(
         self, session: Any, table: Table[Any], group: str | None, keys: Collection[str], now: Now
     ) -> Collection[str]:
-        """Finish the waiting rows with these keys, and return their keys. This serves all calls."""
+        """Cancel the waiting rows with these unique keys, and return their keys. The other keys had no waiting row."""
         raise NotImplementedError
 
 
@@ -237,9 +249,10 @@ class Inserter(ABC):
     driver: ClassVar[str]
     """The package that the application's connections come from."""
     style: ClassVar[Style] = "pyformat"
-    """The placeholders of that package."""
+    """The placeholder style of the application's driver."""
     unique_keys: ClassVar[type[UniqueKeySql]] = UniqueKeySql
     shared: SharedWrites | None = None
+    """The dialect's statements for merging concurrent writes by id or unique key, if it has any."""
     max_parameters: ClassVar[float] = math.inf
     """The most parameters of a statement that every supported version and driver accepts."""
 
@@ -254,7 +267,7 @@ class Inserter(ABC):
         """Return an expression for a time that is right for a column, whatever its type, on any connection."""
 
     def shares(self, call: str) -> bool:
-        """Return whether a call is one of `SharedWrites.calls`."""
+        """Return whether the dialect can merge concurrent calls of this name, such as "publish_once"."""
         return self.shared is not None and call in self.shared.calls
 
     def key_sql(self, row: ApplicationRow, style: Style) -> UniqueKeySql:
@@ -300,7 +313,7 @@ class Inserter(ABC):
 
     @abstractmethod
     async def insert(self, connection: Any, row: ApplicationRow) -> Any:
-        """Run `statement` on a `ProxyConnection`, or on a connection with any cursor and row factories.
+        """Insert one row on a `ProxyConnection`, or on the application's connection with any cursor and row factories.
 
         Returns False if the row was skipped, and otherwise True or, if `row.returning`, its id in a tuple. It also
         obeys `row.notify`. This suspends only if the connection `is_async`.
@@ -311,7 +324,7 @@ class Inserter(ABC):
         """Adapt a row to the columns that its table really has. Raises `PublishNotAccepted`."""
 
     async def completed(self, connection: Any, rows: Sequence[ApplicationRow]) -> list[ApplicationRow]:
-        """Adapt each row for `insert_all`."""
+        """Adapt rows to the columns that their table really has, so that `insert_all` can write them."""
         return [await self._completed(connection, row) for row in rows]
 
     @abstractmethod
@@ -319,11 +332,11 @@ class Inserter(ABC):
         """Insert `completed` rows that have the same columns and times with one statement, and return the count."""
 
     async def max_size(self, connection: Any) -> int:
-        """Return the size limit for the values of one `insert_all`."""
+        """Return the most bytes of values that one `insert_all` statement may carry."""
         return 400_000_000  # PostgreSQL takes 1 GB, and some drivers send hexadecimal
 
     def selecting(self, rows: Sequence[ApplicationRow], bind: Binding, value: Callable[[str, Any], str]) -> str:
-        """Return a query for `insert_all`, with the `columns` and then the `times`, which it computes only once."""
+        """Return the SELECT of a multi-row INSERT: each row's `columns`, then the `times`, which it computes once."""
         first = rows[0]
         values = ", ".join(f"({', '.join(value(name, row.columns[name]) for name in first.columns)})" for row in rows)
         times = [self.time(first.table, name, when, bind) for name, when in first.times.items()]
@@ -331,13 +344,16 @@ class Inserter(ABC):
 
     @abstractmethod
     async def execute(self, connection: Any, sql: str, values: Parameters) -> Result:
-        """Run any statement in that way."""
+        """Run any statement on the application's connection, whatever its cursor and row factories."""
 
     async def notify(self, connection: Any, row: ApplicationRow) -> None:  # noqa: B027 -- optional
         """Announce a row when the application's transaction commits."""
 
     def owner(self, connection: Any) -> object:
-        """Return what lasts between the transactions of the application's connection, and can be referenced weakly."""
+        """Return the object under which facts about tables are cached for the application's connection.
+
+        The object outlasts the connection's transactions, and can be referenced weakly.
+        """
         if isinstance(connection, ProxyConnection):
             return connection.owner
         return connection.runner.session if isinstance(connection, BlockScoped) else connection
@@ -351,10 +367,11 @@ class Inserter(ABC):
         """Return a query that evaluates a condition on a column's row in the catalog."""
 
     async def holds(self, connection: Any, table: Table[Any], column: str, condition: str) -> bool:
-        """Return whether such a condition is true, asking only once."""
+        """Return whether a SQL condition is true of a column's row in the catalog. The answer is cached."""
         known = self.known(connection, table.name)
         if (column, condition) not in known:
-            query = self.column_query(table, column, condition, bind := Binding(self.style, self.quote))
+            bind = Binding(self.style, self.quote)
+            query = self.column_query(table, column, condition, bind)
             for (value,) in (await self.execute(connection, query, bind.values)).rows:
                 known[column, condition] = bool(int(value or 0))
         return bool(known.get((column, condition)))
@@ -373,7 +390,7 @@ class Inserter(ABC):
         return self.run(connection, table, partial(self._apply_many, connection, rows, notify=notify))
 
     def run(self, connection: Any, table: str, write: Callable[[], Awaitable[Any]]) -> Any:
-        """Write to a table, and forget what is `known` if that fails. Returns a coroutine if the driver is async."""
+        """Call `write`, and forget the table's cached facts if it fails. Returns a coroutine if the driver is async."""
 
         async def writing() -> Any:
             with forgetting(self.owner(connection), table):
@@ -413,7 +430,8 @@ class Inserter(ABC):
         if row.keyed is KeyAction.CANCEL:
             return await cancel_keyed(sql, now, run)
         try:
-            return row.result(await insert_keyed(sql, row.keyed, write, now, run) and results[-1])
+            written = await insert_keyed(sql, row.keyed, write, now, run)
+            return row.result(results[-1] if written else False)
         except Exception as error:
             if re.search("ON CONFLICT (clause does not|specification)", str(error)):  # only for the sake of advice
                 error.add_note(no_unique_index(row.table, "has no unique index, so nothing was written", "text"))
@@ -422,20 +440,22 @@ class Inserter(ABC):
 
 def _size(row: ApplicationRow) -> int:
     """Estimate the bytes that a row's values add to a statement, before they are escaped."""
-    return sum(len(each if isinstance(each, bytes) else ascii(each)) + 32 for each in row.columns.values())
+    return sum(len(each if isinstance(each, bytes) else ascii(each)) + _VALUE_OVERHEAD for each in row.columns.values())
 
 
 def _runs(rows: Sequence[ApplicationRow], max_parameters: float, max_size: int) -> Iterator[list[ApplicationRow]]:
-    """Split rows into those that one statement can write. A row that has no values needs its own."""
+    """Split rows into consecutive runs that one INSERT each can write. A row without values is a run by itself."""
     run: list[ApplicationRow] = []
     size = 0
     for row in rows:
-        same = run and row.columns and (row.columns.keys(), row.times) == (run[0].columns.keys(), run[0].times)
-        parameters = (len(run) + 1) * len(row.columns) + _TIME_PARAMETERS * len(row.times)
-        if run and not (same and parameters <= max_parameters and size + _size(row) <= max_size):
-            yield run
-            run = []
-            size = 0
+        if run:
+            first = run[0]
+            same_shape = row.columns and row.columns.keys() == first.columns.keys() and row.times == first.times
+            parameters = (len(run) + 1) * len(row.columns) + _TIME_PARAMETERS * len(row.times)
+            if not same_shape or parameters > max_parameters or size + _size(row) > max_size:
+                yield run
+                run = []
+                size = 0
         run.append(row)
         size += _size(row)
     yield run

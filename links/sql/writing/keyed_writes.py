@@ -1,6 +1,23 @@
-"""Write a row by its id or unique key, on the library's connections.
+"""Insert, replace or cancel a row by its id or unique key, on the library's connections.
 
-Where the dialect has `SharedWrites`, concurrent calls of one kind try those first.
+Each call of `publish_once`, `publish_unique`, `replace` or `cancel` needs its own answer, such as "the key was in use",
+and its own error. But a transaction for each call is slow when many arrive together.
+
+So where the dialect has `SharedWrites`, the executor passes waiting calls of one kind, table and group to the first
+one's `run_merged`. A merged write gives only the usual answers, and never reports a statement's error. The result,
+`Merged(done, untried)`, sorts the calls three ways:
+
+* A *done* call has its answer.
+* An *untried* call waits again, and may join a later merged write.
+* A call in neither list has written nothing. It runs alone, where it gets its own answer or error.
+
+Only a call that runs alone checks the table, so nothing is merged until one has done that.
+
+For example, four calls of `publish_unique` wait, with the keys "b", "a", "b" and "c", and bodies of 100 kB each. A row
+already has the key "a". The merged write tries "a" and the first "b", in that order: "a" gets False, and "b" gets True.
+The second "b" gets False without a statement, because its key is now in use. "c" would exceed `SMALL`, which is 256 kB,
+so it is untried. If the database had rejected the merged write, "a" and the first "b" would each have run alone, and
+the other two calls would have been untried.
 """
 
 from __future__ import annotations
@@ -27,15 +44,16 @@ from links.sql.writing.unique_keys import KeyAction, UniqueKeySql, cancel_keyed,
 
 
 class _Late(StatementFailed):
-    """Rolls back a row that is already due."""
+    """A row that had to be published ahead of its due time is already due. Raising this rolls the insert back."""
 
 
 def _now(schema: TableSchema[Column], name: str, _: Binding) -> str:
+    """Return SQL for the current time, in the format of the column `name`."""
     return time_column(schema, name).time.now
 
 
 def _row(table: Table[Any], group: str | None, column: str, value: Any) -> Row | None:
-    """Identify the row that has an id or a unique key. Only a key is unique within its group."""
+    """Tell the scheduler which row a call may lock. An id is unique in the table, but a key only within its group."""
     if not isinstance(value, Hashable):
         return None
     if table.group and column != table.id:
@@ -46,7 +64,7 @@ def _row(table: Table[Any], group: str | None, column: str, value: Any) -> Row |
 async def _statements(
     writer: TableWriter, group: str | None, key: str, session: Session, schema: TableSchema[Column]
 ) -> UniqueKeySql:
-    """Check the table, once for each version of its schema."""
+    """Return the SQL for one unique key. The unique index is checked once for each version of the table's schema."""
     writer.check(schema)
     if writer.unique_in is not schema:
         if problem := await unique_key_problem(writer.catalog, session, schema, writer.table):
@@ -57,9 +75,13 @@ async def _statements(
 
 
 class _Identified(Insert):
-    """Insert one message, unless a row has its `identity` in a column."""
+    """The base of the inserts of one message whose row is identified by an id or a unique key.
+
+    `identity` is that id or key, and `column` stores it. The answer is in `inserted`, which starts as False.
+    """
 
     _call = "publish_once"
+    """The name of the publisher's call, as `SharedWrites.calls` lists it."""
 
     def __init__(self, writer: TableWriter, group: str | None, new: NewMessage, column: str, identity: Any) -> None:
         self._column = column
@@ -68,61 +90,77 @@ class _Identified(Insert):
         self.lane = self.lane._replace(row=_row(writer.table, group, column, identity))
 
     def _merges_as(self) -> Hashable:
-        """Shared writes are sorted, and do not keep the order of a FIFO table."""
+        """Return what calls must have in common to be merged, or None if this call must run alone."""
+        # Merged rows are sorted by identity, which would not keep the order of a FIFO table.
         shares = self._writer.inserter.shares(self._call) and not self._table.fifo
         return (self._call, self._group) if shares else None
 
     def row(self, schema: TableSchema[Column]) -> NewRow:
-        """Build the row."""
+        """Build the column values for this call's message."""
         return self._writer.row(schema, self._group, self._messages[0])
 
     def _is_checked(self, schema: TableSchema[Column]) -> bool:
+        """Return whether a call that ran alone has found this version of the table suitable."""
         return self._writer.is_checked
 
     @abstractmethod
     async def _share(
         self, shared: SharedWrites, session: Session, schema: TableSchema[Column], rows: Mapping[Any, NewRow]
-    ) -> Mapping[Any, bool]: ...
+    ) -> Mapping[Any, bool]:
+        """Write the rows of merged calls. For each identity that got an answer, return whether its row was written."""
 
     def served(self, schema: TableSchema[Column], *, inserted: bool) -> None:
-        """Note the result."""
+        """Record this call's answer: whether its row was written."""
         self.inserted = inserted
 
     async def run_merged(self, session: Session, operations: Sequence[_Identified]) -> Merged:
-        """Write rows in the order of their identities, so that two processes do not deadlock."""
+        """Write the rows of several calls at once: one for each identity, of one shape, and up to a size limit."""
         shared = self._writer.inserter.shared
         schema = self._writer.cache.known
         if shared is None or schema is None or not self._is_checked(schema):
-            return Merged(untried=operations[1:])
+            return Merged(untried=operations[1:])  # The first call runs alone, and checks the table.
+
         chosen = dict[Any, _Identified]()
         rows = dict[Any, NewRow]()
         later = list[_Identified]()
         shape = None
         room = min(SMALL, self._writer.inserter.max_bytes(session))
-        for each in (each for each in operations if shared.can_identify(schema[self._column], each.identity)):
+        for each in operations:
+            if not shared.can_identify(schema[self._column], each.identity):
+                continue
+            # A call whose row cannot be built gets its error when it runs alone.
             with contextlib.suppress(PublishNotAccepted, StatementFailed):
                 row = each.row(schema)
-                shape = shape if chosen else shape_of(row)
+                if not chosen:
+                    shape = shape_of(row)
                 size = len(each._messages[0].message.body) + ROW_OVERHEAD  # noqa: SLF001 -- the same class
                 if chosen and (each.identity in chosen or shape_of(row) != shape or size > room):
                     later.append(each)
                 else:
-                    chosen[each.identity], rows[each.identity], room = each, row, room - size
+                    chosen[each.identity] = each
+                    rows[each.identity] = row
+                    room -= size
+
         results: Mapping[Any, bool] = {}
-        with contextlib.suppress(StatementFailed):
-            results = await self._share(shared, session, schema, dict(sorted(rows.items()))) if rows else {}
-        for identity, each in (done := {key: chosen[key] for key in chosen if key in results}).items():
+        if rows:
+            with contextlib.suppress(StatementFailed):
+                # Every process writes in the order of the identities, so that two do not deadlock.
+                results = await self._share(shared, session, schema, dict(sorted(rows.items())))
+
+        done = {key: chosen[key] for key in chosen if key in results}
+        for identity, each in done.items():
             each.served(schema, inserted=results[identity])
-        # Whatever the result of the first call for a key, the key is in use now, which answers the others.
+        # Whatever the result of the first `publish_unique` for a key, the key is in use now, which answers the others.
         copies = {each for each in later if self._call == KeyAction.KEEP.value and each.identity in done}
         return Merged([*done.values(), *copies], [each for each in later if each not in copies])
 
 
 class InsertOnce(_Identified):
-    """Insert a message that has an id."""
+    """The operation of `publish_once`: insert a message with a given id, unless a row has that id."""
 
     def __init__(self, writer: TableWriter, group: str | None, new: NewMessage) -> None:
-        textual = (schema := writer.cache.known) and writer.table.id in schema and schema[writer.table.id].textual
+        schema = writer.cache.known
+        textual = schema and writer.table.id in schema and schema[writer.table.id].textual
         identity = str(new.id) if textual and type(new.id) in (int, UUID) else new.id
         super().__init__(writer, group, new, writer.table.id, identity)
 
@@ -145,23 +183,30 @@ class InsertOnce(_Identified):
         row = self.row(schema)
         exists = partial(row_exists, session, schema, self._column, row.get(self._column))
         await writer.explicit_ids.review(session, schema, self.identity)
+
         try:
             # Whatever a trigger writes in place of the row must be rolled back.
             async with session.atomic() if schema.suppresses_writes else contextlib.nullcontext():
                 result = await writer.inserter.insert_rows(session, schema, [row], once=self._column, returning=None)
-                if not (inserted := bool(result.rowcount)) and not await exists():
+                inserted = bool(result.rowcount)
+                if not inserted and not await exists():
                     raise insert_suppressed(schema.name)
         except StatementFailed as error:
+            # If no row has the id, a duplicate is in another unique column, and that is an error.
             if not (Failure.DUPLICATE in error.failure and await exists()):  # noqa: ASYNC120
                 raise
             inserted = False
+
         if not inserted:
             await writer.explicit_ids.check_duplicate(session, schema, row)
         self.served(schema, inserted=inserted)
 
 
 class KeyedInsert(_Identified):
-    """Insert or replace one message. With `ahead`, it is written only if it is not due yet."""
+    """The operation of `publish_unique` and `replace`: write one message under a unique key.
+
+    With `ahead`, which schedules use, the message is written only if it is not due yet.
+    """
 
     def __init__(
         self, writer: TableWriter, group: str | None, new: NewMessage, key: str, action: KeyAction, *, ahead: bool
@@ -172,8 +217,10 @@ class KeyedInsert(_Identified):
         super().__init__(writer, group, new, column_for(writer.table, "unique_key"), key)
 
     def _merges_as(self) -> Hashable:
-        moves = self._action is KeyAction.REPLACE and self._table.ordered
-        return None if moves or (kind := super()._merges_as()) is None else (kind, self._ahead)
+        if self._action is KeyAction.REPLACE and self._table.ordered:
+            return None  # The message must go last in a new row, but a merged write replaces rows in place.
+        kind = super()._merges_as()
+        return None if kind is None else (kind, self._ahead)
 
     def row(self, schema: TableSchema[Column]) -> NewRow:
         return super().row(schema) | {self._column: self.identity}
@@ -208,26 +255,28 @@ class KeyedInsert(_Identified):
                     session, schema, [row], once=None, returning=None, end=conflict
                 )
             except StatementFailed as error:
+                # Without a conflict clause, as on MySQL, a key that is in use causes an error.
                 if conflict or Failure.DUPLICATE not in error.failure:
                     raise
                 return False
             return bool(result.rowcount)
 
         self.inserted = False
-        alone = action is KeyAction.KEEP and not (self._ahead or schema.suppresses_writes)
+        needs_transaction = action is not KeyAction.KEEP or self._ahead or schema.suppresses_writes
         with contextlib.suppress(_Late):
-            async with contextlib.nullcontext() if alone else session.atomic():
+            async with session.atomic() if needs_transaction else contextlib.nullcontext():
                 written = await insert_keyed(sql, action, write, partial(_now, schema), session.execute)
                 if written and self._ahead:
                     # If the row is not due after it was inserted, no earlier one with its key can have been consumed.
                     due = schema[column_for(table, "retry_after")]
-                    if (await session.execute(*sql.holder(due.time.reached(due.sql)))).rows:
+                    already_due = await session.execute(*sql.holder(due.time.reached(due.sql)))
+                    if already_due.rows:
                         raise _Late("the message is already due")
             self.inserted = written
 
 
 class Cancel(Call[bool]):
-    """Finish the waiting row that has a key. The result is whether there was one."""
+    """The operation of `cancel`: finish the waiting row that has a unique key. The result is whether there was one."""
 
     def __init__(self, writer: TableWriter, group: str | None, key: str) -> None:
         super().__init__(
@@ -252,7 +301,7 @@ class Cancel(Call[bool]):
             return await cancel_keyed(sql, partial(_now, schema), session.execute)
 
     async def run_merged(self, session: Session, operations: Sequence[Cancel]) -> Merged:
-        """Of several calls for one key, the first cancels the row."""
+        """Cancel the rows of several calls at once. Of several calls for one key, only the first can get True."""
         writer = self._writer
         shared = self._writer.inserter.shared
         schema = self._writer.cache.known
@@ -270,12 +319,14 @@ class Cancel(Call[bool]):
 
 
 async def current_time(writer: TableWriter, session: Session) -> datetime:
-    """Read the clock with which claims compare due times."""
+    """Read the database's clock, with which claims compare due times."""
 
     async def attempt(schema: TableSchema[Column]) -> datetime:
         writer.check(schema)
         codec = time_column(schema, column_for(writer.table, "retry_after")).time
-        if (now := codec.moment((await session.execute(f"SELECT {codec.exact_now}")).value)) is None:
+        result = await session.execute(f"SELECT {codec.exact_now}")
+        now = codec.moment(result.value)
+        if now is None:
             raise PublishNotAccepted(f"table {schema.name!r}: the server does not know the time zone in times=…")
         return now
 

@@ -10,14 +10,14 @@ from links.sql.connections.submissions import Submission
 
 
 class LongWaits:
-    """Makes one report for all the calls that wait on a table, from the first until the last has ended."""
+    """Makes one report for all the calls that wait for locks in a table, which lasts until the last call has ended."""
 
     def __init__(self, database: str) -> None:
         self._database = database
         self._waiting: dict[tuple[Problems | None, str | None], set[Submission[Any]]] = {}
 
     def report(self, submission: Submission[Any], problems: Problems | None) -> None:
-        """Degrade the subscription that has these problems. If none is concerned, there is only the log."""
+        """Report a call's long wait for a lock: degrade the subscription that owns `problems`, or else log it."""
         table = submission.lane.table
         waiting = self._waiting.setdefault((problems, table), set())
         if not waiting:
@@ -29,15 +29,17 @@ class LongWaits:
         waiting.add(submission)
 
     def end(self, submission: Submission[Any]) -> None:
-        """Note that nobody waits for a call any more, whether or not it was reported."""
+        """Forget a call that has ended or was abandoned, and end its table's report if no other call still waits."""
         for (problems, table), waiting in [*self._waiting.items()]:
             waiting.discard(submission)
             if waiting:
                 continue
             del self._waiting[problems, table]
-            if problems is not None and submission.done.is_set() and submission.error is None:
+            if problems is None:
+                continue
+            if submission.done.is_set() and submission.error is None:
                 problems.recover(_activity(table))
-            elif problems is not None:
+            else:
                 problems.withdraw(_activity(table), self)
 
 

@@ -38,16 +38,19 @@ from links.sql.writing.inserter import (
 from settlement.delivery import OutgoingMessage
 
 _REJECTED: Final = Failure.BAD_ROW | Failure.SCHEMA_CHANGED
+"""The failures of an INSERT that mean that the table does not accept a message."""
 _MAX_ROWS: Final = 1000
-"""Rows per statement. More are no faster."""
+"""The most rows in one INSERT. Larger statements are no faster."""
 _ID_TRIES: Final = 10
+"""How often an insert is repeated because the database generated an id that was already in use."""
 ROW_OVERHEAD: Final = 250
 """The bytes that a statement is assumed to need for a row, besides its body."""
 SMALL: Final = 256_000
-"""The size limit of merged messages. Beyond it, sending takes longer than a round trip."""
+"""The most bytes of messages that are merged into one INSERT. Beyond that, sending takes longer than a round trip."""
 _SHARED_SIZE: Final = 16_000
-"""The size limit of an insert that shares a transaction, which can have very many of them."""
+"""The size in bytes below which an insert may share a transaction, since one transaction can take very many inserts."""
 _INSERT_CONNECTIONS: Final = 3
+"""The most connections that insert into one table at once, unless it is FIFO."""
 
 
 class NewMessage(NamedTuple):
@@ -77,18 +80,21 @@ class Insert(Operation):
         self.id: Any = None
         """The generated id, if `returning` was set."""
         self.culprit = ""
-        """Names the message that was rejected, if there are several."""
+        """The part of an error that says which of several messages was rejected, such as ", message 2 of 5"."""
         size = sum([len(new.message.body) for new in messages])
         self.monitored = size < SMALL
         shapes: tuple[Hashable, ...] = ()
-        if len(messages) == 1 and self.monitored and (kind := self._merges_as()) is not None:
+        kind = self._merges_as() if len(messages) == 1 and self.monitored else None
+        if kind is not None:
             message, when, _ = messages[0]
             shapes = ((writer, kind, not message.headers, message.key is None, type(when), type(message.priority)),)
         self.lane = writer.lane(shapes, small=size + len(messages) * ROW_OVERHEAD < _SHARED_SIZE)
 
     def _merges_as(self) -> Hashable:
         """Return what inserts must have in common to share a statement, besides their columns, or None."""
-        return None if self._returning and not self._writer.inserter.shares("return_id") else (self._returning,)
+        if self._returning and not self._writer.inserter.shares("return_id"):
+            return None
+        return (self._returning,)
 
     async def run_merged(self, session: Session, operations: Sequence[Any]) -> Merged:
         """Write as many messages as one statement can. One that is rejected runs again alone, to get its error."""
@@ -111,7 +117,9 @@ class Insert(Operation):
                         session, schema, some, once=None, returning=self._returning
                     )
                     if result.rowcount != len(some):
-                        if not session.in_transaction:  # the trigger is newer than the schema, and the rest committed
+                        if not session.in_transaction:
+                            # The trigger is newer than the cached schema, so the other rows have committed, and
+                            # nothing tells which they are.
                             writer.cache.forget()
                             raise Disconnected(
                                 f"a new trigger on table {schema.name!r} suppressed some concurrent inserts"
@@ -121,8 +129,9 @@ class Insert(Operation):
                 return error if _is_rejection(error) else None
             for index in part:
                 operations[index].inserted = True
-            for index, (row_id,) in zip(part, result.rows if self._returning else (), strict=False):
-                operations[index].id = row_id
+            if self._returning:
+                for index, (row_id,) in zip(part, result.rows, strict=False):
+                    operations[index].id = row_id
             return None
 
         untried = operations[len(rows) :]
@@ -136,16 +145,18 @@ class Insert(Operation):
 
     async def run(self, session: Session) -> None:
         single = len(self._messages) == 1
-        write, suspect = (self._insert_one, Failure.SCHEMA_CHANGED) if single else (self._insert_many, _REJECTED)
+        write = self._insert_one if single else self._insert_many
+        suspect = Failure.SCHEMA_CHANGED if single else _REJECTED
+        attempt = partial(self._past_used_ids, write, session)
         try:
-            await retrying(
-                session, partial(self._writer.cache.run, session, partial(self._past_used_ids, write, session), suspect)
-            )
+            await retrying(session, partial(self._writer.cache.run, session, attempt, suspect))
         except (PublishNotAccepted, StatementFailed) as error:
             failure = error
         else:
             return
-        if isinstance(failure, StatementFailed) and (schema := self._writer.cache.known) is not None:
+
+        schema = self._writer.cache.known
+        if isinstance(failure, StatementFailed) and schema is not None:
             await check_cause(session, failure, (self._writer.no_rows(schema), {}))
         if _is_rejection(failure) and len(self._current) == 1 and self._writer.is_checked:
             self.culprit = f", message {self._current[0] + 1} of {len(self._messages)}"
@@ -154,7 +165,8 @@ class Insert(Operation):
         raise failure
 
     async def _insert_one(self, session: Session, schema: TableSchema[Column]) -> None:
-        writer, (new,) = self._writer, self._messages
+        writer = self._writer
+        (new,) = self._messages
         writer.check(schema)
         rows = [writer.row(schema, self._group, new)]
         row_id = rows[0].get(self._table.id)
@@ -175,7 +187,7 @@ class Insert(Operation):
     async def _past_used_ids(
         self, write: Callable[..., Awaitable[None]], session: Session, schema: TableSchema[Column]
     ) -> None:
-        """Write again if a generated id was one that a move, a replay or `publish_once` had already used."""
+        """Call `write`, and repeat it if the generated id was already used by a move, a replay or `publish_once`."""
         for _ in range(_ID_TRIES):
             try:
                 return await write(session, schema)
@@ -192,11 +204,14 @@ class Insert(Operation):
         return self._writer.explicit_ids.also_generated and self._messages[0].id is None
 
     async def _insert_many(self, session: Session, schema: TableSchema[Column]) -> None:
-        """If a statement for several messages is rejected, start again and write those singly, to find the culprit."""
+        """Insert all the messages in one transaction.
+
+        If a statement for several messages is rejected, start again and write those singly, to find the one at fault.
+        """
         self._writer.check(schema)
         singly = set[int]()
         messages = [(self._group, new) for new in self._messages]
-        while True:  # each round adds to `singly`
+        while True:  # This ends, because each round adds to `singly`.
             try:
                 async with session.atomic():
                     for rows in self._batches(schema, messages, singly, self._writer.inserter.max_bytes(session)):
@@ -230,7 +245,10 @@ class Insert(Operation):
             try:
                 row = self._writer.row(schema, group, new)
             except (PublishNotAccepted, StatementFailed) as error:
-                row, rejection = NewRow(), error  # reported after the earlier messages, which may fail first
+                # The error is raised after the earlier messages have been written, because they may fail first.
+                row = NewRow()
+                rejection = error
+            # An index equals no other row's shape, so such a row shares no statement.
             row_shape = shape_of(row) if row and index not in singly else index
             row_size = len(new.message.body) + ROW_OVERHEAD
             if rows and (row_shape != shape or len(rows) == _MAX_ROWS or size + row_size > max_bytes):
@@ -254,6 +272,7 @@ def shape_of(row: NewRow) -> Hashable:
 
 
 def _is_rejection(error: Exception) -> bool:
+    """Return whether an insert failed because the table does not accept a message."""
     return not isinstance(error, StatementFailed) or bool(error.failure & _REJECTED)
 
 
@@ -267,10 +286,14 @@ def time_column(schema: TableSchema[Column], name: str) -> Column:
 
 
 def _time(schema: TableSchema[Column], name: str, when: When | None) -> Any:
-    """Encode a due time, or with None a default of `NOW`."""
-    # PostgreSQL can write a due time to a `timestamp` in the session's zone.
-    column = time_column(schema, name) if when is None or schema[name].integer or not schema.typed else schema[name]
-    return column.time.instant(when) if isinstance(when, datetime) else FromNow(column.time.offset(when or 0.0))
+    """Encode a time for the column `name`. `when` is a due time, or None for a default of `NOW`."""
+    column = schema[name]
+    # A known format is not always needed: PostgreSQL can write a due time to a `timestamp` in the session's zone.
+    if when is None or column.integer or not schema.typed:
+        column = time_column(schema, name)
+    if isinstance(when, datetime):
+        return column.time.instant(when)
+    return FromNow(column.time.offset(when or 0.0))
 
 
 class TableWriter:
@@ -295,12 +318,15 @@ class TableWriter:
 
     @property
     def sharing_key(self) -> Hashable:
-        """The `Lane.sharing_key` of the table's writes. A trigger could be slow, or have effects that last."""
+        """The `Lane.sharing_key` with which the table's writes can share a transaction, or None if they cannot."""
         schema = self.cache.known
-        return None if schema is None or schema.suppresses_writes or schema.triggers else schema.location
+        # A trigger could be slow, or have effects that last.
+        if schema is None or schema.suppresses_writes or schema.triggers:
+            return None
+        return schema.location
 
     def lane(self, merge_keys: tuple[Hashable, ...], *, small: bool) -> Lane:
-        """Return the lane of an insert. Usually it is the previous one's, which the scheduler recognizes quickly."""
+        """Return the `Lane` of an insert. An unchanged lane is reused, because the scheduler recognizes it quickly."""
         sharing_key = self.sharing_key if small else None
         lane = self._lane
         if lane.merge_keys != merge_keys or lane.sharing_key != sharing_key:
@@ -308,7 +334,7 @@ class TableWriter:
         return lane
 
     def check(self, schema: TableSchema[Column]) -> None:
-        """Check what does not depend on the message."""
+        """Raise `PublishNotAccepted` if the table is unsafe to write, or lacks a column that its definition names."""
         if schema is self._checked:
             return
         if schema.write_hazard:
@@ -319,7 +345,7 @@ class TableWriter:
         self._checked = schema
 
     async def dry_run(self, session: Session) -> None:
-        """Raise the error that inserting any message would."""
+        """Check that this user can insert into the table, without writing. Raises the error that any insert would."""
 
         async def attempt(schema: TableSchema[Column]) -> None:
             self.check(schema)
@@ -347,6 +373,7 @@ class TableWriter:
         if new.when is not None:
             name = column_for(table, "retry_after")
             row[name] = _time(schema, name, new.when)
+
         if table.defaults or table.times or table.id_type != "integer":
             for name, value in default_values(table, row).items():
                 row[name] = _time(schema, name, None) if value is NOW else value
@@ -356,12 +383,15 @@ class TableWriter:
             row.setdefault(table.attempt, 1)
         for name in table.generated:
             row.pop(name, None)
+
         if new.id is not None:
-            row[table.id] = str(new.id) if schema[table.id].textual and type(new.id) in (int, UUID) else new.id
+            as_text = schema[table.id].textual and type(new.id) in (int, UUID)
+            row[table.id] = str(new.id) if as_text else new.id
         elif table.id not in row and not schema.fills(table.id):
             row[table.id] = self._new_id(schema)
         elif table.id not in row:
             self.explicit_ids.also_generated = True
+
         for name, value in row.items():
             if schema.typed and isinstance(value, bytes) and schema[name].textual:
                 raise PublishNotAccepted(
@@ -371,6 +401,7 @@ class TableWriter:
         return row
 
     def _content(self, schema: TableSchema[Column], body: bytes) -> NewRow:
+        """Convert a message's body to column values: the payload or, in row mode, the members of its JSON object."""
         if (name := self.table.payload) is None:
             try:
                 return load_row(body, lambda name: schema[name].textual or schema[name].json)
@@ -385,6 +416,7 @@ class TableWriter:
         return {name: body}
 
     def _new_id(self, schema: TableSchema[Column]) -> str:
+        """Generate an id for a table whose database supplies none. The column must hold text or UUIDs."""
         table = self.table
         if table.id in table.generated:
             raise PublishNotAccepted(

@@ -24,6 +24,8 @@ from links.sql.writing.inserter import Inserter
 
 
 class _Checked(NamedTuple):
+    """An inbox table that has been validated, with the SQL that inserts a record and the SQL that reads it back."""
+
     table: InboxColumns
     schema: TableSchema[Column]
     insert: str
@@ -31,18 +33,20 @@ class _Checked(NamedTuple):
 
 
 def not_recorded(table: InboxColumns, problem: str) -> str:
-    """Return the text of an error that precedes any write."""
+    """Return the error message that says why nothing was written to an inbox table."""
     return f"inbox table {table.name!r}: nothing was recorded, because {problem}"
 
 
 class Recorder(ABC):
-    """One call of `InboxTable.record`. A dialect's subclass has as much of its `Session` as checking a table needs.
+    """Writes the record of one `InboxTable.record` call on the application's connection.
+
+    A dialect's subclass also imitates as much of its `Session` as the validation of a table needs.
 
     The async methods raise the driver's errors, and suspend only if the driver is async. Cancellation: as for any
     statement on the connection.
 
     Args:
-        connection: What `Inserter.execute` takes.
+        connection: The application's connection, or a `ProxyConnection` for it.
     """
 
     catalog: ClassVar[Catalog[Any, Any]]
@@ -77,6 +81,7 @@ class Recorder(ABC):
         for role, what in (("consumer", "the consumer name"), ("message_id", "the id")):
             if problem := length_problem(texts[role], checked.schema[table.key[role]]):
                 raise ValueError(not_recorded(table, f"{what} {problem}; shorten it, or widen that"))
+
         parameters = {role: self._encoded(text) for role, text in texts.items()}
         duplicate = None
         try:
@@ -86,6 +91,7 @@ class Recorder(ABC):
                 raise
             new = False
             duplicate = error
+
         # Compared here, so that neither a trigger nor a collation that was changed later makes anyone skip a message.
         doubtful = not new or checked.schema.triggers
         if doubtful and (*texts.values(),) not in (await self.execute(checked.find, parameters)).rows:
@@ -98,19 +104,21 @@ class Recorder(ABC):
 
     def _statements(self, table: InboxColumns, schema: TableSchema[Column]) -> _Checked:
         key = {name: self._placeholder(role) for role, name in table.key.items()}
-        row = key | ({table.processed_at: schema[table.processed_at].time.stamp} if table.processed_at else {})
+        row = dict(key)
+        if table.processed_at:
+            row[table.processed_at] = schema[table.processed_at].time.stamp
         insert = schema.insert(row, f"VALUES ({', '.join(row.values())})") + self._unless_duplicate(schema, [*key])
         where = all_of(*(f"{schema[name].sql} = {value}" for name, value in key.items()))
         stored = ", ".join(self._stored(schema[name]) for name in key)
         return _Checked(table, schema, insert, f"SELECT {stored} FROM {schema.sql} AS j WHERE {where}{schema.latest}")
 
     async def _check(self, table: InboxColumns) -> TableSchema[Column]:
-        """Raises `LinkRefused`."""
+        """Validate an inbox table, and return its schema. Raises `LinkRefused`."""
         subject = f"inbox table {table.name!r} cannot be used, so nothing was recorded"
         return await Validator(cast("Session", self), self.catalog, subject).inbox(table)
 
     def _encoded(self, text: str) -> str:
-        """Return the parameter for `_placeholder`."""
+        """Convert a consumer's name or a message's id to the parameter that the SQL from `_placeholder` expects."""
         return text
 
     def _placeholder(self, name: str) -> str:
@@ -136,7 +144,10 @@ def _decoded(value: Any) -> Any:
 
 
 class PendingRecord(Coroutine[Any, Any, bool]):
-    """The result of `InboxTable.record` on an async connection. A plain coroutine would count as True."""
+    """The awaitable result of `InboxTable.record` on an async connection.
+
+    It raises if it is used as a condition without `await`, whereas a plain coroutine would count as True.
+    """
 
     def __init__(self, table: InboxColumns, recording: Coroutine[Any, Any, bool]) -> None:
         self._table = table

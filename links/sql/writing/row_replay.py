@@ -27,16 +27,20 @@ from settlement.delivery import OutgoingMessage
 
 def publishable_row(schema: TableSchema[Column], row: Mapping[str, Any]) -> bytes:
     """Return the body that inserts the values of a delivered row unchanged, without its computed columns."""
-    values = {
-        name: schema[name].publishable(value) if name in schema else value
-        for name, value in row.items()
-        if name not in schema or not schema[name].computed
-    }
+    values: dict[str, Any] = {}
+    for name, value in row.items():
+        if name not in schema:
+            values[name] = value
+        elif not schema[name].computed:
+            values[name] = schema[name].publishable(value)
     return json.dumps(values).encode()
 
 
 async def restore_row(writer: TableWriter, queue: Statements[Any], message: OutgoingMessage, session: Session) -> None:
-    """Insert the row, or reopen it if it is still in the table. Raises `PublishNotAccepted` and writes nothing."""
+    """Replay a dead letter in row mode: insert its row, or reset the row if it is still in the table.
+
+    If this raises `PublishNotAccepted`, nothing was written.
+    """
     table = queue.table
     schema = queue.schema
     try:
@@ -55,6 +59,7 @@ async def restore_row(writer: TableWriter, queue: Statements[Any], message: Outg
 
 
 async def _read(session: Session, queue: Statements[Any], row_id: Any) -> dict[str, Any] | None:
+    """Lock the row with this id and return its values by column, or None if there is no such row."""
     schema = queue.schema
     columns = ", ".join(column.ref for column in schema.columns.values())
     query = f"SELECT {columns} FROM {schema.by_key(queue.table.id)} WHERE {queue.by_ids}{schema.for_update}"
@@ -70,7 +75,10 @@ def _id_of(queue: Statements[Any], row: Mapping[str, Any]) -> Any:
 
 
 def _changed(schema: TableSchema[Column], row: Mapping[str, Any], stored: Mapping[str, Any]) -> list[str]:
-    """Name the columns that differ. Times are written exactly, but may be shown in another zone or set by a trigger."""
+    """Name the columns in which a dead letter differs from a stored row, apart from times and computed columns.
+
+    Times are written exactly, but may be shown in another zone or set by a trigger.
+    """
     shown = json.loads(dump_row(stored))
     compared = (name for name in row if name in stored and not isinstance(stored[name], datetime))
     return [name for name in compared if shown[name] != row[name] and not schema[name].computed]
@@ -85,11 +93,19 @@ def _other_times(row: Mapping[str, Any], stored: Mapping[str, Any]) -> list[str]
 
 
 async def _reopen(session: Session, queue: Statements[Any], row: Mapping[str, Any]) -> bool:
-    """Make the row a new message if the table still has it, and return whether it does."""
-    if (row_id := _id_of(queue, row)) is None or (stored := await _read(session, queue, row_id)) is None:
+    """Return whether the table still has a dead letter's row and, if that row is finished, make it wait again."""
+    row_id = _id_of(queue, row)
+    if row_id is None:
         return False
+    stored = await _read(session, queue, row_id)
+    if stored is None:
+        return False
+
     finished = [column for column in (queue.processed_at, queue.dead_at) if column and stored[column.name] is not None]
-    if changed := _changed(queue.schema, row, stored) + ([] if finished else _other_times(row, stored)):
+    changed = _changed(queue.schema, row, stored)
+    if not finished:
+        changed += _other_times(row, stored)
+    if changed:
         if queue.table.id in queue.table.generated and not finished:
             return False  # the database has reused the id
         remedy = "to handle that row again, reset it with SQL, and then delete the dead letter"
@@ -99,17 +115,18 @@ async def _reopen(session: Session, queue: Statements[Any], row: Mapping[str, An
             f"table {queue.table.name!r} has a row with this id, but with other values in {', '.join(changed)}; "
             f"{remedy}"
         )
+
     if finished:  # otherwise it is already waiting, after an interrupted move or replay
         values, parameters = queue.resets()
-        sql = queue.schema.update(
-            ", ".join(f"{queue.schema[name].sql} = {values[name]}" for name in values), queue.by_ids
-        )
-        if not (await session.execute(sql, {**parameters, "ids": [row_id]})).rowcount:
+        assignments = ", ".join(f"{queue.schema[name].sql} = {values[name]}" for name in values)
+        updated = await session.execute(queue.schema.update(assignments, queue.by_ids), {**parameters, "ids": [row_id]})
+        if not updated.rowcount:
             raise PublishNotAccepted(f"table {queue.table.name!r}: a trigger suppressed the update of the row")
     return True
 
 
 async def _insert(session: Session, queue: Statements[Any], row: Mapping[str, Any], new: partial[Insert]) -> None:
+    """Insert a dead letter's row and read it back. Raises `PublishNotAccepted` if the table has altered a value."""
     table = queue.table
     row_id = None if table.id in table.generated else _id_of(queue, row)
     insert = new(returning=row_id is None and queue.id.filled)

@@ -11,22 +11,25 @@ from links.sql.model.statements import all_of
 from links.sql.writing.publish import TableWriter
 
 _MAX_RANGES: Final = 100
-"""The most names that are looked up in the unique index. For more, or for all, the queue's keys are scanned."""
+"""The most schedule names to look up in the unique index. For more, or for all, the queue's keys are scanned."""
 
 
 async def list_ticks(writer: TableWriter, group: str | None, names: Sequence[str], session: Session) -> list[str]:
-    """Read the unique keys for `SchedulingPublisher.list_ticks` with one query. Cancellation: no effect."""
+    """Read the unique keys of the unfinished ticks of the named schedules, with one query. Cancellation: no effect."""
     table = writer.table
-    if (column := table.unique_key) is None or table.retry_after is None:
+    column = table.unique_key
+    if column is None or table.retry_after is None:
         return []
 
     async def attempt(schema: TableSchema[Column]) -> list[str]:
         key = schema[column]
         values = {"group": group, "tick": "%@%+00:00"}
         ranges: list[str] = []
-        for number, name in enumerate(names if len(names) <= _MAX_RANGES else ()):
-            values |= {f"a{number}": f"{name}@0", f"z{number}": f"{name}@9999"}  # digits, which all collations sort
-            ranges.append(f"{key.sql} BETWEEN %(a{number})s AND %(z{number})s")
+        if len(names) <= _MAX_RANGES:
+            for number, name in enumerate(names):
+                # A tick's key is "<name>@<time>". The bounds are digits, because all collations sort those alike.
+                values |= {f"a{number}": f"{name}@0", f"z{number}": f"{name}@9999"}
+                ranges.append(f"{key.sql} BETWEEN %(a{number})s AND %(z{number})s")
         condition = all_of(
             table.group and schema[table.group].equals("group"),
             f"({' OR '.join(ranges)})" if ranges else f"{key.as_name} LIKE %(tick)s",

@@ -2,6 +2,10 @@
 
 The unique index decides between concurrent calls. A row is *waiting* if it is unfinished and has no lease, not even an
 expired one, which its consumer may still settle. Each write checks that itself, once it has locked the row.
+
+For example, `replace` is called for the key "k". If row 7 has that key and is waiting, the INSERT's conflict clause
+overwrites row 7. If row 7 is leased, the clause only sets its key to NULL. `insert_keyed` then finds that no row has
+the key, and repeats the INSERT, which adds row 8.
 """
 
 from __future__ import annotations
@@ -21,17 +25,18 @@ Run: TypeAlias = Callable[[str, Parameters], Awaitable[Result]]
 Now: TypeAlias = Callable[[str, Any], str]
 """Returns SQL for the current time, given a column and a `Binding`."""
 _TRIES: Final = 10
+"""How often an INSERT with a unique key is tried before a trigger or another constraint is blamed."""
 _CANCEL_TRIES: Final = 100
-"""Each concurrent replacement that gets the row first costs a cancellation one try."""
+"""How often `cancel` tries to finish a row. Each concurrent replacement that gets the row first costs one try."""
 
 
 class KeyAction(Enum):
-    """What to do about a row that has the key. Each value names the call, for errors.
+    """What a call does about an existing row with its unique key. Each value names the call, for errors.
 
     Attributes:
         KEEP: Keep it, and insert nothing.
         REPLACE: Overwrite it if it is waiting, and otherwise take its key.
-        REPLACE_KEEPING_DUE: The same, without making it due later.
+        REPLACE_KEEPING_DUE: Like `REPLACE`, but a waiting row never becomes due later.
         CANCEL: Finish it if it is waiting.
     """
 
@@ -66,19 +71,22 @@ class UniqueKeySql:
     """
 
     latest = ""
-    """Makes a query see the row that an insert has just collided with."""
+    """The suffix of a SELECT that makes it see the row with which an insert has just collided."""
 
     def __init__(self, table: Table[Any], group: str | None, key: str, bind: Callable[[], Any]) -> None:
         self.table = table
         self._bind = bind
         self._name: Callable[..., str] = bind().name
         self._values = dict(zip(key_columns(table), [key] if group is None else [group, key], strict=True))
+        """The values of the unique index, by column: the group if there is one, and last the key."""
         self._source = self._name(*split_name(table.name))
 
     def _stored(self, column: str) -> str:
+        """Return SQL for a column of the row that is already in the table."""
         return self._name(split_name(self.table.name)[-1], column)
 
     def _proposed(self, column: str) -> str:
+        """Return SQL, for a conflict clause, for a column of the row that was to be inserted."""
         return f"EXCLUDED.{self._name(column)}"
 
     def _has_key(self, bind: Any) -> str:
@@ -86,22 +94,26 @@ class UniqueKeySql:
 
     @property
     def waiting(self) -> str:
-        """The condition that a row is waiting."""
+        """The SQL condition that a row is waiting: it is not finished or dead, and has no lease."""
         marks = (self.table.locked_until, self.table.processed_at, self.table.dead_at)
         return all_of(*(f"{self._stored(column)} IS NULL" for column in marks if column))
 
     def on_conflict(self, action: KeyAction, columns: Iterable[str]) -> str:
-        """Return the end of an INSERT of these columns."""
+        """Return the conflict clause that applies `action`, for an INSERT of these columns."""
         target = f" ON CONFLICT ({', '.join(map(self._name, self._values))}) DO"
         return f"{target} NOTHING" if action is KeyAction.KEEP else f"{target} UPDATE SET {self._set(action, columns)}"
 
     def _set(self, action: KeyAction, columns: Iterable[str], same_key: str = "") -> str:
-        """Overwrite a waiting row. Take the key from any other, last, because MySQL assigns from left to right."""
+        """Return the assignments of an upsert that overwrites a waiting row, and clears the key of any other row.
+
+        `same_key` is a further condition, for a database whose upsert also applies to other unique indexes.
+        """
         table = self.table
         waiting = all_of(same_key, self.waiting)
         roles = (table.headers, table.partition_key, table.priority, table.attempt, table.retry_after)
         assignments: list[str] = []
-        for column in dict.fromkeys((*columns, *filter(None, roles))):  # one that is omitted gets its default
+        # A role that the INSERT omits is overwritten too, with its default.
+        for column in dict.fromkeys((*columns, *filter(None, roles))):
             if column not in (table.id, *self._values, *table.generated):
                 old = self._stored(column)
                 new = self._proposed(column)
@@ -109,25 +121,28 @@ class UniqueKeySql:
                 if column == table.retry_after and action is KeyAction.REPLACE_KEEPING_DUE:
                     condition += f" AND ({new} IS NULL OR {new} < {old})"
                 assignments.append(f"{self._name(column)} = CASE WHEN {condition} THEN {new} ELSE {old} END")
+
+        # The key comes last, because MySQL assigns from left to right.
         key = [*self._values][-1]
         busy = all_of(same_key, f"NOT ({self.waiting})")
         return ", ".join([*assignments, f"{self._name(key)} = CASE WHEN {busy} THEN NULL ELSE {self._stored(key)} END"])
 
     def lock(self) -> Query | None:
-        """Return a statement that must precede a change to the row."""
+        """Return a statement that locks the key's row before it is changed, or None if the database needs none."""
         return None
 
     def holder(self, condition: str = "") -> Query:
-        """Select the row that has the key."""
+        """Return a query that finds the row with the unique key, if that row meets `condition`."""
         bind = self._bind()
         return f"SELECT 1 FROM {self._source} WHERE {all_of(self._has_key(bind), condition)}{self.latest}", bind.values
 
     def cancel(self, now: Now) -> Query:
-        """Finish the row as `Drop` does, and free its key."""
+        """Return a statement that finishes the key's waiting row as `Drop` does, and frees the key."""
         bind = self._bind()
         return f"{self._finish(now, bind)} WHERE {self._has_key(bind)} AND {self.waiting}", bind.values
 
     def _finish(self, now: Now, bind: Any) -> str:
+        """Return the DELETE or UPDATE that cancels rows, without its WHERE clause."""
         if not (done := self.table.processed_at):
             return f"DELETE FROM {self._source}"
         key = self._name([*self._values][-1])
@@ -147,17 +162,25 @@ async def insert_keyed(
     replaces = action is not KeyAction.KEEP
     if replaces and (lock := sql.lock()):
         await run(*lock)
+
     # With its old id, the message would overtake later rows of its key. Writing it in place first makes sure that the
     # table accepts it before the old row is cancelled.
     moves = action is KeyAction.REPLACE and sql.table.ordered
-    if moves and (await run(*sql.holder())).rows and await write():
-        await _cancel_once(sql, now, run)
+    if moves:
+        holder = await run(*sql.holder())
+        if holder.rows and await write():
+            await _cancel_once(sql, now, run)
+
     for _ in range(_TRIES):
         written = await write()
-        if written and not replaces:
+        if replaces:
+            # If no row has the key now, the write has only taken it from a row that was not waiting.
+            if written and (await run(*sql.holder())).rows:
+                return True
+        elif written:
             return True
-        if (written or not replaces) and (await run(*sql.holder())).rows:
-            return replaces
+        elif (await run(*sql.holder())).rows:
+            return False
     raise PublishNotAccepted(
         f"table {sql.table.name!r}: no row was written: a trigger or another unique constraint rejects the INSERT"
     )
