@@ -264,10 +264,11 @@ class Outbox:
         return self._dialect.inserter.statement(self._row(name, body, headers, key), style)
 
     def _row(self, name: str, body: bytes | str, headers: Mapping[str, bytes], key: str | None) -> ApplicationRow:
-        self._publisher(name)
+        self._publisher(name)  # This raises if the name is not registered.
         return application_row(self.table.queue_table, body, headers, key=key, group=name)._replace(returning=int)
 
     async def _add(self, name: str, message: OutgoingMessage) -> int:
+        """Write a message's record in a transaction of its own, and return the record's id."""
         try:
             check_message(message)
         except ValueError as error:
@@ -315,9 +316,10 @@ class Outbox:
         return True
 
     async def _send_stored(self, publisher: OutboxPublisher, record: Record) -> None:
-        """Cancellation: the message may or may not have been sent."""
+        """Send the message of a record that was read from the table. Cancellation: it may or may not have been sent."""
         content = self._content(record)
-        message = OutgoingMessage(content.body, content.headers, None if record.key is None else name_of(record.key))
+        key = None if record.key is None else name_of(record.key)
+        message = OutgoingMessage(content.body, content.headers, key)
         await publisher.send_record(record.id, message, content.fingerprint)
 
     def _content(self, record: Record) -> RecordContent:
@@ -330,7 +332,10 @@ class Outbox:
             ) from error
 
     async def _fingerprint(self, key: int) -> bytes:
-        """Read a record back, since the database may have reformatted it. Cancellation: no effect."""
+        """Compute a record's fingerprint from its row, which the database may have reformatted.
+
+        Cancellation: no effect.
+        """
         try:
             found = await self._call(
                 partial(self._store.read, key), f"outbox record {key} in table {self.table.table!r}"
@@ -367,13 +372,17 @@ class Outbox:
         Cancellation:
             Up to 100 messages that were already sent keep their old age, so the next call can send them again.
         """
-        given = self._publishers if names is None else [names] if isinstance(names, str) else names
-        chosen = sorted({self._publisher(name).name for name in given})
+        if names is None:
+            names = self._publishers
+        elif isinstance(names, str):
+            names = [names]
+        chosen = sorted({self._publisher(name).name for name in names})
         age = self.min_age if min_age is None else seconds("min_age", min_age)
         where = f"republishing from outbox table {self.table.table!r}"
         until = await self._call(partial(self._store.validate, age), where)
         if not chosen:
             return 0
+
         count = 0
         refused = 0
         first = None
@@ -387,8 +396,10 @@ class Outbox:
                     )
                 page = await self._call(partial(self._store.page, chosen, until, after, _PAGE), where)
                 sent, errors = await self._send_page(page, where)
-                count, refused = count + sent, refused + len(errors)
-                first = first or next(iter(errors), None)
+                count += sent
+                refused += len(errors)
+                if errors and first is None:
+                    first = errors[0]
                 if len(page) < _PAGE:
                     break
                 after = page[-1].id
@@ -399,7 +410,10 @@ class Outbox:
         return count
 
     async def _send_page(self, page: Collection[Record], where: str) -> tuple[int, list[Exception]]:
-        """Return the number sent, and the rejections. Cancellation: the records keep their age."""
+        """Republish a page of records and reset their age. Return the number sent, and the errors of rejected ones.
+
+        Cancellation: the records keep their age.
+        """
         sent: list[int] = []
         refused: list[Exception] = []
         failure: Exception | None = None
@@ -419,6 +433,8 @@ class Outbox:
                 break
             else:
                 sent.append(record.id)
+
+        # Even after a failure, the records that were sent must not be sent again at once.
         try:
             for delay, ids in self._backoff.delays(sent, time.monotonic()).items():
                 await self._call(partial(self._store.mark_sent, ids, delay=delay), where)

@@ -28,7 +28,10 @@ from links.sql.table import OutboxTable
 
 _Schema: TypeAlias = TableSchema[Column]
 RECEIPTS: Final = "x-outbox-completed-by"
-"""The entry in a record's headers column that lists its receipts, separated by spaces. It is never sent."""
+"""The entry in a record's headers column that lists a hash of each consumer that has acknowledged the message.
+
+These *receipts* are separated by spaces. The entry is never sent.
+"""
 
 
 class Record(NamedTuple):
@@ -112,7 +115,7 @@ class OutboxStore:
         return await self._select(session, where, {**parameters, "until": until, "after": after})
 
     async def mark_sent(self, keys: list[int], session: Session, delay: float = 0.0) -> None:
-        """Make the age of records count from `delay` seconds from now, unless it counts from a later time."""
+        """Postpone republishing: set the records' `sent_at` to `delay` seconds from now, unless it is already later."""
 
         def build(schema: _Schema) -> tuple[str, Parameters]:
             sent = schema[self._table.sent_at]
@@ -140,7 +143,8 @@ class OutboxStore:
             mark = f"{done.sql} = COALESCE({done.sql}, {done.time.now})"
             if headers is None or table.headers is None:
                 return schema.update(mark, f"{record} AND {done.sql} IS NULL"), parameters
-            column, (old, new) = schema[table.headers], headers
+            column = schema[table.headers]
+            old, new = headers
             sql = schema.update(f"{mark}, {column.sql} = %(new)s", f"{record} AND {column.unchanged('old')}")
             return sql, {**parameters, "old": old, "new": new}
 
@@ -153,6 +157,7 @@ def fingerprint_header(id_header: str) -> str:
 
 
 def _digest(*parts: bytes | str) -> bytes:
+    """Hash several values to 16 hexadecimal digits. Their lengths are included, so that the boundaries count."""
     digest = hashlib.sha256()
     for part in parts:
         data = body_of(part)
@@ -162,7 +167,7 @@ def _digest(*parts: bytes | str) -> bytes:
 
 
 def receipt_for(*consumer: str) -> bytes:
-    """Return the receipt of the consumer that these names identify."""
+    """Return a consumer's receipt: the hash of its names, which it adds to the records that it acknowledges."""
     return _digest(*consumer)
 
 
@@ -177,9 +182,12 @@ class RecordContent:
         reserved = (id_header, self._fingerprint_header, RECEIPTS)
         self.headers = {name: value for name, value in self._stored.items() if name not in reserved}
         self.receipts = frozenset(self._stored.get(RECEIPTS, b"").split())
-        """As stored. They count only while the record is marked, so that clearing `processed_at` replays it."""
+        """The stored hashes of the consumers that have acknowledged the record's message.
+
+        They count only while the record is marked, so that clearing `processed_at` replays it.
+        """
         self.fingerprint = _digest(record.origin, str(record.id), self.body)
-        """Covers the table's identity, the id and the payload; a second part covers the headers, if there are any."""
+        """A hash of the table's identity and the record's id and payload. Any headers add a dot and a second hash."""
         if self.headers:
             self.fingerprint += b"." + _digest(*(part for pair in sorted(self.headers.items()) for part in pair))
 
@@ -192,7 +200,9 @@ class RecordContent:
         given = headers.get(self._fingerprint_header)
         if given is None:
             return self.has_body(body) and all(headers.get(name) == value for name, value in self.headers.items())
-        return self.fingerprint == (given if reads_headers else given.partition(b".")[0])
+        if not reads_headers:
+            given, _, _ = given.partition(b".")
+        return self.fingerprint == given
 
     def has_body(self, body: bytes) -> bool:
         """Tell whether `body` is the payload, allowing for the reformatting done by a JSON column."""

@@ -1,6 +1,22 @@
 """The consumer's side of an outbox: skip what this consumer has completed, and mark records.
 
-A record is never marked before the handler's transaction has ended. In any doubt the handler runs again.
+An outbox republishes a record until it is *marked*: its `processed_at` is set or, without that column, it is deleted.
+So a consumer can get several copies of a message, and should handle only one. But the mark alone is no reason to skip a
+copy, because another consumer may have set it. A consumer that acknowledges therefore also adds its *receipt*, a hash
+of its identity, to the record's headers column. If the table cannot store receipts, this process remembers them.
+
+A message is skipped only if its record is marked, has this consumer's receipt, and has the same body. In any doubt the
+handler runs again. Its outcome then changes the record, but never before the handler's transaction has ended:
+
+* `Ack` or None marks the record, and adds the receipt if the body is the record's.
+* `Drop` marks it without a receipt.
+* `Retry` and `RetryAfter` leave it unmarked, and postpone its republishing.
+* `DeadLetter`, and whatever the policy decides, reach the record only through `observe`, and earn no receipt.
+
+For example, the consumer "billing" gets two copies of record 7 at once, in one process. The second waits while the
+first is handled. The handler returns `Ack`, so the record is marked and gets billing's receipt. The second copy finds
+both, and is acknowledged without a call of the handler. The consumer "shipping" then gets its own copy. The record is
+marked but lacks shipping's receipt, so that handler runs, and its `Ack` adds a second receipt.
 """
 
 from __future__ import annotations
@@ -30,10 +46,12 @@ from settlement.outcomes import SKIPPED, Ack, Drop, Outcome, Retry, RetryAfter
 
 T = TypeVar("T")
 _REMEMBERED: Final = 10_000
-"""The size limit of each collection that `Tracking` keeps in memory."""
+"""The most entries in each of `Tracking`'s collections of receipts, marked deliveries and pending updates."""
 _RECEIPT_TRIES: Final = 16
-"""Attempts to add a receipt while other consumers add theirs."""
+"""How often to try to add a consumer's receipt to a record that other consumers are changing too."""
 _NUMBER: Final = re.compile(rb"-?[0-9]{1,19}")
+_ID_LIMIT: Final = 2**63
+"""The bound of a record's id, which is a signed 64-bit integer."""
 _NOT_POSTPONED: Final = "sent_at was not updated, so the record may be republished before its retry"
 _FINISHED: Final = (FinalStatus.ACKED, FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED)
 
@@ -46,47 +64,64 @@ def _qualified_name(handler: Callable[..., object]) -> str:
 
 
 def _default_receipt(delivery: Delivery[Any], handler_name: str) -> bytes:
-    """Identify a consumer by source and handler, and by its link where each link may receive every message."""
+    """Return the hash that identifies a consumer that was given no name.
+
+    It covers the source and the handler, and also the link where each link may receive every message.
+    """
     return receipt_for(delivery.source, handler_name, getattr(handle_of(delivery), "subscriber", ""))
 
 
 class _Reference(NamedTuple):
-    """The record that a message claims to belong to."""
+    """The name and id of the outbox record that a message claims to belong to."""
 
     name: str
     id: int
 
 
 class _Copies:
-    """Makes one consumer's copies of a message take turns, so that the later ones find the first one's receipt."""
+    """Makes one consumer handle its copies of a message one at a time, so that later copies can be skipped."""
 
     def __init__(self) -> None:
         self.lock = trio.Lock()
         self.settling: tuple[str, trio.Event, ClaimHandle | None] | None = None
-        """The id of a delivery whose transaction has not ended, an event that is set only if it commits, its handle."""
+        """The previous copy, if its handler has returned but its transaction has not ended.
+
+        The tuple has its delivery's id, an event that is set only if the transaction commits, and its handle.
+        """
 
     async def until_marked(self, delivery: Delivery[Any]) -> None:
-        """Wait for the previous copy's mark while its commit runs, and then for a while, since that may have failed.
+        """Wait until the previous copy of a message has committed its transaction and marked the record.
+
+        A failed commit sets no event, so the wait ends `TIMING.locked_database` after the settlement was last seen
+        running. A redelivery of that same copy does not wait.
 
         Cancellation: no effect.
         """
-        if self.settling is not None and self.settling[0] != delivery.id:
-            _, marked, handle = self.settling
-            with trio.move_on_after(TIMING.locked_database) as patience:
+        if self.settling is None:
+            return
+        previous_id, marked, handle = self.settling
+        if previous_id != delivery.id:
+            with trio.move_on_after(TIMING.locked_database) as time_limit:
                 while not marked.is_set():
                     if handle is not None and handle.owner.is_settling(handle):
-                        patience.deadline = trio.current_time() + TIMING.locked_database
+                        time_limit.deadline = trio.current_time() + TIMING.locked_database
                     with trio.move_on_after(TIMING.recheck):
                         await marked.wait()
         self.settling = None
 
 
 def _retry_delay(outcome: object) -> float | None:
-    return outcome.delay if isinstance(outcome, RetryAfter) else 0.0 if isinstance(outcome, Retry) else None
+    """Return the seconds until an outcome's retry is due, or None if the outcome is not a retry."""
+    if isinstance(outcome, RetryAfter):
+        return outcome.delay
+    return 0.0 if isinstance(outcome, Retry) else None
 
 
 class Tracking:
-    """Tracks the deliveries of one outbox. `registered`: the record names that the outbox sends."""
+    """Skips duplicates and updates records for the handlers that one outbox tracks.
+
+    `registered` has the record names for which the outbox has a publisher.
+    """
 
     def __init__(
         self, database: Database, store: OutboxStore, table: OutboxTable, header: str, registered: Container[str]
@@ -99,24 +134,27 @@ class Tracking:
         self._names: set[str] = set()
         """The record names given to `tracked`, registered or not."""
         self._named: dict[str, str] = {}
-        """The record name of each source for which one was given."""
+        """By the name of a source, the record name that its handler was given with `tracked(name=…)`."""
         self._unstored: OrderedDict[bytes, frozenset[bytes]] = OrderedDict()
         """The latest receipts that the table could not store, by the record's fingerprint."""
         self._warned = False
+        """Whether the warning that the table cannot store receipts has been logged."""
         self._observing = False
         self._marked: set[tuple[str, str, _Reference]] = set()
         """Deliveries in flight whose records are marked. Filled only if there is an observer, which empties it."""
         self._pending: dict[OutgoingMessage, tuple[_Reference, float | None]] = {}
-        """Messages that the observer saw end, or be retried after a delay, and whose records are not updated yet."""
+        """The records that `mark_observed` must update, by message: with a retry's delay, or None to mark them."""
         self._copies = WeakValueDictionary[tuple[_Reference, bytes], _Copies]()
+        """By record and receipt, the lock that the copies of a message share while any of them is in flight."""
         self._misnamed: set[str] = set()
+        """The names under which messages were tracked by mistake, and about which a warning has been logged."""
         self.observed = trio.Event()
-        """Set when `_pending` grows."""
+        """An event that is set when `observe` has collected a record for `mark_observed` to update."""
 
     def tracked(
         self, handler: Callable[[Delivery[T]], Awaitable[Outcome | None]], name: str | None, consumer: str | None
     ) -> Callable[[Delivery[T]], Awaitable[Outcome | None]]:
-        """See `Outbox.tracked`."""
+        """Wrap a handler so that it marks outbox records and skips duplicates. See `Outbox.tracked`."""
         check_handler(handler)
         if consumer is not None:
             check_name(consumer, "consumer")
@@ -149,7 +187,10 @@ class Tracking:
         receipt: bytes,
         copies: _Copies,
     ) -> Outcome | None:
-        """Cancellation: the record is marked only if the handler had finished without a transaction."""
+        """Look up a delivery's record, call the handler unless it is a duplicate, and update the record.
+
+        Cancellation: the record is marked only if the handler had finished without a transaction.
+        """
         try:
             content = await self._find(reference, delivery)
         except NotConnected:
@@ -164,33 +205,37 @@ class Tracking:
             return Retry()
         if content is None:
             return await handler(delivery)
+
         # Another body under the record's headers may be a new message, published by a handler that copied them.
         unchanged = content.has_body(delivery.body)
         if unchanged and self._completed(content, receipt):
             self._note_marked(delivery, reference)
             return SKIPPED
+
         outcome = await handler(delivery)
         await trio.lowlevel.checkpoint_if_cancelled()  # a handler that swallowed `Cancelled` has no outcome
         if (delay := _retry_delay(outcome)) is not None:
             postpone = partial(self._postpone, reference, delivery, delay, content)
+            # `after_transaction` returns False, and arranges nothing, if the handler has used no transaction.
             if not after_transaction(delivery, lambda _: postpone(), f"{self._where(reference)}: {_NOT_POSTPONED}"):
                 await postpone()
         if outcome is not None and not isinstance(outcome, Ack | Drop):
             return outcome
+
         intended = FinalStatus.DROPPED if isinstance(outcome, Drop) else FinalStatus.ACKED
         marked = trio.Event()
 
         async def mark(status: FinalStatus) -> None:
             # A dropped message earns no receipt: its broker may keep it as a dead letter, to be replayed.
-            earned = receipt if unchanged and status is intended is FinalStatus.ACKED else None
+            acked = intended is FinalStatus.ACKED and status is FinalStatus.ACKED
+            earned = receipt if acked and unchanged else None
             if status in _FINISHED and await self._mark(reference, delivery, content, earned):
                 self._note_marked(delivery, reference)
-            copies.settling = None  # this reference also keeps the object alive during the settlement
+            copies.settling = None  # This reference also keeps the weak entry in `_copies` during the settlement.
             marked.set()
 
-        if after_transaction(
-            delivery, mark, f"{self._where(reference)}: not marked as processed, so it may be republished"
-        ):
+        warning = f"{self._where(reference)}: not marked as processed, so it may be republished"
+        if after_transaction(delivery, mark, warning):
             copies.settling = (delivery.id, marked, transaction_handle(delivery))
         else:
             await mark(intended)
@@ -203,7 +248,10 @@ class Tracking:
         delay: float,
         content: RecordContent | None = None,
     ) -> None:
-        """Make `min_age` count from when the retry is due. On failure, warn. Cancellation: postponed or not."""
+        """Postpone a record's republishing, so that `min_age` counts from when its retry is due.
+
+        A failure is only logged. Cancellation: the record may or may not have been postponed.
+        """
         try:
             if content or await self._find(reference, message):
                 await self._call(partial(self._store.mark_sent, [reference.id], delay=delay), self._where(reference))
@@ -228,13 +276,13 @@ class Tracking:
             )
 
     def _reference(self, delivery: Delivery[Any]) -> _Reference | None:
-        """Return None if the delivery is not tracked."""
+        """Return the name and id of a delivery's record, or None if the name is unknown or it has no valid id."""
         name = self._named.get(delivery.source, delivery.source)
         value = delivery.headers.get(self._header)
         if value is None or not self._is_known(name) or not _NUMBER.fullmatch(value):
             return None
         key = int(value)
-        return _Reference(name, key) if -(2**63) <= key < 2**63 else None
+        return _Reference(name, key) if -_ID_LIMIT <= key < _ID_LIMIT else None
 
     async def _find(self, reference: _Reference, message: Delivery[Any] | OutgoingMessage) -> RecordContent | None:
         """Read the message's record; None if this outbox has none. Raises `LinkError`. Cancellation: no effect."""
@@ -245,12 +293,13 @@ class Tracking:
             content = RecordContent(record, self._header)
         except ValueError:  # `republish` reports unreadable records
             return None
-        matches = content.matches(message.body, message.headers, reads_headers=self._table.headers is not None)
+        if not content.matches(message.body, message.headers, reads_headers=self._table.headers is not None):
+            return None
         # The name column may ignore case. The statements that mark apply its real collation.
-        if matches and name_of(record.name).casefold() != reference.name.casefold():
+        if name_of(record.name).casefold() != reference.name.casefold():
             self._warn_misnamed(reference.name, f"was recorded as {name_of(record.name)!r}")
             return None
-        return content if matches else None
+        return content
 
     def _completed(self, content: RecordContent, receipt: bytes) -> bool:
         """Tell whether the consumer with this receipt has completed the record."""
@@ -270,9 +319,9 @@ class Tracking:
         content: RecordContent | None = None,
         receipt: bytes | None = None,
     ) -> bool:
-        """Mark the message's record, which is read unless `content` is given. On failure, warn and return False.
+        """Mark a message's record as processed, and add any receipt. On failure, warn and return False.
 
-        Cancellation: marked or not.
+        The record is read unless `content` is given. Cancellation: it may or may not have been marked.
         """
         try:
             content = content or await self._find(reference, message)
@@ -294,6 +343,8 @@ class Tracking:
                 extra=log_fields(None, message if isinstance(message, Delivery) else None),
             )
             return False
+
+        # The plain mark has stored no receipt, so this process remembers it instead.
         if refusal is not None:
             self._warn_unstored(str(refusal))
         if receipt is not None and self._table.processed_at:
@@ -317,9 +368,8 @@ class Tracking:
             receipts = content.receipts_after(receipt)
             if receipts == content.receipts:
                 break
-            call = partial(
-                self._store.mark_processed, *reference, headers=(content.record.headers, content.headers_with(receipts))
-            )
+            old_and_new = (content.record.headers, content.headers_with(receipts))
+            call = partial(self._store.mark_processed, *reference, headers=old_and_new)
             if await self._call(call, self._where(reference)):
                 return True
             current = await self._find(reference, message)
@@ -339,26 +389,35 @@ class Tracking:
             )
 
     def _note_marked(self, delivery: Delivery[Any], reference: _Reference) -> None:
+        """Remember that a delivery's record is marked, so that `observe` does not collect it."""
         if self._observing and len(self._marked) < _REMEMBERED:  # beyond the limit, the record is marked twice
             self._marked.add((delivery.source, delivery.id, reference))
 
     def observe(self, event: object) -> None:
-        """See `Outbox.observe`. `Recorded` and `HandlerRaised` are recognized by their attributes."""
+        """Collect the records that an event of the runtime finishes or retries. See `Outbox.observe`.
+
+        `links` may not import `actors`, so the events are recognized by their attributes: `HandlerRaised` has
+        `delivery` and `answer`, and `Recorded` has `entry` and `deliveries`.
+        """
         entry = getattr(event, "entry", None)
         deliveries = getattr(event, "deliveries", ())
         self._observing = True
         failed = getattr(event, "delivery", None)
         delay = _retry_delay(getattr(event, "answer", None))
         # Half of the capacity is kept for marks, which matter more.
-        if failed and delay is not None and len(self._pending) < _REMEMBERED / 2 and (found := self._reference(failed)):
-            self._mark_later(None, failed, found, delay)
+        if failed and delay is not None and len(self._pending) < _REMEMBERED / 2:
+            reference = self._reference(failed)
+            if reference is not None:
+                self._mark_later(None, failed, reference, delay)
+
         if not isinstance(entry, Ended):
             return
         for delivery in deliveries:
             reference = self._reference(delivery)
             if reference is None:
                 continue
-            if (key := (delivery.source, delivery.id, reference)) in self._marked:
+            key = (delivery.source, delivery.id, reference)
+            if key in self._marked:
                 self._marked.remove(key)
             elif entry.line in _FINISHED:
                 self._mark_later(getattr(event, "subscription", None), delivery, reference)
@@ -366,6 +425,7 @@ class Tracking:
     def _mark_later(
         self, subscription: str | None, delivery: Delivery[Any], reference: _Reference, delay: float | None = None
     ) -> None:
+        """Queue a record for `mark_observed`, which marks it or, if there is a `delay`, postpones it."""
         if len(self._pending) >= _REMEMBERED:
             log.warning(
                 "%s: not marked as processed (too many pending updates), so it will be republished; check that "
@@ -374,14 +434,18 @@ class Tracking:
                 extra=log_fields(subscription, delivery),
             )
             return
-        body = b"" if fingerprint_header(self._header) in delivery.headers else delivery.body  # kept only if needed
+        # Only a message without a fingerprint is matched with its record by its body.
+        body = b"" if fingerprint_header(self._header) in delivery.headers else delivery.body
         self._pending[OutgoingMessage(body, dict(delivery.headers))] = (reference, delay)
         self.observed.set()
 
     async def mark_observed(self) -> None:
-        """See `Outbox.mark_observed`."""
+        """Mark or postpone the records that `observe` has collected. See `Outbox.mark_observed`."""
         if self.observed.is_set():  # otherwise a task may be waiting for this event
             self.observed = trio.Event()
         for message, (reference, delay) in list(self._pending.items()):
-            await (self._mark(reference, message) if delay is None else self._postpone(reference, message, delay))
+            if delay is None:
+                await self._mark(reference, message)
+            else:
+                await self._postpone(reference, message, delay)
             self._pending.pop(message, None)
