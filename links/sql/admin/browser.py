@@ -1,4 +1,14 @@
-"""Read, delete and replay the dead letters in a table. Reading takes no locks and changes no row."""
+"""Read, delete and replay the dead letters in a table. Reading takes no locks and changes no row.
+
+A row can change between being read and being replayed, and its old id can be in use again. So a replay is one
+transaction that locks a batch, compares it with what was read, writes it to the queue and deletes it. Dead letters in
+the queue's own table are reset in place instead. A row that was moved out of its queue gets its old id back, unless
+that id is in use or is about to be generated, or an earlier row of its partition key has got a new id.
+
+For example, rows 5 and 6 with the key "a", and row 7 with the key "b", are replayed from `dead_orders`. `orders` has
+generated ids up to 100, and has a row 5 again. Row 5 gets the id 101, and row 6 gets 102 so that it stays behind. Row 7
+keeps its id. If `orders` could not generate ids, the replay of this batch would raise `NotApplied`, and write nothing.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +40,7 @@ from settlement.sql import ID_HEADER
 
 T = TypeVar("T")
 _PAGE: Final = 100
+"""How many dead letters are read with one statement."""
 _SORTED: Final = 10_000
 """How many ids are sorted at once. The order may have no index, so each sort can read the whole table."""
 _KEY_TAKEN = (
@@ -39,19 +50,25 @@ _KEY_TAKEN = (
 
 
 class Rows(QueueAdmin):
-    """The rows of a table or group. With `marked`, those whose `dead_at` is set. With `moved`, a queue's own rows."""
+    """The rows of a table or group, as the operator's browsers read them."""
 
-    marked = moved = False
+    marked = False
+    """Whether these are the dead letters that stay in their queue's table, with `dead_at` set."""
+    moved = False
+    """Whether these dead letters are a queue's own rows, and not messages that were published here."""
     database: Database
     table: Table[Any]
     group: str | None
 
     async def statements(self, session: Session, *, validate: bool = False) -> Statements[Any]:
-        """Read the schema. A table of dead letters need not be valid as a queue."""
+        """Read the table's schema, and return the SQL fragments for its rows.
+
+        Only with `validate` must the table be valid as a queue, which a table of dead letters need not be.
+        """
         raise NotImplementedError
 
     async def call(self, function: Callable[[Session], Awaitable[T]], doing: str, *, idempotent: bool = True) -> T:
-        """See `Database.call`."""
+        """Run a function that uses this table on one of the broker's connections. See `Database.call`."""
         return await self.database.call(function, doing, idempotent=idempotent, table=self.table.name)
 
 
@@ -62,7 +79,7 @@ class _Gone(NotApplied):
 
 
 class _InUse(StatementFailed):
-    """The queue has a row with a dead letter's unique key, or with its id and cannot generate another."""
+    """A dead letter cannot be replayed: its unique key is in use, or its id is and the queue cannot generate one."""
 
 
 class DeadRow(NamedTuple):
@@ -73,10 +90,11 @@ class DeadRow(NamedTuple):
 
 
 class TableBrowser(Browser):
-    """Pages through the rows that existed at the start. Leased rows are left out.
+    """Reads, deletes and replays the dead letters that a table had at the start. Leased rows are left out.
 
-    Generated numbers give the order of publishing, which retries with jitter have not disturbed. If any id is not such
-    a number, or has been replaced, the order is that of the due times.
+    Rows are read in id order, because generated ids give the order of publishing, which retries with jitter have not
+    disturbed. If any id is not a positive integer, or has been replaced, rows are read by due time if they all have
+    one.
     """
 
     def __init__(self, dead: Rows) -> None:
@@ -84,23 +102,29 @@ class TableBrowser(Browser):
         self._catalog = dead.database.dialect.catalog
         self._reader = RowReader(attrs.evolve(cast("Any", dead.table), row=None), dead.name, Policy())
         self._bounds: dict[str, Any] = {"group": dead.group}
+        """The query parameters: the group, and the sort values of the last row and of the latest row sorted so far.
+
+        Those values are named `last0` and `after0`, and for a second sort column `last1` and `after1`.
+        """
         self._order: list[Column] = []
         self._upcoming: deque[Any] = deque()
+        """The ids that have been sorted, but whose rows have not been read yet."""
         self._schemas: dict[Rows | None, SchemaCache[Statements[Any]]] = {}
-        """By the target of a replay."""
+        """The cached statements of each queue to which dead letters are replayed. The key None is for deletions."""
         self._renumbered: set[str | None] = set()
-        """The keys of which a row was given a new id. Their later rows need one too, to stay behind it."""
+        """The partition keys of the replayed rows that got new ids. Their later rows need new ids to stay behind."""
         self._rehearsed: set[str] = set()
         """The ids that a dry run would have added to the queue by now."""
         self._rehearsed_keys: set[Any] = set()
-        """The same for unique keys."""
+        """The unique keys that a dry run would have added to the queue by now."""
 
     async def _prepare(self, session: Session) -> None:
+        """Read the dead letters' schema into `_reads`. `_queue` is the same until `_refresh` reads a replay's queue."""
         reads = self._reads = self._queue = await self._dead.statements(session)
         self._where = all_of(reads.unfinished, null_or_past(reads.locked_until) if reads.locked_until else None)
 
     async def start(self, session: Session) -> None:
-        """Count the rows, and find the last."""
+        """Count the dead letters, choose their order, and find the last row, at which reading will stop."""
         await self._prepare(session)
         reads = self._reads
         due = self._reads.retry_after
@@ -110,15 +134,18 @@ class TableBrowser(Browser):
         counts = ", ".join(f"COUNT(CASE WHEN {each} THEN 1 END)" for each in counted)
         query = f"SELECT {counts} FROM {reads.schema.sql} AS j WHERE {reads.unfinished}"
         ((stored, self.total, undated, by_time),) = (await session.execute(query, self._bounds)).rows
+
         if stored > self.total:
             self.incomplete = f"{stored - self.total} rows are leased by a consumer, and were left out; run it again"
         if "SELECT" in await self._catalog.hidden_from(session, reads.schema):
             self.incomplete = "row-level security hides all rows from this user; add a policy for SELECT"
+
         self._order = [due, reads.id] if due and by_time and not undated else [reads.id]
         for last in (await session.execute(self._sorted("DESC", 1), self._bounds)).rows:
             self._bounds |= {f"last{index}": value for index, value in enumerate(last)}
 
     def _sorted(self, direction: str, limit: int, *conditions: str | None) -> str:
+        """Return a query for the dead letters' sort values, of which the id is the last."""
         *times, key = self._order
         columns = ", ".join([*(each.time.exact(each.ref) for each in times), key.as_id])
         order = ", ".join(f"{each.ref} {direction}" for each in self._order)
@@ -134,12 +161,16 @@ class TableBrowser(Browser):
         return f"({later})"
 
     async def _next_page(self, session: Session) -> list[Received[Any]]:
-        """Change nothing until the last statement has returned, because the call may be repeated."""
+        """Read the next page of dead letters, or return an empty list at the end.
+
+        The call may be repeated, so a page's ids leave `_upcoming` only after the last statement has returned.
+        """
         while "last0" in self._bounds:  # each round passes at least one id
             if not self._upcoming:
                 after = self._beyond("after") if "after0" in self._bounds else None
                 query = self._sorted("ASC", _SORTED, after, f"NOT {self._beyond('last')}")
-                if not (rows := (await session.execute(query, self._bounds)).rows):
+                rows = (await session.execute(query, self._bounds)).rows
+                if not rows:
                     break
                 self._bounds |= {f"after{index}": value for index, value in enumerate(rows[-1])}
                 self._upcoming.extend(dict.fromkeys(row[-1] for row in rows))
@@ -154,13 +185,15 @@ class TableBrowser(Browser):
     async def _select(self, session: Session, ids: list[Any], lock: str = "") -> list[Received[Any]]:
         reads = self._reads
         dead_at = self._reads.dead_at if self._dead.marked else None
-        columns = ", ".join([dead_at.time.exact(dead_at.ref) if dead_at else "NULL", *reads.selected()])
+        dead_since = dead_at.time.exact(dead_at.ref) if dead_at else "NULL"
+        columns = ", ".join([dead_since, *reads.selected()])
         query = f"SELECT {columns} FROM {reads.schema.by_key(reads.table.id)} WHERE {self._where} AND {reads.by_ids}"
         found = await session.execute(query + lock, {"group": self._dead.group, "ids": ids})
-        rows = (
-            DeadRow(reads.row(values), dead_at.time.moment(time) if dead_at else None) for time, *values in found.rows
-        )
-        return [attrs.evolve(self._reader.read(each.row, None), token=each) for each in rows]
+        page: list[Received[Any]] = []
+        for time, *values in found.rows:
+            token = DeadRow(reads.row(values), dead_at.time.moment(time) if dead_at else None)
+            page.append(attrs.evolve(self._reader.read(token.row, None), token=token))
+        return page
 
     async def read(self, wanted: int) -> Sequence[Received[Any]]:
         return await self._dead.call(self._next_page, f"cannot read {self._dead.name!r}")
@@ -179,8 +212,9 @@ class TableBrowser(Browser):
                 if isinstance(error, StatementFailed) and not error.failure & (Failure.BAD_ROW | Failure.DUPLICATE):
                     raise
                 text = str(error)
-                if isinstance(error, StatementFailed) and Failure.DUPLICATE in error.failure and target is not None:
-                    text += _KEY_TAKEN.format(target.table.name) if target.table.unique_key else ""
+                is_duplicate = isinstance(error, StatementFailed) and Failure.DUPLICATE in error.failure
+                if is_duplicate and target is not None and target.table.unique_key:
+                    text += _KEY_TAKEN.format(target.table.name)
                 raise NotApplied(text) from error
 
         await (target or self._dead).call(transaction, f"table {self._dead.table.name!r}", idempotent=False)
@@ -194,7 +228,9 @@ class TableBrowser(Browser):
                 return [], []
             try:
                 keys = await self._free_keys(session, batch, target)
-                return [] if self._queue.id.filled else await self._choose_ids(session, batch), keys
+                if self._queue.id.filled:
+                    return [], keys
+                return await self._choose_ids(session, batch), keys
             except _InUse as error:
                 raise NotApplied(str(error)) from error
 
@@ -206,10 +242,11 @@ class TableBrowser(Browser):
         return [self._dead.table.name, (target or self._dead).table.name]
 
     def _is_in_place(self, target: Rows | None) -> bool:
+        """Return whether a replay's queue is in the same table as the dead letters."""
         return target is not None and self._reads.schema.location == self._queue.schema.location
 
     async def _refresh(self, session: Session, target: Rows | None) -> object:
-        """Read both schemas, unless they are unchanged, and return their fingerprint."""
+        """Read the schemas of the dead-letter table and the queue if they have changed. Return their fingerprint."""
 
         async def read(session: Session) -> Statements[Any]:
             session.forget_prepared()
@@ -228,6 +265,7 @@ class TableBrowser(Browser):
             raise _Gone("another connection has replayed or deleted the row")
 
     async def _change(self, session: Session, batch: Sequence[Received[Any]], target: Rows | None) -> None:
+        """Replay a batch of dead letters to `target`, or delete it if that is None, in one transaction."""
         fingerprint = await self._refresh(session, target)
         dead = self._reads
         schema = self._reads.schema
@@ -242,10 +280,12 @@ class TableBrowser(Browser):
                 raise StatementFailed("several rows have this id; give them distinct ids")
             if set(map(_content, locked)) != set(map(_content, batch)):
                 raise StatementFailed("another connection has changed or claimed the row")
+
             if target is not None and (in_place or self._copies_rows()):
                 renumbered = await self._restore_rows(session, batch, target, in_place=in_place)
             elif target is not None:
                 await self._restore_messages(session, batch, target)
+
             if not in_place:
                 keys = await self._catalog.unenforced_references(session, schema, dead.table.id, ids)
                 if (await session.execute(dead.delete_by_ids, {"ids": ids})).rowcount != len(ids):
@@ -253,6 +293,7 @@ class TableBrowser(Browser):
                 keys += [key for key in await self._catalog.foreign_keys(session, schema) if not key.restricts]
                 if keys:
                     raise StatementFailed(f"deleting it could affect rows of {listed(keys)} by foreign key; use SQL")
+
             if await self._catalog.fingerprint(session, self._tables(target)) != fingerprint:
                 # A column may have been left behind.
                 raise StatementFailed("a table was altered during the transaction", Failure.CONFLICT)
@@ -268,7 +309,7 @@ class TableBrowser(Browser):
         return usable_ids and dead.table.roles == queue.table.roles and queue.table.payload is not None
 
     async def _restore_messages(self, session: Session, batch: Sequence[Received[Any]], target: Rows) -> None:
-        """Insert the messages as a publisher would."""
+        """Replay dead letters by inserting their messages into the queue, as a publisher would."""
         queue = self._queue
         writer = target.database.writer(target.table)
         messages = [target.replayed(each, NO_HEADERS) for each in batch]
@@ -283,19 +324,25 @@ class TableBrowser(Browser):
     async def _restore_rows(
         self, session: Session, batch: Sequence[Received[Any]], target: Rows, *, in_place: bool
     ) -> set[str | None]:
-        """Reset whole rows, and copy them unless they are `in_place`. Returns the keys of those that get new ids."""
+        """Replay dead letters as whole rows: reset their state, and copy them to the queue unless `in_place`.
+
+        Returns the partition keys of the rows that get new ids.
+        """
         dead = self._reads
         queue = self._queue
         schema = self._queue.schema
+        ids: list[Any] = [None] * len(batch)
         if not in_place:
             await self._free_keys(session, batch, target)
-        ids = [None] * len(batch) if in_place else await self._choose_ids(session, batch)
+            ids = await self._choose_ids(session, batch)
+
         names = [column.name for column in schema.writable if column.name in dead.schema]
         writes: list[Query] = []
         for each, row_id in zip(batch, ids, strict=True):
             new, values = queue.resets()
             for index, (name, value) in enumerate(self._rewritten(each, target).items()):
-                new[name], values[f"v{index}"] = schema[name].bound(f"v{index}"), value
+                new[name] = schema[name].bound(f"v{index}")
+                values[f"v{index}"] = value
             values |= {"ids": [each.token.row.id], "id": row_id}
             if in_place:
                 sql = schema.update(", ".join(f"{schema[name].sql} = {new[name]}" for name in new), queue.by_ids)
@@ -307,12 +354,16 @@ class TableBrowser(Browser):
                     copied, f"SELECT {source} FROM {dead.schema.by_key(dead.table.id)} WHERE {dead.by_ids}"
                 )
             writes.append((sql, values))
+
         if any(result.rowcount != 1 for result in await session.batch(*writes)):
             raise NoRowsAffected(f"a trigger suppressed the write to table {schema.name!r}")
         return {each.delivery.key for each, row_id in zip(batch, ids, strict=True) if row_id is None} - {None}
 
     def _rewritten(self, received: Received[Any], target: Rows) -> dict[str, Any]:
-        """Return the values that cannot be copied as they are, by column."""
+        """Return the values that a replay cannot copy unchanged, by column.
+
+        These are contents whose column has another type in the queue, and headers without the failure's entries.
+        """
         dead = self._reads.schema
         queue = self._queue
         row = received.token.row
@@ -328,9 +379,11 @@ class TableBrowser(Browser):
                 values[column.name] = content.decode() if content is not None and column.textual else content
             elif queue.schema.typed and column.textual and dead[column.name].binary:  # it could turn into hex digits
                 raise StatementFailed(f"column {column.name!r} is {dead[column.name].type}, but text in the queue")
-        if (headers := queue.headers) and (
-            any(map(target.clears, received.delivery.headers)) or has_cause(row.headers)
-        ):
+
+        headers = queue.headers
+        if not headers:
+            return values
+        if any(map(target.clears, received.delivery.headers)) or has_cause(row.headers):
             text = without_members(body_of(row.headers).decode(), target.clears)
             if text == "{}" and headers.nullable and headers.default is None:  # as when a publisher gives no headers
                 values[headers.name] = None
@@ -348,8 +401,10 @@ class TableBrowser(Browser):
         source = f"FROM {dead.schema.by_key(dead.table.id)} WHERE {dead.by_ids}"
         ids = [each.token.row.id for each in batch]
         found = await session.execute(f"SELECT {dead.schema[name].ref} {source}", {"ids": ids})
-        if not (keys := [key for (key,) in found.rows if key is not None]):
+        keys = [key for (key,) in found.rows if key is not None]
+        if not keys:
             return []
+
         column = queue.schema[name]
         where = all_of(queue.group.equals("group") if queue.group else None, column.among("ids"))
         query = f"SELECT {column.ref} FROM {queue.schema.sql} AS j WHERE {where}"
@@ -374,6 +429,7 @@ class TableBrowser(Browser):
             ids = [str(row_id) if type(row_id) is int else row_id for row_id in ids]
         found = await session.execute(queue.ids_in(queue.schema), {"ids": ids})
         taken = {name_of(row_id) for (row_id,) in found.rows}
+
         if not queue.id.filled:
             for name in map(name_of, ids):
                 if name in taken or name in self._rehearsed:
@@ -383,6 +439,7 @@ class TableBrowser(Browser):
                     )
                 taken.add(name)
             return ids
+
         upcoming = await self._catalog.next_id(session, queue.schema, table.id) if queue.id.integer else None
         keys = {*self._renumbered}
         chosen = list[Any]()
@@ -397,4 +454,5 @@ class TableBrowser(Browser):
 
 
 def _content(received: Received[Any]) -> object:
+    """Return the values of a dead letter that must not have changed between reading it and replaying or deleting it."""
     return received.delivery.id, received.delivery.body, received.token.row.headers

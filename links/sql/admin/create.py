@@ -21,7 +21,7 @@ from links.sql.table import InboxColumns, OutboxTable, Table, split_name
 
 _CREATE: Final = "\nCREATE TABLE IF NOT EXISTS "
 _NAME_CLASH: Final = re.compile(r"already exists|there is already an? \w+ named")
-"""How the databases say that a name is in use. It decides only whether an error gets advice."""
+"""Matches the databases' errors for a name that is in use. It decides only whether an error gets advice."""
 
 
 async def create_tables(
@@ -31,7 +31,10 @@ async def create_tables(
     unique: bool = True,
     others: Sequence[Table[Any]] = (),
 ) -> None:
-    """See `SqlBroker.create`. For a queue table, `unique` and `others` are those of `Ddl.queue`."""
+    """Create a queue, outbox or inbox table, and a queue's dead-letter table, unless they exist.
+
+    See `SqlBroker.create`. For a queue table, `unique` and `others` are passed to `Ddl.queue`.
+    """
     ddl = dialect.catalog.ddl
     name = table.table if isinstance(table, OutboxTable) else table.name
     if isinstance(table, OutboxTable):
@@ -43,7 +46,9 @@ async def create_tables(
     else:
         script = ddl.queue(table, unique=unique, others=others)
     dead = ddl.dead_letter_name(table) if isinstance(table, Table) else None
-    steps = {name: partial(_create, dialect, name, script[:-1] if dead else script)}
+    if dead:
+        script = script[:-1]  # The last statement is for the dead-letter table, which has a step of its own.
+    steps = {name: partial(_create, dialect, name, script)}
     if dead and isinstance(table, Table):
         steps.setdefault(".".join(dead), partial(_create_dead_letters, dialect, ".".join(dead), table))
     await trio.to_thread.run_sync(dialect.create_database)
@@ -93,7 +98,7 @@ def _row_mode(table: Table[Any]) -> str:
 
 
 async def _run(dialect: Dialect, steps: Mapping[str, Callable[[Session], Coroutine[Any, Any, None]]]) -> None:
-    """Run a step for each table, on a connection of their own."""
+    """Run the steps, given by table name, on one new connection. Raises `LinkRefused` or `ConnectionBroken`."""
     runner = await connect(dialect.session(durable=True), dialect.name, identify=not dialect.single_writer)
     name = ""
     try:
@@ -108,14 +113,16 @@ async def _run(dialect: Dialect, steps: Mapping[str, Callable[[Session], Corouti
                 "; its name, or that of one of its indexes, is taken by something else in the database (a queue's "
                 f"indexes have names such as <table>_due); {RENAME_JOB}"
             )
-        raise (LinkRefused if permanent else ConnectionBroken)(message) from error.__cause__
+        error_type = LinkRefused if permanent else ConnectionBroken
+        raise error_type(message) from error.__cause__
     finally:
         await runner.aclose()
 
 
 async def _create_dead_letters(dialect: Dialect, name: str, table: Table[Any], session: Session) -> None:
-    """Give the dead-letter table the columns that the queue really has, if another tool created that."""
-    ddl, queue = dialect.catalog.ddl, await dialect.catalog.describe(session, table.name)
+    """Create a dead-letter table with the columns that its queue really has, even if another tool made the queue."""
+    ddl = dialect.catalog.ddl
+    queue = await dialect.catalog.describe(session, table.name)
     if queue is not None and (problem := taken_name_problem(table, queue)):
         raise LinkRefused(f"{dialect.name}: cannot create table {table.name!r}: {problem}")
     if queue is None or _is_as_generated(dialect, table, queue):
@@ -136,7 +143,8 @@ def _is_as_generated(dialect: Dialect, table: Table[Any], queue: TableSchema[Col
 
 
 async def _create(dialect: Dialect, table: str, script: Sequence[str], session: Session) -> None:
-    """Run no DDL on an existing table: even CREATE INDEX IF NOT EXISTS needs privileges, and blocks writers."""
+    """Run the script that creates a table, unless the table exists or another process creates it first."""
+    # No DDL may run on an existing table: even CREATE INDEX IF NOT EXISTS needs privileges, and blocks writers.
     if await dialect.catalog.describe(session, table) is not None:
         return
     try:

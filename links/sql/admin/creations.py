@@ -20,7 +20,7 @@ from settlement.policy import Policy
 
 @attrs.frozen
 class _TableCreation(Creation):
-    """A creation that has nothing to do or to refuse if the tables in `expected` exist, with at least those columns."""
+    """A `Creation` of tables. It can be skipped if the tables in `expected` exist, with at least those columns."""
 
     expected: Mapping[str, Collection[str]] = attrs.field(kw_only=True, eq=False)
 
@@ -36,13 +36,17 @@ async def already_created(database: Database, wanted: Sequence[Creation]) -> lis
 
 
 def creations(database: Database, known: Sequence[Table[Any]], queue: Any, policy: Policy | None) -> list[Creation]:
-    """See `Broker.creations`. `known` has the tables that the broker consumes or has registered."""
+    """List the tables that a queue, publisher or inbox needs, including a queue's dead-letter table.
+
+    `known` has the tables that the broker consumes or has registered. See `Broker.creations`.
+    """
     dialect = database.dialect
     table = getattr(queue, "table", None)
     ddl = dialect.catalog.ddl
     canonical = dialect.canonical
 
     def comes_with(table: Table[Any], name: str) -> bool:
+        """Return whether `name` is the dead-letter table that is created together with a queue table."""
         beside = ddl.dead_letter_name(table)
         return beside is not None and canonical(".".join(beside)) == canonical(name)
 
@@ -51,9 +55,11 @@ def creations(database: Database, known: Sequence[Table[Any]], queue: Any, polic
         sql = script(ddl.inbox(table))
         return [_TableCreation(database.broker, "table", table.name, run, sql, expected={table.name: ()})]
     if isinstance(queue, SqlPublisher):
-        return [_queue(database, next((each for each in known if comes_with(each, queue.table.name)), queue.table))]
+        owner = next((each for each in known if comes_with(each, queue.table.name)), queue.table)
+        return [_queue(database, owner)]
     if not isinstance(queue, SqlQueue):
         return []
+
     table = cast("Table[Any]", table)
     found = [_queue(database, table, known)]
     to = policy.dead_letter_name if policy and moves_dead_letters(table, policy, queue.custom_events) else None
@@ -70,15 +76,16 @@ def creations(database: Database, known: Sequence[Table[Any]], queue: Any, polic
 
 
 def pauses_creation(database: Database, name: str) -> Creation:
-    """Describe a table of pauses."""
+    """Return the `Creation` of the table that lists paused jobs."""
     run = partial(create_pauses, database.dialect, name)
     sql = script(database.dialect.catalog.ddl.pauses(name))
     return _TableCreation(database.broker, "table", name, run, sql, expected={name: ()})
 
 
 def _queue(database: Database, table: Table[Any], others: Sequence[Table[Any]] = ()) -> Creation:
-    """Describe a queue table with its `dead_<name>`. Dead letters can repeat a unique key."""
+    """Return the `Creation` of a queue table, together with its `dead_<name>`."""
     dialect = database.dialect
+    # A table that receives dead letters gets no unique index, because they can repeat a unique key.
     unique = database.identify(table.name, None) not in database.moved_to
     run = partial(create_tables, unique=unique, others=others) if table.payload else require_table
     sql = script(dialect.catalog.ddl.queue(table, unique=unique, others=others))

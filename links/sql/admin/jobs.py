@@ -39,8 +39,12 @@ from settlement.policy import Policy
 _STRETCH: Final = 10_000
 """The most rows that one statement examines."""
 _EARLIEST_REAL_TIME: Final = datetime(2000, 1, 1, tzinfo=UTC)
-"""An earlier due time, such as 0, only means "at once", and its column may be unable to store one before it."""
+"""The earliest due time that counts as a real time.
+
+An earlier one, such as 0, only means "at once", and its column may be unable to store a time before it.
+"""
 _LEAST_HEAD_START: Final = timedelta(milliseconds=1)
+"""The least time by which a job that must run now becomes due before the oldest ready row."""
 
 
 class TableJobs(JobBrowser):
@@ -61,9 +65,9 @@ class TableJobs(JobBrowser):
         self._found: list[Any] = []
         """The ids that `find` has yet to return."""
         self._position: Any = None
-        """The id at which the latest stretch ended, or None before the first."""
+        """The highest id that the search has examined so far, or None before its first statement."""
         self._last: Any = None
-        """The highest id at the start of the pass, or None if no stretch remains."""
+        """The highest id at the start, at which the search ends, or None if no rows remain to be examined."""
         self._front: datetime | None = None
         """A due time that puts a row before all those that were ready at the start."""
         self.is_exact = self._conditions.is_exact
@@ -80,7 +84,7 @@ class TableJobs(JobBrowser):
     # --- finding
 
     async def start(self, change: JobChange | None, session: Session) -> None:
-        """Count the rows to examine, and find where the pass ends."""
+        """Count the rows to examine, and find the highest id, at which the search ends."""
         reads = self._reads
         if "SELECT" in await self._queue.database.dialect.catalog.hidden_from(session, reads.schema):
             self.incomplete = "row-level security hides all rows from this user; add a policy for SELECT"
@@ -96,6 +100,7 @@ class TableJobs(JobBrowser):
             [(self._last,)] = rows
 
     async def _look_up(self, session: Session) -> list[Any]:
+        """Return the sorted ids of the unfinished rows that have the query's ids or unique key."""
         select = f"SELECT {self._reads.id.as_id}"
         ids = self._conditions.ids
         rows: list[Any] = []
@@ -120,7 +125,7 @@ class TableJobs(JobBrowser):
         return ids
 
     async def _next_stretch(self, session: Session) -> tuple[list[Any], int, Any]:
-        """Return the ids in the next stretch that meet the query, the stretch's number of rows, and its last id."""
+        """Examine up to `_STRETCH` more rows. Return the ids that meet the query, the row count, and the last id."""
         column = self._reads.id
         schema = self._reads.schema
         rows = self._from_scope

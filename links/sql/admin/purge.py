@@ -33,25 +33,26 @@ class Purge:
 
     async def batch(self, after: Any, session: Session) -> tuple[int, Any]:
         """Delete one batch of rows beyond the id `after`. Returns their number, and where to continue or None."""
-        table, schema = self._table, await self._validate(session)
+        table = self._table
+        schema = await self._validate(session)
         key = schema[table.id]
         age = schema[self._column]
         lease = schema.get(table.locked_until)
-        old = all_of(
-            age.older_than("age"),
-            f"{schema[table.group].sql} = %(group)s" if table.group and self._group is not None else None,
-            null_or_past(lease) if lease else None,
-        )
+        in_group = f"{schema[table.group].sql} = %(group)s" if table.group and self._group is not None else None
+        not_leased = null_or_past(lease) if lease else None
+        old = all_of(age.older_than("age"), in_group, not_leased)
         start = "IS NOT NULL" if after is None else f"> {key.bound('after')}"
         query = f"SELECT {key.as_id} FROM {schema.sql} AS j WHERE {old} AND {key.ref} {start} ORDER BY {key.ref}"
         parameters = {"age": age.time.offset(-self._age), "group": self._group, "after": after}
         async with session.atomic():
             found = await session.execute(f"{query} LIMIT {self.BATCH}{schema.skip_locked}", parameters)
-            if not (ids := [row_id for (row_id,) in found.rows]):
+            ids = [row_id for (row_id,) in found.rows]
+            if not ids:
                 return 0, None
             await self._check_references(session, schema, ids, first=after is None)
             deleted = await session.execute(schema.delete(table.id, old), {**parameters, "ids": ids})
-        return deleted.rowcount, ids[-1] if len(ids) == self.BATCH else None
+        continue_after = ids[-1] if len(ids) == self.BATCH else None
+        return deleted.rowcount, continue_after
 
     async def _validate(self, session: Session) -> TableSchema[Column]:
         catalog = self._catalog
@@ -74,6 +75,7 @@ class Purge:
     async def _check_references(
         self, session: Session, schema: TableSchema[Any], ids: list[Any], *, first: bool
     ) -> None:
+        """Check the foreign keys that the database does not enforce. Only the `first` batch warns of orphans."""
         if restricting := await self._catalog.unenforced_references(session, schema, self._table.id, set(ids)):
             raise StatementFailed(
                 f"rows refer to this batch by foreign key in {listed(restricting)}, so none of it was deleted; delete "
@@ -91,7 +93,9 @@ class Purge:
 
 def _age_column(table: Table[Any], group: str | None, dead_since: str | None) -> str:
     """Return the column that gives a row's age. Raises `ValueError`."""
-    if group is not None or (dead_since not in (None, table.dead_at) and table.group is not None):
+    # Any other column than `dead_at` could select the waiting rows of other groups too.
+    needs_group = dead_since not in (None, table.dead_at) and table.group is not None
+    if group is not None or needs_group:
         table.check_group(group)
     if dead_since is None:
         if table.processed_at is None:
@@ -102,7 +106,10 @@ def _age_column(table: Table[Any], group: str | None, dead_since: str | None) ->
         return table.processed_at
     if not isinstance(dead_since, str) or not dead_since or "\0" in dead_since:
         raise ValueError(f"dead_since must be a non-empty column name, not {dead_since!r}")
-    if role := next((role for role, column in table.roles.items() if column == dead_since != table.dead_at), None):
+    if dead_since == table.dead_at:
+        return dead_since
+    role = next((role for role, column in table.roles.items() if column == dead_since), None)
+    if role:
         raise ValueError(
             f"dead_since must name a column that records when the row was dead-lettered, not {dead_since!r}, which "
             f"is the {role} column"
@@ -130,8 +137,9 @@ class InboxPurge:
         self._cache = SchemaCache(catalog, [table.name], lambda on: inbox_validator(catalog, table, on).inbox(table))
 
     async def batch(self, _after: Any, session: Session) -> tuple[int, Any]:
-        """Delete one batch. Returns its size, and None if it was the last."""
-        table, schema = self._table, await self._cache.get(session)
+        """Delete one batch of old inbox records. Returns their number, and True if more may remain or else None."""
+        table = self._table
+        schema = await self._cache.get(session)
         age = schema[self._column]
         consumer = schema[table.consumer]
         old = all_of(
@@ -140,4 +148,5 @@ class InboxPurge:
         )
         parameters = {"age": age.time.offset(-self._age), "consumer": schema.exact_text(self._consumer or "")}
         deleted = await session.execute(schema.delete_some([*table.key.values()], old, Purge.BATCH), parameters)
-        return deleted.rowcount, deleted.rowcount >= Purge.BATCH or None
+        more = True if deleted.rowcount >= Purge.BATCH else None
+        return deleted.rowcount, more

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection
 from datetime import datetime
 from functools import partial
@@ -28,16 +27,18 @@ from settlement.sql import CAUSE_HEADER, ID_HEADER, AdvisoryLock, RowLock
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
 _MAX_AGE: Final = 20 * 365 * 86400
-"""An older due time, such as 0, only means "at once"."""
+"""The greatest age, in seconds, to report for a ready row. An older due time, such as 0, only means "at once"."""
 
 
 class _Reads(Statements[Any]):
+    """The SQL fragments of a queue for the operator's tools, which run no custom statements."""
+
     def custom(self, sql: str, parameters: Parameters) -> NoReturn:
         raise NotImplementedError
 
 
 class TableAdmin(Rows, HasWaitingJobs):
-    """The `QueueAdmin` of a table or group."""
+    """The `QueueAdmin` of a table or group, with which operators count, browse and replay its rows."""
 
     def __init__(self, queue: Source[Any] | Publisher, to: SqlPublisher, custom: Collection[str] = ()) -> None:
         super().__init__(queue)
@@ -50,7 +51,7 @@ class TableAdmin(Rows, HasWaitingJobs):
         self._schema: TableSchema[Column] | None = None
 
     async def resolved(self) -> QueueAdmin:
-        """Find the table's schema, which failure records name."""
+        """Look up the table, so that `is_named` recognizes its qualified name in failure records. Returns `self`."""
         describe = partial(self.database.dialect.catalog.describe, table=self.table.name)
         self._schema = await self.call(describe, f"cannot read {self.name!r}")
         return self
@@ -79,7 +80,9 @@ class TableAdmin(Rows, HasWaitingJobs):
         query = f"SELECT {', '.join(columns)} FROM {reads.schema.sql} AS j WHERE {reads.unfinished}"
         ((total, ready, held, *times),) = (await session.execute(query, {"group": self.group})).rows
         age = _age(due, *times) if due else None
-        return Depth(ready, max(total - ready - held, 0), held if reads.locked_until else None, age)
+        delayed = max(total - ready - held, 0)
+        in_flight = held if reads.locked_until else None
+        return Depth(ready, delayed, in_flight, age)
 
     async def browse_jobs(self, query: JobQuery, change: JobChange | None) -> JobBrowser:
         if self._custom:
@@ -107,7 +110,11 @@ class TableAdmin(Rows, HasWaitingJobs):
         if "dead_letter" in self._custom:
             raise ValueError(f"custom['dead_letter'] decides where the dead letters of {self.name!r} go")
         if to != table.dead_at:
-            table, group = (table, to) if table.group else (table.renamed(to), None)
+            if table.group:
+                group = to
+            else:
+                table = table.renamed(to)
+                group = None
         publisher = SqlPublisher(self.database, table, group)
         dead = TableAdmin(publisher, publisher)
         dead.marked = to == table.dead_at
@@ -127,7 +134,10 @@ class TableAdmin(Rows, HasWaitingJobs):
         return None
 
     async def origin_warning(self, target: QueueAdmin) -> str | None:
-        if self.marked or not (sign := await self.call(partial(self._sign, target), f"cannot read {self.name!r}")):
+        if self.marked:
+            return None
+        sign = await self.call(partial(self._sign_of_sharing, target), f"cannot read {self.name!r}")
+        if not sign:
             return None
         remedy = "set record_failure=True for every queue" if self.table.headers else "give each queue its own"
         return (
@@ -135,8 +145,11 @@ class TableAdmin(Rows, HasWaitingJobs):
             f"of {target.name!r}, whatever their origin; use a filter, and {remedy}"
         )
 
-    async def _sign(self, target: QueueAdmin, session: Session) -> str | None:
-        """Return why other queues may use this destination, if it has rows without a failure record."""
+    async def _sign_of_sharing(self, target: QueueAdmin, session: Session) -> str | None:
+        """Return why other queues than `target` may dead-letter here, or None if nothing suggests that.
+
+        It is also None if every row has a failure record, which names its queue.
+        """
         reads = await self.statements(session)
         rows = f"FROM {reads.schema.sql} AS j WHERE"
         headers = reads.schema.get(self.table.headers)
@@ -144,31 +157,38 @@ class TableAdmin(Rows, HasWaitingJobs):
         query = f"SELECT 1 {rows} {reads.unfinished} AND NOT COALESCE({recorded}, 1 = 0) LIMIT 1"
         if not (await session.execute(query, {"group": self.group})).rows:
             return None
+
         ours = target.identity if isinstance(target, TableAdmin) else None
         for identity, name in self.database.dead_lettering.get(self.identity, {}).items():
             if ours is not None and identity != ours:
                 return f"{name!r} dead-letters to it too"
         if not self.moved or not isinstance(target, TableAdmin):
             return None
+
         named_after_queue = target.name in self.name  # such as mail.dead
         if reads.group and not named_after_queue:
             query = f"SELECT {reads.group.as_name} {rows} {reads.group.sql} NOT IN (%(group)s, %(own)s) LIMIT 1"
             other = (await session.execute(query, {"group": self.group, "own": target.group})).value
             return None if other is None else f"the table also has the group {other!r}"
+
         *schema, name = split_name(self.table.name)
         if not reads.group and name.startswith("dead_") and name != f"dead_{split_name(target.table.name)[-1]}":
-            other = await self.database.dialect.catalog.describe(
-                session, ".".join([*schema, name.removeprefix("dead_")])
-            )
-            return other and f"it is named after the table {other.name!r}"
+            queue_name = ".".join([*schema, name.removeprefix("dead_")])
+            other = await self.database.dialect.catalog.describe(session, queue_name)
+            if other:
+                return f"it is named after the table {other.name!r}"
         return None
 
     def origin(self, delivery: Delivery[Any]) -> str | None:
         origin = super().origin(delivery)
-        return origin and (self.queue.name if self.marked else origin)  # a marked row has never left its queue
+        if origin and self.marked:  # A marked row has never left its queue.
+            return self.queue.name
+        return origin
 
     def failed_at(self, received: Received[Any]) -> datetime | None:
-        return (received.token.dead_at if isinstance(received.token, DeadRow) else None) or super().failed_at(received)
+        if isinstance(received.token, DeadRow) and received.token.dead_at is not None:
+            return received.token.dead_at
+        return super().failed_at(received)
 
     def is_named(self, origin: str) -> bool:
         schema = self._schema
@@ -180,7 +200,7 @@ class TableAdmin(Rows, HasWaitingJobs):
 
 
 class _RowPublisher(SqlPublisher):
-    """Replays to a table in row mode."""
+    """A publisher that replays dead letters to a table in row mode, and checks that their values survive."""
 
     def __init__(self, admin: TableAdmin) -> None:
         super().__init__(admin.database, admin.table, admin.group)
@@ -197,8 +217,10 @@ class _RowPublisher(SqlPublisher):
 
 
 def _age(column: Column, oldest: Any, now: Any) -> float | None:
-    """Subtract two results of `TimeCodec.exact`."""
+    """Return the seconds between two results of `TimeCodec.exact`, or None if either is not a real time."""
     start = column.time.moment(oldest)
     end = column.time.moment(now)
-    age = math.inf if start is None or end is None else (end - start).total_seconds()
+    if start is None or end is None:
+        return None
+    age = (end - start).total_seconds()
     return max(age, 0.0) if age < _MAX_AGE else None
