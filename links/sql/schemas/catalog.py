@@ -20,10 +20,15 @@ NOT_UNIQUE: Final = (
     "has no single-column unique constraint, so a settlement could affect more than one row; declare it PRIMARY KEY or "
     "UNIQUE"
 )
+_INDEX_NUMBERS: Final = range(2, 100)
+"""The numbers that are tried as suffixes if the usual name of a recommended index is taken."""
 
 
 def composite_key_problem(schema: TableSchema[Any], table: Table[Any]) -> str | None:
-    """Check an id that is only part of a unique key. A table that is partitioned by time can have no other."""
+    """Return why an id column that is only part of a unique key is unsafe, or None.
+
+    It is accepted in a partitioned table whose ids are generated, since partitioning by time allows no other key.
+    """
     if not schema.partitioned:
         return NOT_UNIQUE
     if table.id in table.generated or callable(table.defaults.get(table.id)):
@@ -35,7 +40,7 @@ def composite_key_problem(schema: TableSchema[Any], table: Table[Any]) -> str | 
 
 
 class Shape(NamedTuple):
-    """A queue table and any dead-letter table, at one moment.
+    """The structure of a queue table and any dead-letter table. Queues of equal structure share one validation.
 
     Attributes:
         structure: Equal for two queues only if validation can tell their tables apart by nothing but `identities`.
@@ -56,7 +61,7 @@ class Catalog(ABC, Generic[N, S]):
 
     ddl: Ddl
     advice: ClassVar[Mapping[str, str]]
-    """The declaration to recommend for each role."""
+    """By role, the SQL column declaration that errors and warnings recommend."""
     time_types: ClassVar[str]
     """The accepted types of a time column, in words."""
     requires_move_privileges: ClassVar[bool] = True
@@ -64,7 +69,7 @@ class Catalog(ABC, Generic[N, S]):
     cheap_fingerprint: ClassVar[bool] = False
     """Whether `fingerprint` is cheap enough to be checked before every operation."""
     has_shapes: ClassVar[bool] = False
-    """Whether `shapes` can tell that tables are alike."""
+    """Whether this dialect implements `shapes`, so that tables of equal structure can share one validation."""
 
     @abstractmethod
     async def describe(self, session: N, table: str) -> S | None:
@@ -76,11 +81,14 @@ class Catalog(ABC, Generic[N, S]):
         return {schema.name: schema.names for schema in schemas if schema is not None}
 
     async def shapes(self, session: N, queues: Sequence[QueueSpec]) -> list[Shape | None]:
-        """Return each queue's shape, or None if it needs a validation of its own. This waits for no table's lock."""
+        """Return the structure of each queue's tables, or None for a queue that needs a validation of its own.
+
+        This waits for no table's lock.
+        """
         return [None for _ in queues]
 
     async def kind_of(self, session: N, name: str) -> str | None:
-        """Return what a name that is not a table's refers to, such as "a view"."""
+        """Say what kind of object has this name, such as "a view", if it is not a table. None means unknown."""
         return None
 
     @abstractmethod
@@ -112,18 +120,18 @@ class Catalog(ABC, Generic[N, S]):
         return False
 
     async def hidden_from(self, session: N, schema: S) -> Collection[str]:
-        """Return those of SELECT, UPDATE and DELETE that find no row at all for this user, without an error."""
+        """Return which of SELECT, UPDATE and DELETE silently find no row for this user, as with row-level security."""
         return ()
 
     @abstractmethod
     async def has_index(self, session: N, table: str, name: str) -> bool:
-        """Return whether a new index of a table cannot have this name."""
+        """Return whether an index name is already taken, so that a new index of the table cannot have it."""
 
     async def index_advice(self, session: N, schema: S, index: IndexSpec) -> str:
         """Return a CREATE INDEX whose name is still free. An older index may have the usual one."""
         name = split_name(schema.name)
         suffix = index.suffix
-        for number in range(2, 100):
+        for number in _INDEX_NUMBERS:
             if not await self.has_index(session, schema.name, self.ddl.index_name(name, index)):
                 break
             index = index._replace(suffix=f"{suffix}{number}")
@@ -155,20 +163,20 @@ class Catalog(ABC, Generic[N, S]):
         """Evaluate the default of an integer column."""
 
     def name_problem(self, name: str) -> str | None:
-        """Check a schema, table or column name."""
+        """Return why the database cannot use a schema, table or column name, or None."""
         return None
 
     def table_problem(self, schema: S) -> str | None:
-        """Check a table as a whole."""
+        """Return why a table is unsafe to use, whatever its columns, or None."""
         return schema.write_hazard
 
     def durability_problem(self, schema: S) -> str | None:
-        """Check that the rows survive a crash. For a queue this is only a warning."""
+        """Return why a table's rows may not survive a crash, or None. For a queue this is only a warning."""
         return None
 
     @abstractmethod
     async def id_problem(self, session: N, schema: S, table: Table[Any]) -> str | None:
-        """Check that the id identifies exactly one row."""
+        """Return why a value of the id column may not identify exactly one row, or None."""
 
     @abstractmethod
     async def inexact_columns(self, session: N, schema: S, key: Sequence[str]) -> Mapping[str, str] | None:
@@ -186,11 +194,14 @@ class Catalog(ABC, Generic[N, S]):
         return bool(schema[column].integer) and schema.fills(column)
 
     def column_problem(self, schema: S, role: str, column: str, *, fifo: bool = False) -> str | None:
-        """Check a column that has passed the common checks. For a purge, the role is `dead_since`."""
+        """Return why this dialect cannot use a column for a role, or None.
+
+        The column has passed the common checks. For a purge, the role is `dead_since`.
+        """
         return None
 
     def has_type(self, column: Column, name: str) -> bool:
-        """Return whether a column has a type that `Ddl.types` uses."""
+        """Return whether a column has the type `name`, as the generated DDL spells it."""
         return name.lower() in (column.type.lower(), column.declared.lower())
 
     def default_is_per_row(self, column: Column) -> bool:
@@ -209,7 +220,7 @@ class Catalog(ABC, Generic[N, S]):
         return bool((await session.execute(query, {"before": codec.offset(-60), "after": codec.offset(60)})).value)
 
     def declaration(self, role: str, column: Column) -> str:
-        """Return how this column should be declared."""
+        """Return the SQL declaration that an error or warning recommends for a column with this role."""
         return self.advice[role]
 
     @abstractmethod
@@ -228,5 +239,5 @@ class Catalog(ABC, Generic[N, S]):
         return None
 
     async def warnings(self, session: N, statements: Statements[S]) -> dict[str, str]:
-        """Return further warnings, keyed by subject. An idle queue repeats this call, so it may examine rows."""
+        """Return the dialect's own warnings about a queue, by subject. An idle queue repeats this, to examine rows."""
         return {}

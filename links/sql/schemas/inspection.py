@@ -42,7 +42,7 @@ class Inspect(Operation):
 
     @property
     def lane(self) -> Lane:
-        """A lane whose merge key is equal for the queues that may be alike."""
+        """The scheduling of this validation. Queues that may be able to share a validation get the same merge key."""
         spec = self.queue.spec
         tables: Hashable = (spec.table, spec.dead_letter)
         if self._across_tables:
@@ -71,7 +71,7 @@ async def _validate_groups(session: Session, operations: Sequence[Inspect]) -> l
 
 
 async def _validate_tables(session: Session, operations: Sequence[Inspect]) -> list[Inspect]:
-    """Validate one queue of each shape that several have, and return the operations that are complete."""
+    """Validate one queue of each set whose tables have equal structure. Return the operations that are complete."""
     shapes = await operations[0].queue.catalog.shapes(session, [each.queue.spec for each in operations])
     by_structure = defaultdict[Hashable, dict[Inspect, Shape]](dict)
     for operation, shape in zip(operations, shapes, strict=True):

@@ -1,4 +1,4 @@
-"""Keep a queue's statements in line with its schema, and repeat those that a conflict or a change has failed."""
+"""Keep a queue's statements in line with its schema, and repeat transactions after conflicts and schema changes."""
 
 from __future__ import annotations
 
@@ -25,15 +25,19 @@ T = TypeVar("T")
 Q = TypeVar("Q", bound=Statements[Any])
 
 _TRIES: Final = 8
+"""The most times that `retrying` runs a transaction."""
 _SCHEMA_TRIES: Final = 5
+"""The try from which a schema error no longer makes `retrying` reload the schema and run the transaction again."""
 _CONFLICT_PAUSE: Final = 0.002
+"""The seconds to wait after a deadlock or similar conflict, multiplied by the number of tries so far."""
 _CROWD: Final = 500
-"""From this many future rows on, it pays to give their priority an index scan of its own."""
+"""How many rows that are not due yet make a priority *crowded*, so that it pays to give it an index scan of its own."""
 _MAX_CROWDED: Final = 16
+"""The most priorities to which a claim gives index scans of their own."""
 
 
 class EveryRowFails(StatementFailed):
-    """A write fails even for no rows. The server is treated like a read-only one."""
+    """A write fails even if it affects no rows, so no message is at fault. The server is treated as read-only."""
 
     def __init__(self, error: StatementFailed) -> None:
         super().__init__(
@@ -48,11 +52,14 @@ async def check_cause(session: Session, error: StatementFailed, probe: Query) ->
 
     No list of errors is complete, since proxies, plugins and triggers add their own. Cancellation: nothing is written.
     """
-    if error.failure != Failure.BAD_ROW or error.__cause__ is None or session.in_transaction or not probe[0]:
+    if error.failure != Failure.BAD_ROW or error.__cause__ is None:
+        return
+    sql, parameters = probe
+    if session.in_transaction or not sql:
         return
     try:
-        async with session.atomic(discard=True):  # statement triggers run
-            await session.execute(*probe)
+        async with session.atomic(discard=True):  # Statement triggers run even for no rows, and may write.
+            await session.execute(sql, parameters)
     except StatementFailed as again:
         if str(again) == str(error):
             session.read_only = True
@@ -79,7 +86,8 @@ async def retrying(
             await queue.reload(session)
         elif divisible and queue is not None and queue.row_may_have_waited(failure):
             raise failure
-        elif Failure.CONFLICT in failure.failure and not session.in_transaction:  # else it concerns the outer one
+        elif Failure.CONFLICT in failure.failure and not session.in_transaction:
+            # Inside another transaction, the conflict would concern that one, which only its owner can repeat.
             await session.sleep(_CONFLICT_PAUSE * tries)
         else:
             if queue is not None:
@@ -94,7 +102,10 @@ async def row_exists(session: Session, schema: TableSchema[Column], column: str,
 
 
 class _Inspection(NamedTuple):
-    """The tables are valid. If they `may_be_crowded`, claims have to be told which priorities have many future rows."""
+    """The cached result of a queue's successful validation.
+
+    With `may_be_crowded`, claims have to be told which priorities have many rows that are not due yet.
+    """
 
     may_be_crowded: bool
 
@@ -116,14 +127,16 @@ class PreparedQueue(Generic[Q]):
         self.foreign_keys: Sequence[ForeignKey] = ()
         self.tables = [spec.table.name, *filter(None, [spec.dead_letter])]
         self.dead: TableSchema[Column] | None = None
+        """The schema of the table to which dead letters are moved, if there is one."""
         self.reads_dead_letters = True
         """False if this user may be unable to look up ids in the dead-letter table."""
         self.may_write_headers = True
-        """False once this user has turned out to lack the privilege, so that retries store no more causes."""
+        """Whether retries store their cause in the headers column. False once this user was denied that update."""
         self.cache = SchemaCache(catalog, self.tables, self._inspect)
         self._data_checked_at = -math.inf
         self._warned: set[str] = set()
         self._next_crowding_check = math.inf
+        """When next to look for priorities with many rows that are not due, by `time.monotonic`."""
 
     @property
     def fresh(self) -> bool:
@@ -131,17 +144,20 @@ class PreparedQueue(Generic[Q]):
         return self.cache.known is not None and time.monotonic() < self.cache.checked_at + TIMING.schema_cache
 
     async def refresh(self, session: Session, max_age: float | None = None) -> None:
-        """Validate the tables again if they have changed. A check from within `max_age`, or a `fresh` one, will do."""
+        """Validate the tables again if they have changed, unless that was checked within `max_age` seconds.
+
+        `max_age` defaults to `TIMING.schema_cache`.
+        """
         try:
             await self.cache.get(session, TIMING.schema_cache if max_age is None else max_age)
         except StatementFailed as error:
             if Failure.DENIED not in error.failure:
                 raise
             raise LinkRefused(f"{self.spec}: {error}; {GRANT}") from error.__cause__
+        if self.cache.checked_at < self._next_crowding_check:
+            return
         # On a server, an open transaction is a settlement, which an error here could abort.
-        if self.cache.checked_at >= self._next_crowding_check and (
-            self.catalog.cheap_fingerprint or not session.in_transaction
-        ):
+        if self.catalog.cheap_fingerprint or not session.in_transaction:
             self._next_crowding_check = self.cache.checked_at + TIMING.crowding_check
             with suppress(StatementFailed):  # the claim reports it
                 await self._check_crowding(session)
@@ -155,7 +171,10 @@ class PreparedQueue(Generic[Q]):
         for _ in range(_MAX_CROWDED):
             found = await session.execute(old.row_at(_CROWD, priority), parameters)
             priority = found.value
-            if type(priority) not in (int, float, Decimal) or not math.isfinite(priority) or found.rows[0][1]:
+            if type(priority) not in (int, float, Decimal) or not math.isfinite(priority):
+                break
+            _, is_due = found.rows[0]
+            if is_due:
                 break
             crowded.add(priority)
             if len(crowded) == _MAX_CROWDED:
@@ -222,7 +241,7 @@ class PreparedQueue(Generic[Q]):
                 await session.execute(self.statements.refund, self.statements.sample_parameters())
 
     async def check_cause(self, session: Session, error: StatementFailed) -> None:
-        """Call `check_cause` with an update of this table."""
+        """Raise `EveryRowFails` if an UPDATE of no rows of this table fails with the same error."""
         await check_cause(session, error, (self.statements.refund, self.statements.sample_parameters()))
 
     async def _inspect(self, session: Session) -> _Inspection:
@@ -231,10 +250,15 @@ class PreparedQueue(Generic[Q]):
         validator = Validator(session, self.catalog, str(spec))
         statements = self._build(spec, await validator.queue(spec))
         warnings = await validator.statements(statements)
-        scheduled = statements.order[:2] == (spec.table.priority, spec.table.retry_after) and not spec.table.fifo
-        # No range of priorities includes NULL.
-        scheduled = scheduled and not statements.schema[statements.order[0]].nullable
-        indexed = scheduled and "claim" not in spec.custom and not await self.catalog.claim_scan(session, statements)
+
+        sorts_by_priority_and_due = statements.order[:2] == (spec.table.priority, spec.table.retry_after)
+        may_be_crowded = False
+        if sorts_by_priority_and_due and not spec.table.fifo and "claim" not in spec.custom:
+            priority = statements.schema[statements.order[0]]
+            if not priority.nullable:  # No range of priorities includes NULL.
+                lacks_index = await self.catalog.claim_scan(session, statements)
+                may_be_crowded = not lacks_index
+
         if spec.dead_letter is not None:
             validator = Validator(session, self.catalog, f"{spec}: dead-letter table {spec.dead_letter!r}")
             self.dead, more = await validator.dead_letter(spec.dead_letter, statements)
@@ -243,12 +267,14 @@ class PreparedQueue(Generic[Q]):
             warnings += denied + more
         if spec.dead_letter is not None or spec.table.processed_at is None:  # otherwise no row is deleted
             self.foreign_keys = await self.catalog.foreign_keys(session, statements.schema)
-        self.statements, self._data_checked_at = statements, -math.inf
-        self._next_crowding_check = -math.inf if indexed else math.inf
+
+        self.statements = statements
+        self._data_checked_at = -math.inf
+        self._next_crowding_check = -math.inf if may_be_crowded else math.inf
         for line in warnings:
             self._warn_once(line, line)
         await self.check_data(session)
-        return _Inspection(may_be_crowded=indexed)
+        return _Inspection(may_be_crowded)
 
     async def check_data(self, session: Session) -> None:
         """Occasionally look for malformed rows, which may never become due. Called when the queue is idle."""
@@ -258,7 +284,7 @@ class PreparedQueue(Generic[Q]):
                 self._warn_once(subject, f"{self.spec}: {line}")
 
     def cause_refused(self, row_id: str, error: StatementFailed) -> None:
-        """Note that a retry has failed with its cause, and has then succeeded without it."""
+        """Warn that a retry could not store its cause in the row's headers, and stop trying if it was denied."""
         column = f"column {self.table.headers!r}"
         remedy = f"check that {column} holds a JSON object, has room for the cause, and may be changed"
         if error.failure == Failure.DENIED:

@@ -1,7 +1,7 @@
 """Remember what has been read about some tables, and decide when to read it again.
 
-There is one rule: again after an error that suggests a change, or if the tables' fingerprint has changed. Users differ
-only in how old a fingerprint they trust. If it is cheap, it is checked every time.
+Tables are read again after an error that suggests a change, or if their *fingerprint* has changed, which covers their
+columns, indexes and triggers. Callers differ only in how old a fingerprint they trust. A cheap one is always checked.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 class SchemaCache(Generic[K]):
-    """The result of a function that reads or validates tables."""
+    """Caches the result of a function that reads or validates tables, until their schema changes."""
 
     def __init__(
         self, catalog: Catalog[Any, Any], tables: Sequence[str], read: Callable[[Session], Awaitable[K]]
@@ -42,12 +42,17 @@ class SchemaCache(Generic[K]):
         self.known = None
 
     async def get(self, session: Session, max_age: float = math.inf) -> K:
-        """Return what is known, after a look at the fingerprint if the last is older than `max_age`."""
+        """Return the cached result, or read the tables if there is none or they have changed.
+
+        Changes are looked for if that is cheap, or if the latest check is more than `max_age` seconds old.
+        """
         known = self.known
         cheap = self._catalog.cheap_fingerprint
         if known is not None and not cheap and time.monotonic() < self.checked_at + max_age:
             return known
-        fingerprint = await self._catalog.fingerprint(session, self._tables) if cheap or max_age < math.inf else None
+        fingerprint = None
+        if cheap or max_age < math.inf:
+            fingerprint = await self._catalog.fingerprint(session, self._tables)
         if known is None or fingerprint != self.fingerprint:
             self.forget()
             known = self.known = await self._read(session)
@@ -58,8 +63,12 @@ class SchemaCache(Generic[K]):
     async def run(
         self, session: Session, operation: Callable[[K], Awaitable[T]], suspect: Failure = Failure.SCHEMA_CHANGED
     ) -> T:
-        """Run an atomic operation. If it is rejected or fails in a `suspect` way, read the tables and run it again."""
-        if (known := self.known) is not None and not self._catalog.cheap_fingerprint:
+        """Run an atomic operation with the cached schema, and once more with a fresh one if that may be stale.
+
+        It may be stale after `PublishNotAccepted`, or after a statement has failed with one of the flags in `suspect`.
+        """
+        known = self.known
+        if known is not None and not self._catalog.cheap_fingerprint:
             try:
                 return await operation(known)
             except (PublishNotAccepted, StatementFailed) as error:

@@ -36,11 +36,13 @@ _KEEP_ROWS: Final = "keep finished rows in this table with Table(…, processed_
 
 
 def times_hint(column: Column) -> str:
-    """Name the values of `times` that apply to a column, if there are any, to end a message."""
+    """Return the end of an error message that suggests the values of `Table(times=…)` that fit a column, if any."""
     names = ("UTC", "iso8601", "seconds", "milliseconds", "microseconds")
     options = " or ".join(f"times={name!r}" for name in names if column.time_in(parse_format(name)))
     options = options.replace("'UTC'", "'UTC' (or another zone)")
-    return options and f"; to use the column as it is, state what it holds in the table definition: {options}"
+    if not options:
+        return ""
+    return f"; to use the column as it is, state what it holds in the table definition: {options}"
 
 
 def taken_name_problem(table: Table[Any], schema: TableSchema[Column]) -> str | None:
@@ -64,7 +66,7 @@ def taken_name_problem(table: Table[Any], schema: TableSchema[Column]) -> str | 
 
 
 def label_problem(column: Column | None, group: object) -> str | None:
-    """Check that a group column can hold a name."""
+    """Return an error text if a group column is an enum that lacks this group's name, and otherwise None."""
     if column is None or not column.labels or not isinstance(group, str) or group in column.labels:
         return None
     return f"column {column.name!r} (group) is an enum without the value {group!r}; use one of {list(column.labels)}"
@@ -75,7 +77,9 @@ def _order_problem(catalog: Catalog[Any, Any], statements: Statements[Any]) -> s
     table = statements.table
     key = statements.id
     due = statements.retry_after
-    if not (table.fifo or table.ordered) or key.integer or table.id_type != "integer":
+    if not (table.fifo or table.ordered):
+        return None
+    if key.integer or table.id_type != "integer":  # The ids are numbers, or the library's own increasing UUIDs.
         return None
     if table.ordered:
         rows = "the rows of a key"
@@ -110,7 +114,7 @@ async def unique_key_problem(
 
 
 class Validator:
-    """Checks one table. Each message starts with `subject`."""
+    """Checks that one table suits its purpose, or raises `LinkRefused`. Errors and warnings start with `subject`."""
 
     def __init__(self, session: Session, catalog: Catalog[Any, Any], subject: str) -> None:
         self._session = session
@@ -118,7 +122,7 @@ class Validator:
         self._subject = subject
 
     def _refuse(self, problems: Iterable[str | None]) -> None:
-        """Report all the problems at once, if there are any."""
+        """Raise one `LinkRefused` that lists all the problems, if there are any."""
         if text := "\nalso: ".join(filter(None, problems)):
             raise LinkRefused(f"{self._subject}: {text}")
 
@@ -139,6 +143,7 @@ class Validator:
         strategy = spec.strategy
         schema = (await self.describe(table.name, table.roles.values())).with_times(table)
         self._refuse([taken_name_problem(table, schema)])
+
         problems = await self._role_problems(schema, table, table.roles, "Table")
         if table.row is not None:
             problems += [
@@ -153,15 +158,18 @@ class Validator:
                 for name in strategy.columns
                 if name not in schema
             ]
+
         present = {role: schema[name] for role, name in table.roles.items() if name in schema}
         lease = present.get("locked_until")
-        if lease and lease.temporal and not lease.time.precise and (not table.attempt or "claim" in spec.custom):
+        counts_attempts = table.attempt and "claim" not in spec.custom
+        if lease and lease.temporal and not lease.time.precise and not counts_attempts:
+            remedy = "remove custom['claim']" if table.attempt else "name a column with Table(…, attempt=…)"
             problems.append(
                 f"column {lease.name!r} (locked_until) is {lease.type}, but needs microsecond precision to distinguish "
                 "one lease from the next, unless the built-in claim counts attempts; "
-                + ("remove custom['claim']" if table.attempt else "name a column with Table(…, attempt=…)")
-                + f", or declare it {self._catalog.declaration('locked_until', lease)}"
+                f"{remedy}, or declare it {self._catalog.declaration('locked_until', lease)}"
             )
+
         first = await self._first_attempt(table, present.get("attempt"))
         if first not in (0, 1, None):
             problems.append(
@@ -172,6 +180,7 @@ class Validator:
         return attrs.evolve(schema, first_attempt=0 if first == 0 else 1)
 
     async def _first_attempt(self, table: Table[Any], column: Column | None) -> Any:
+        """Return the value of the attempt column in a new row, or None if it has no default that can be evaluated."""
         if table.attempt and table.attempt in table.defaults:
             return table.defaults[table.attempt]
         if not (column and column.integer and column.default):
@@ -189,8 +198,9 @@ class Validator:
         problems = [self._catalog.durability_problem(schema)]
         roles = dict(table.roles)
         if table.id in schema and not self._catalog.generates_integer_id(schema, table.id):
+            del roles["id"]
             problems.append(
-                f"column {roles.pop('id')!r} (id) must be an integer generated by the database; declare it "
+                f"column {table.id!r} (id) must be an integer generated by the database; declare it "
                 f"{self._catalog.advice['id']}"
             )
         self._refuse([*problems, *await self._role_problems(schema, table.queue_table, roles, "OutboxTable")])
@@ -206,6 +216,7 @@ class Validator:
             for role, name in table.roles.items()
             if name not in schema
         )
+
         inexact = await catalog.inexact_columns(self._session, schema, key)
         names = f"({', '.join(key)})"
         problems = [catalog.durability_problem(schema)]
@@ -231,28 +242,33 @@ class Validator:
             if column.required and not schema.triggers
             if schema.fold(column.name) not in map(schema.fold, table.roles.values())
         ]
-        if (name := table.processed_at) and (problem := await self._time_type_problem(schema, table.queue_table, name)):
-            problems.append(f"column {name!r} (processed_at) {problem}")
+        if table.processed_at:
+            problem = await self._time_type_problem(schema, table.queue_table, table.processed_at)
+            if problem:
+                problems.append(f"column {table.processed_at!r} (processed_at) {problem}")
         self._refuse(problems)
         return schema
 
     async def permitted(self, sql: str, parameters: Parameters) -> None:
-        """Check a statement without running it."""
+        """Raise `LinkRefused` if a statement is invalid or this user may not run it. It is not executed."""
         await self._dry_run(f"its {sql.partition(' ')[0]} statement", sql, parameters, custom=True)
 
     async def _role_problems(
         self, schema: TableSchema[Column], table: Table[Any], roles: Mapping[str, str], definition: str
     ) -> list[str]:
+        """List what is wrong with the columns that a definition names. `definition` is its class, for the advice."""
+        time_columns = table.times if isinstance(table.times, Mapping) else ()
         problems = [
             f"there is no column {name!r}, which times or defaults lists; {schema.listing}"
-            for name in (*table.defaults, *(table.times if isinstance(table.times, Mapping) else ()))
+            for name in (*table.defaults, *time_columns)
             if name not in schema
         ]
         for role, name in roles.items():
             if name not in schema:
+                or_job = " or Job(…)" if definition == "Table" else ""
                 problems.append(
                     f"there is no column {name!r} for the role {role}; {schema.listing}; add the column in a "
-                    f"migration, or remove the role from {definition}(…){' or Job(…)' * (definition == 'Table')}"
+                    f"migration, or remove the role from {definition}(…){or_job}"
                 )
                 continue
             if role == "id":
@@ -261,9 +277,10 @@ class Validator:
                 problem = await self._time_problem(schema, table, role, name)
             else:
                 problem = self._value_problem(schema, role, schema[name])
-                problem = problem or self._catalog.column_problem(schema, role, name, fifo=table.fifo)
-                if role == "partition_key" and table.ordered:
-                    problem = problem or self._catalog.key_problem(self._session, schema[name])
+                if not problem:
+                    problem = self._catalog.column_problem(schema, role, name, fifo=table.fifo)
+                if not problem and role == "partition_key" and table.ordered:
+                    problem = self._catalog.key_problem(self._session, schema[name])
             if problem:
                 problems.append(f"column {name!r} ({role}) {problem}")
         return problems
@@ -283,6 +300,7 @@ class Validator:
         return None
 
     async def _knows_zone(self, column: Column) -> bool:
+        """Return whether the server can convert times to the zone of a column."""
         try:
             return (await self._session.execute(f"SELECT {column.time.exact(column.time.now)}")).value is not None
         except StatementFailed as error:
@@ -310,6 +328,7 @@ class Validator:
         return catalog.column_problem(schema, role, column.name)
 
     async def _time_problem(self, schema: TableSchema[Column], table: Table[Any], role: str, name: str) -> str | None:
+        """Return why the type, default or nullability of a time column does not suit its role, or None."""
         if problem := await self._time_type_problem(schema, table, name, role):
             return problem
         catalog = self._catalog
@@ -332,6 +351,7 @@ class Validator:
         return None
 
     def _value_problem(self, schema: TableSchema[Column], role: str, column: Column) -> str | None:
+        """Return why the type of a column that holds neither ids nor times does not suit its role, or None."""
         remedy = f"declare it {self._catalog.advice.get('group' if role == 'name' else role)}"
         if role == "attempt":
             if not column.integer:
@@ -356,28 +376,31 @@ class Validator:
             if not sql.lower().startswith("call"):  # a procedure has no plan
                 statement = statements.custom(sql, statements.sample_parameters())
                 await self._dry_run(f"custom[{event!r}]", *statement, custom=True)
+
         table = spec.table
         schema = statements.schema
         warnings = [catalog.durability_problem(schema), _order_problem(catalog, statements)]
         warnings.append(await self._sequence_problem(statements))
         warnings.append(await unique_key_problem(catalog, session, schema, table))
         for role, cost in (("priority", ""), ("retry_after", ", and claims cannot use an index on it")):
-            if (column := schema.get(table.roles.get(role))) and table.roles[role] not in statements.order:
+            column = schema.get(table.roles.get(role))
+            if column and table.roles[role] not in statements.order:
                 warnings.append(
                     f"column {table.roles[role]!r} ({role}) is nullable, so it is ignored when ordering the queue"
                     f"{cost}; declare it {catalog.declaration(role, column)}"
                 )
         if "claim" not in spec.custom and (scan := await catalog.claim_scan(session, statements)):
             nullable = table.retry_after is not None and table.retry_after not in statements.order
+            also = " (and declare retry_after NOT NULL)" if nullable else ""
+            index = await catalog.index_advice(session, schema, claim_index(table.roles, statements.order))
             warnings.append(
-                f"each claim {scan}, so claims slow down as the table grows; create the index"
-                f"{' (and declare retry_after NOT NULL)' if nullable else ''}: "
-                + await catalog.index_advice(session, schema, claim_index(table.roles, statements.order))
+                f"each claim {scan}, so claims slow down as the table grows; create the index{also}: {index}"
             )
-        return [f"{self._subject}: {line}" for line in (*warnings, await self._index_problem(statements)) if line]
+        warnings.append(await self._index_problem(statements))
+        return [f"{self._subject}: {line}" for line in warnings if line]
 
     async def _sequence_problem(self, statements: Statements[Any]) -> str | None:
-        """Check the source of the ids, if they decide the order within a key or a FIFO group."""
+        """Return a warning if ids decide the order within a key or a FIFO group, but may not be generated in order."""
         table = statements.table
         due = statements.retry_after
         has_precise_times = due is not None and table.retry_after in statements.order and due.time.precise
@@ -395,7 +418,8 @@ class Validator:
             return None
         existing = await catalog.indexes(session, schema)
         missing = [index for index in needed if not any(index.is_served_by(*each) for each in existing)]
-        if not (advice := " ".join([await catalog.index_advice(session, schema, index) for index in missing])):
+        advice = " ".join([await catalog.index_advice(session, schema, index) for index in missing])
+        if not advice:
             return None
         if statements.table.fifo:
             return (
@@ -501,7 +525,7 @@ _STAYS: Final = "stays in the queue, and the subscription is degraded, until the
 
 
 def _collision(statements: Statements[Any], dead: TableSchema[Column], key: frozenset[str]) -> str | None:
-    """Check one unique key of a dead-letter table."""
+    """Return a warning if a unique key of the dead-letter table could reject a dead letter, and otherwise None."""
     has_id = dead.fold(statements.table.id) in key
     if not key <= statements.schema.columns.keys() or (has_id and statements.renumbers(dead)):
         return None
@@ -517,8 +541,12 @@ def regrouping_problem(statements: Statements[Any]) -> str | None:
     schema = statements.schema
     group = statements.group
     cleared = schema.fold(statements.table.unique_key or "")
-    for key in (key for key in schema.unique if cleared not in key):
-        if group and schema.fold(group.name) in key and schema.fold(statements.table.id) not in key:
+    if not group:
+        return None
+    for key in schema.unique:
+        if cleared in key or schema.fold(statements.table.id) in key:
+            continue
+        if schema.fold(group.name) in key:
             return (
                 f"the table is unique by ({', '.join(sorted(schema[name].name for name in key))}), so a row that has "
                 f"the same values as an earlier dead letter {_STAYS}; {_IN_PLACE}"
@@ -531,7 +559,7 @@ def regrouping_problem(statements: Statements[Any]) -> str | None:
 
 
 def listed(keys: Iterable[ForeignKey]) -> str:
-    """Name the referring tables and their actions, for a message."""
+    """Format foreign keys for an error message, as the referring tables and their ON DELETE actions."""
     return ", ".join(sorted({f"{key.table!r} (ON DELETE {key.on_delete})" for key in keys}))
 
 
@@ -557,7 +585,7 @@ def destructive_move(keys: Iterable[ForeignKey]) -> str | None:
 
 
 def blocked_move(keys: Iterable[ForeignKey]) -> str:
-    """Explain that these restricting keys keep a referenced row from moving."""
+    """Return the message that these foreign keys keep a referenced row from moving to the dead-letter table."""
     return (
         f"a row cannot move to the dead-letter table while rows refer to it by foreign key in {listed(keys)}; it "
         f"stays in the queue, the subscription is degraded, and the move is retried; {_IN_PLACE}"
