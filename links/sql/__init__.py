@@ -2,9 +2,11 @@
 
 Define a table, then get a queue and a publisher for it from a `SqlBroker`::
 
-    orders, broker = Table.standard("orders"), SqlBroker("sqlite:///shop.db")
+    orders = Table.standard("orders")
+    broker = SqlBroker("sqlite:///shop.db")
     await broker.create(orders)
-    queue, publisher = broker.queue(orders), broker.publisher(orders)
+    queue = broker.queue(orders)
+    publisher = broker.publisher(orders)
 
 For an existing table, name its columns with `Table`. Only `SqlBroker.create` creates tables, and nothing alters them.
 

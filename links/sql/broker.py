@@ -42,12 +42,16 @@ R = TypeVar("R")
 
 
 def _reached_by(broker: SqlBroker) -> SqlBroker:
-    """Return the broker that a call reaches, which is a test's if that has replaced this one."""
+    """Return the broker with which a test has replaced `broker`, or else `broker` itself."""
     return redirected(broker, SqlBroker)
 
 
 class SqlBroker(Broker):
     """A broker for the queue tables in one database. Creating it does no I/O.
+
+    Applications use `queue`, `publisher`, `create`, `transaction`, `pauses`, `purge`, `wake` and `table`. An `App`,
+    `open_runtime` or `connected` opens the broker and reconnects it, whereas `connect` does not reconnect. Members such
+    as `run`, `up` and `opened` are for the runtime.
 
     The URL selects the database:
 
@@ -125,28 +129,29 @@ class SqlBroker(Broker):
         self._database = Database(self, dialect, positive("pool_size", pool_size))
         self.poll_interval = AUTOMATIC if poll_interval is None else seconds("poll_interval", poll_interval, zero=False)
         self._routes: dict[str, list[tuple[Table[Any], str | None]]] = {}
+        """For each name that `publisher` can look up, the tables and groups that were registered under it."""
 
     def __repr__(self) -> str:
         return f"<SqlBroker {self.name}>"
 
     @property
     def database(self) -> Database:
-        """The internal state that this broker's queues, publishers and outboxes share."""
+        """For the runtime: the internal state that this broker's queues, publishers and outboxes share."""
         return self._database
 
     # Released names; see docs/compatibility.md.
     @property
     def life(self) -> Connections:
-        """An alias of `connection`."""
+        """For the runtime: the broker's current connections. This is an alias of `connection`."""
         return self._database.connections
 
     connection = ShadowableAlias[Connections]("life")
-    """The broker's current connections, for use by the transport. Available only after it has connected."""
+    """For the runtime: the broker's current connections. Available only after it has connected."""
 
     async def run(  # noqa: ASYNC128 -- `Connections.run` calls started
         self, close_timeout: Duration = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Connect, call `task_status.started()`, and keep the connections open until cancelled.
+        """For the runtime: connect, call `task_status.started()`, and keep the connections open until cancelled.
 
         `open_runtime` and `connected` call this method for you, and call it again to reconnect.
 
@@ -354,14 +359,14 @@ class SqlBroker(Broker):
             routes.append((table, group))
 
     def admin(self, queue: Source[Any] | Publisher) -> QueueAdmin:
-        """Return the hooks that `actors.admin` uses; see `links.abc.Broker.admin`."""
+        """For the runtime: return the hooks that `actors.admin` uses; see `links.abc.Broker.admin`."""
         if not isinstance(queue, SqlQueue | SqlPublisher):
             return super().admin(queue)
         publisher = SqlPublisher(self._database, queue.table, queue.group)
         return TableAdmin(queue, publisher, queue.custom_events if isinstance(queue, SqlQueue) else ())
 
     def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:
-        """Choose the table of a job; see `links.abc.Broker.job_queue`.
+        """For the runtime: choose the table of a job; see `links.abc.Broker.job_queue`.
 
         In a table with a `group` column, a job without a source uses its name as the group. Dead letters stay in place
         if the table has a `dead_at` column, and otherwise go to the group `<group>.dead` or the table `dead_<name>`.
@@ -374,7 +379,12 @@ class SqlBroker(Broker):
         queue: SqlQueue[Any] = source
         table = queue.table
         beside = self._database.dialect.catalog.ddl.dead_letter_name(table)
-        dead_letter = ".".join(beside) if beside else table.dead_at or dead_letter_group(queue.group)
+        if beside:
+            dead_letter = ".".join(beside)
+        elif table.dead_at:
+            dead_letter = table.dead_at
+        else:
+            dead_letter = dead_letter_group(queue.group)
         has_headers = table.headers is not None and table.headers not in table.generated
         return JobQueue(queue, SqlPublisher(self._database, table, queue.group), dead_letter, has_headers)
 
@@ -393,14 +403,17 @@ class SqlBroker(Broker):
         return adopted
 
     def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:
-        """List the tables of a queue, publisher, inbox or `Pauses`; see `links.abc.Broker.creations`."""
+        """For the runtime: list the tables that a queue, publisher, inbox or `Pauses` needs.
+
+        See `links.abc.Broker.creations`.
+        """
         if isinstance(queue, Pauses):
             return [pauses_creation(self._database, queue.name)]
         known = [table for routes in self._routes.values() for table, _ in routes]
         return creations(self._database, known, queue, policy)
 
     async def _already_created(self, wanted: Sequence[Creation]) -> Sequence[Creation]:
-        """Return those of this broker's creations that `create=True` can skip. Cancellation: no effect."""
+        """Return the creations whose tables exist, so that `create=True` can skip them. Cancellation: no effect."""
         return await already_created(self._database, wanted)
 
     def publisher(self, to: str | Table[Any] | Job[Any], *, group: str | None = None) -> SqlPublisher:
@@ -482,6 +495,7 @@ class SqlBroker(Broker):
         require_trio("broker.purge()")
         if (broker := _reached_by(self)) is not self:
             return await broker.purge(table, older_than=older_than, group=group, dead_since=dead_since)
+
         if isinstance(table, Job) and dead_since is not None:
             table, group = self._dead_letters_of(table, group, dead_since)
         table = table.queue_table if isinstance(table, OutboxTable) else table
@@ -493,6 +507,7 @@ class SqlBroker(Broker):
         else:
             table, group = table_and_group(table, group)
             purge = Purge(catalog, table, age, group, dead_since)
+
         if not self.is_open:
             keep_open(self)
         total = 0

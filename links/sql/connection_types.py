@@ -22,7 +22,7 @@ class Awaited(Protocol):
 
 
 class Fetching(Protocol):
-    """A `SqlConnection`, for the table definitions, which cannot import that."""
+    """The type of a `SqlConnection` in the signatures of table definitions, whose modules cannot import that class."""
 
     async def fetch(self, statement: str, /) -> object:
         """Execute one statement, and return its rows."""

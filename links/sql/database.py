@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 import trio
 
@@ -39,10 +39,14 @@ _Attached: TypeAlias = dict[tuple[str, str | None], tuple[str, PollSchedule]]
 
 
 Identity: TypeAlias = tuple["Database", str, str | None]
+"""Identifies a queue: its broker's `Database`, the canonical name of its table, and its group."""
+
+_FIRST_PAUSE: Final = 0.05
+"""The seconds to wait after the first failure to begin a transaction. Later waits are longer."""
 
 
 class Database:
-    """Outlives the broker's `Connections`, and knows which subscription consumes which queue."""
+    """The state of a broker that outlives its connections. It runs calls, and knows the consumer of each queue."""
 
     connections: Connections
 
@@ -50,19 +54,19 @@ class Database:
         self.broker = broker
         self.dialect = dialect
         self.pool = TransactionPool(dialect, 1 if dialect.single_writer else pool_size, durable=True)
-        """For inboxes and `SqlBroker.transaction`."""
+        """The connections for inboxes and `SqlBroker.transaction`."""
         self._canonical = lru_cache(maxsize=1024)(dialect.canonical)
-        """Every publish needs it."""
+        """Returns the canonical spelling of a table's name. It is cached, because every publish needs it."""
         self._attached: _Attached = {}
         self._problems: dict[tuple[str, PollSchedule], Problems | None] = {}
-        """Where each attached link's subscription takes reports, by the link's table and schedule."""
+        """Where to report problems to the subscription of each attached link, by the link's table and poll schedule."""
         self._long_waits = LongWaits(dialect.name)
         self._probe: Submission[Any] | None = None
         self._writers: dict[Table[Any], TableWriter] = {}
         self._next_polls: dict[float, float] = {}
         self._merged_poll = MergedPoll()
         self._lock_waits = defaultdict[str, LockWaits](LockWaits)
-        """By table."""
+        """By table name, what decides how long its triggers and dead-letter moves wait for locks."""
         self.dead_lettering: dict[Identity, dict[Identity, str]] = {}
         """For each destination of dead letters, the queues whose subscriptions name it, and their names."""
         self.moved_to: set[Identity] = set()
@@ -73,7 +77,7 @@ class Database:
         return self, self.dialect.canonical(table), group
 
     async def run(self, close_timeout: float, started: Callable[[], None]) -> None:
-        """See `Connections.run`."""
+        """Connect, call `started`, and keep the connections open until cancelled. See `Connections.run`."""
         self.connections = Connections(self.dialect, self)
         self._writers.clear()  # the database may have been replaced
         self._lock_waits.clear()
@@ -81,7 +85,7 @@ class Database:
             await self.connections.run(self.broker, close_timeout, started)
 
     def writer(self, table: Table[Any]) -> TableWriter:
-        """Return the writer of a table."""
+        """Return the `TableWriter` that builds a table's new rows and caches its schema."""
         if (writer := self._writers.get(table)) is None:
             writer = self._writers[table] = TableWriter(self.dialect.catalog, self.dialect.inserter, table)
         return writer
@@ -107,11 +111,13 @@ class Database:
                 submission.on_long_wait = None
                 if submission.blocked_at is not None:
                     self._long_waits.end(submission)
-            if not isinstance(submission.error, ConnectionBroken) or (submission.uncertain and not operation.resume()):
+            if not isinstance(submission.error, ConnectionBroken):
+                return submission
+            if submission.uncertain and not operation.resume():  # A repeat could apply it twice.
                 return submission
 
     def _report_long_wait(self, caller: Problems | None, submission: Submission[Any]) -> None:
-        """Degrade the subscription whose handler has made the call, or else one that consumes its table."""
+        """Report a long wait for a lock to the subscription that made the call, or else to a consumer of its table."""
         table = self.dialect.canonical(submission.lane.table or "")
         consumers = (problems for (name, _), problems in self._problems.items() if name == table)
         self._long_waits.report(submission, caller or next(consumers, None))
@@ -119,7 +125,7 @@ class Database:
     async def call(
         self, function: Callable[[Any], Awaitable[T]], doing: str, *, idempotent: bool = True, table: str | None = None
     ) -> T:
-        """Like `execute`, but return the function's result or raise a `LinkError` that starts with `doing`.
+        """Call a function with a publishing session. Return its result or raise a `LinkError` that starts with `doing`.
 
         The function is repeated after a conflict, so it must not do that itself.
         """
@@ -127,7 +133,7 @@ class Database:
         return await self.result_of(call, Lane(table, max_connections=2, may_only_read=True), doing)
 
     async def result_of(self, call: Call[T], lane: Lane, doing: str) -> T:
-        """Like `execute`, but return a call's result or raise a `LinkError` that starts with `doing`."""
+        """Run a `Call` with `execute`, and return its result or raise a `LinkError` that starts with `doing`."""
         submission = await self.execute(call, lane)
         if submission.uncertain and not call.resume():
             raise LinkBroken(
@@ -138,7 +144,7 @@ class Database:
         submission.check(doing)
         return submission.operation.result
 
-    async def patiently(self, begin: Callable[[], Awaitable[None]], doing: str) -> None:
+    async def begin_when_available(self, begin: Callable[[], Awaitable[None]], doing: str) -> None:
         """Repeat the beginning of a transaction for as long as the database is at fault, and report why.
 
         Raises `NotConnected` if the broker is closed, or gives up. Cancellation: as for `begin`.
@@ -158,6 +164,7 @@ class Database:
                     if isinstance(error, SessionError) and not is_passing(error):
                         raise
                     failure = error
+
                 if not is_contention(failure) or trio.current_time() >= started + TIMING.statement:
                     if problems is not None:
                         problems.degrade(doing, failure, reporter)
@@ -168,7 +175,9 @@ class Database:
                     reported = True
                     with suppress(OperationFailed):  # like `probe`, but the next attempt waits for the reconnection
                         await self.call(_ping, doing)
-                await trio.sleep(jitter(pause := backoff(pause, 0.05, TIMING.reconnect_interval)))
+                pause = backoff(pause, _FIRST_PAUSE, TIMING.reconnect_interval)
+                await trio.sleep(jitter(pause))
+
             if problems is not None:
                 problems.available(doing)
                 if reported:
@@ -178,8 +187,10 @@ class Database:
                 problems.withdraw(doing, reporter)
 
     def probe(self) -> None:
-        """Send a statement in the background. An idle broker would not notice an outage, nor ever give up."""
-        if connection_of(self.broker).state is ConnectionState.UP and (not self._probe or self._probe.done.is_set()):
+        """Ping the database in the background. Otherwise an idle broker would not notice an outage, or ever give up."""
+        if connection_of(self.broker).state is not ConnectionState.UP:
+            return
+        if not self._probe or self._probe.done.is_set():
             self._probe = Submission(Call(_ping, idempotent=True))
             self.connections.publishing.submit(self._probe)
 
@@ -198,6 +209,7 @@ class Database:
                 f"subscription {spec.subscription!r}: {what} is already consumed on this broker by subscription "
                 f"{other!r}; raise that subscription's concurrency, or use a second SqlBroker"
             )
+
         attached[name, group] = (spec.subscription, schedule)
         self._problems[name, schedule] = PROBLEMS.get()
         store.waits = self._lock_waits[name]
@@ -210,6 +222,7 @@ class Database:
         if schedule.automatic and self.dialect.polls_eagerly:
             schedule.eager = attached.__len__
         look_ahead = schedule.look_ahead = LookAhead(store, connections.queues, attached.__len__, schedule.expect)
+
         try:
             connections.notifier.listen(name, spec.subscription, automatic=schedule.automatic)
             with connections.in_use():
@@ -225,23 +238,23 @@ class Database:
         return len(self._attached) if self.connections.notifier.listening else 0
 
     def catch_up(self, table: str) -> None:
-        """See `Consumers.catch_up`."""
+        """Make a table's consumers poll, because notifications may have been missed."""
         for _, schedule in _consumers(self._attached, table, None):
             schedule.catch_up()
 
     def look_again(self, table: str) -> None:
-        """See `Consumers.look_again`."""
+        """Make a table's consumers poll shortly, because rows may be about to commit without a notification."""
         for _, schedule in _consumers(self._attached, table, None):
             schedule.look_again()
 
     def changed(self) -> int:
-        """See `Consumers.changed`."""
+        """Tell all consumers that something was written to the database, and return their number."""
         for _, schedule in self._attached.values():
             schedule.changed()
         return len(self._attached)
 
     def wake(self, table: str, group: str | None) -> None:
-        """See `Wake`."""
+        """Make this broker's consumers of a table poll now: those of one group, or all of them if `group` is None."""
         for _, schedule in _consumers(self._attached, self._canonical(table), group):
             schedule.wake()
 
@@ -256,6 +269,9 @@ async def _ping(session: Session) -> None:
 
 
 def _consumers(attached: _Attached, name: str, group: str | None) -> list[tuple[str, PollSchedule]]:
+    """Return the name and poll schedule of each subscription that consumes a group, or with None a whole table."""
     if consumer := attached.get((name, group)) or attached.get((name, None)):
         return [consumer]
-    return [each for (table, _), each in attached.items() if table == name] if group is None else []
+    if group is not None:
+        return []
+    return [each for (table, _), each in attached.items() if table == name]

@@ -20,14 +20,19 @@ Store: TypeAlias = LeaseStore[Any, Any] | RowLockStore[Any, Any] | AdvisoryStore
 
 
 class Dialect(Connector):
-    """One database. The constructor parses its URL, and raises `ValueError` without showing any credentials."""
+    """The interface to one SQLite, PostgreSQL or MySQL database: its capabilities, catalog, claims and inserts.
+
+    The constructor parses the URL, and raises `ValueError` without showing any credentials.
+    """
 
     isolation_levels: ClassVar[Collection[str]]
     """The levels that `RowLock` supports. Empty if there are no row locks."""
     polls_eagerly: ClassVar[bool] = False
     """Whether polling is the only way to learn of other processes' rows."""
     custom_locks: ClassVar[bool] = False
+    """Whether a queue may have the custom statements "lock" and "unlock"."""
     custom_claim_needs_fetch: ClassVar[bool] = True
+    """Whether a queue with a custom "claim" statement also needs a custom "fetch"."""
 
     catalog: Catalog[Any, Any]
     inserter: Inserter
@@ -42,7 +47,7 @@ class Dialect(Connector):
             )
 
     def use_password(self, fetch: Callable[[], str]) -> None:
-        """Log in with the result of a blocking function, which raises only `LinkRefused` or `ConnectionBroken`."""
+        """Get each connection's password from `fetch`, which blocks and raises `LinkRefused` or `ConnectionBroken`."""
         raise ValueError(f"password must be None for {self.title}")
 
     def create_database(self) -> None:
@@ -57,7 +62,7 @@ class Dialect(Connector):
 
     @abstractmethod
     def outbox_mutex(self, table: str) -> OutboxMutex:
-        """Return the mutex of an outbox table. Its name is shared between versions."""
+        """Return the mutex that lets one process republish an outbox table. All versions must name it alike."""
 
     def names_same_tables(self, other: Connector) -> bool:
         """Return whether each table name certainly means the same table on both dialects' connections."""

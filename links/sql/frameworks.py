@@ -14,7 +14,10 @@ from links.sql.writing.recorder import Recorder
 
 _DIALECTS: Final = {"psycopg": "postgresql", "pymysql": "mysql", "sqlite3": "sqlite"}
 _MAX_CACHED_VALUES: Final = 50
-"""SQLAlchemy keeps hundreds of compiled statements of any size, and `insert_many` can make one for each length."""
+"""The most parameters of a statement that SQLAlchemy is allowed to cache.
+
+It keeps hundreds of compiled statements of any size, and `insert_many` can make one for each length.
+"""
 
 
 class Target(NamedTuple):
@@ -36,7 +39,7 @@ class Call(NamedTuple):
 
     Attributes:
         table: The name of the table that it writes.
-        work: Does it. Its result is awaitable if the connection has an async driver.
+        work: The function that writes. Its result is awaitable if the connection has an async driver.
         advice: What to do if the driver is not supported.
         driver: The only supported driver, if there is just one.
     """
@@ -58,7 +61,9 @@ class Call(NamedTuple):
             dialect = connection.vendor
             connection = ProxyConnection(connection, partial(_run_in_django, connection), lasting)
         elif "sqlalchemy" in packages and hasattr(connection, "begin_nested"):  # an engine has no transaction
-            return self._on_sqlalchemy(connection() if callable(connection) else connection)  # a scoped session
+            if callable(connection):  # A scoped session returns the real one.
+                connection = connection()
+            return self._on_sqlalchemy(connection)
         supported = self._supported(kind, dialect)
 
         def work(opened: Any = connection) -> Any:
@@ -69,8 +74,10 @@ class Call(NamedTuple):
         return connection.expect_await(work) if isinstance(connection, BlockScoped) else work()
 
     def _supported(self, kind: type, dialect: str | None) -> str:
+        """Return the dialect for a connection of the class `kind`, or raise `TypeError` if this call cannot use it."""
         dialect = "mysql" if dialect == "mariadb" else dialect
-        if dialect is None or dialect not in ([_DIALECTS[self.driver]] if self.driver else _DIALECTS.values()):
+        allowed = [_DIALECTS[self.driver]] if self.driver else _DIALECTS.values()
+        if dialect is None or dialect not in allowed:
             raise TypeError(
                 f"connection must be a {self.driver or 'psycopg, PyMySQL or sqlite3'} connection, not "
                 f"{kind.__module__}.{kind.__qualname__}; a SQLAlchemy session or connection, or Django's connection, "
@@ -79,7 +86,10 @@ class Call(NamedTuple):
         return dialect
 
     def _on_sqlalchemy(self, target: Any) -> Any:
-        """Execute through SQLAlchemy, which would not commit a transaction that began on the driver's connection."""
+        """Do the work on a SQLAlchemy session or connection.
+
+        Statements go through SQLAlchemy, which would not commit a transaction that began on the driver's connection.
+        """
         if hasattr(target, "run_sync"):
             return target.run_sync(self._on_sqlalchemy)
         connection = target if hasattr(target, "dialect") else _connection_for(target, self.table)
@@ -89,7 +99,7 @@ class Call(NamedTuple):
 
 
 def commits_at_once(connection: Any, recorder: type[Recorder]) -> bool:
-    """Return whether a write would certainly commit at once."""
+    """Return whether the application's connection is certainly in autocommit mode, and outside a transaction."""
     if not isinstance(connection, ProxyConnection):
         return not isinstance(connection, BlockScoped) and recorder.commits_at_once(connection)
     proxied: Any = connection.connection
@@ -119,19 +129,24 @@ def _run_in_sqlalchemy(connection: Any, sql: str, values: Parameters) -> Result:
         options = {"compiled_cache": None} if len(values) > _MAX_CACHED_VALUES else {}
         result = connection.execute(import_module("sqlalchemy").text(named), values, execution_options=options)
     if result.returns_rows:
-        return Result(rows := result.all(), len(rows), [*result.keys()])
-    return Result((), result.rowcount, (), None if dialect == "postgresql" else result.lastrowid)
+        rows = result.all()
+        return Result(rows, len(rows), [*result.keys()])
+    last_id = None if dialect == "postgresql" else result.lastrowid
+    return Result((), result.rowcount, (), last_id)
 
 
 def _connection_for(session: Any, table: str) -> Any:
     """Return a session's connection to the database that it binds the table to, or else to its default or only one."""
-    binds: Mapping[Any, Any] = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})  # before 2.1
-    found = {
-        session.get_bind(each) if isinstance(each, type) else session.get_bind(clause=each)
-        for key in binds
-        for each in _with_subclasses(key)
-        if getattr(getattr(each, "__table__", each), "fullname", None) == table
-    }
+    # Before SQLAlchemy 2.1, the attribute was private.
+    binds: Mapping[Any, Any] = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
+    found: set[Any] = set()
+    for key in binds:
+        for each in _with_subclasses(key):
+            bound_table = getattr(each, "__table__", each)
+            if getattr(bound_table, "fullname", None) == table:
+                bind = session.get_bind(each) if isinstance(each, type) else session.get_bind(clause=each)
+                found.add(bind)
+
     if len(found) != 1:
         try:
             return session.connection()
@@ -155,7 +170,10 @@ def _with_subclasses(key: object) -> Iterator[Any]:
 
 
 def _translated(connection: Any, table: str) -> str:
-    """Apply the connection's `schema_translate_map`, unless that schema lacks the table: tenants may share one."""
+    """Return a table's name after SQLAlchemy's `schema_translate_map`.
+
+    The name stays as it is if the other schema lacks the table, because tenants may share one table.
+    """
     schemas: Mapping[str | None, str | None] = connection.get_execution_options().get("schema_translate_map") or {}
     *qualifier, name = split_name(table)
     given = qualifier[0] if qualifier else None

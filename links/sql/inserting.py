@@ -48,18 +48,24 @@ def application_row(
     unique_key: str | None = None,
     action: KeyAction | None = None,
 ) -> ApplicationRow:
-    """Build a row. Raises `ValueError` for invalid arguments, and `PublishNotAccepted` if a column is missing."""
+    """Build the row that a call inserts, replaces or cancels on the application's connection.
+
+    Raises `ValueError` for invalid arguments, and `PublishNotAccepted` if a column is missing.
+    """
     table.check_group(group)
-    if action := action or (None if unique_key is None else KeyAction.KEEP):
+    if action is None and unique_key is not None:
+        action = KeyAction.KEEP
+    if action is not None:
         check_unique_key(unique_key)
         check_table_for(table, action)
         if once:
             raise ValueError("pass either once=True or unique_key, not both")
+
     columns = {} if action is KeyAction.CANCEL else _message(table, body)
     message = OutgoingMessage(b"", headers, key, priority=priority)  # omits the read-only headers of a delivery
     check_message(message, priorities=True)
     encoded = dump_headers(message.headers) if message.headers else None
-    for role, value in {
+    by_role = {
         "group": group,
         "headers": encoded,
         "partition_key": key,
@@ -67,14 +73,16 @@ def application_row(
         "unique_key": unique_key,
         "retry_after": when,
         "id": row_id,
-    }.items():
+    }
+    for role, value in by_role.items():
         if value is None:
             continue
         column = table.id if role == "id" else column_for(table, role)
         if column in columns:
             raise ValueError(f"column {column!r} of {table.name!r} is given twice, as {role} and in the message")
-        if role != "retry_after":
+        if role != "retry_after":  # The due time goes into `ApplicationRow.due`, for the dialect to convert.
             columns[column] = value
+
     if once and columns.get(table.id) is None:
         raise ValueError(f"once=True needs an id to detect a duplicate row in {table.name!r}; pass id=…")
     if once:
@@ -84,6 +92,7 @@ def application_row(
 
 
 def _message(table: Table[Any], body: object) -> dict[str, Any]:
+    """Convert a body to column values: the payload or, in row mode, the mapping's items. Raises `ValueError`."""
     if table.payload is not None:
         if not isinstance(body, bytes | str):
             raise ValueError(
@@ -108,7 +117,10 @@ def _message(table: Table[Any], body: object) -> dict[str, Any]:
 
 
 def insert_row(connection: Any, row: ApplicationRow, required: Inserter | None = None) -> Any:
-    """Run `Inserter.apply` on any supported connection. Raises `TypeError` unless it suits `required`."""
+    """Insert, replace or cancel a row on the application's connection.
+
+    Raises `TypeError` if the connection is not supported, or is not for the database of the inserter `required`.
+    """
 
     def work(target: Target) -> Any:
         inserter: Inserter = dialect_module(target.dialect, "inserting").INSERTER
@@ -122,7 +134,7 @@ def insert_row(connection: Any, row: ApplicationRow, required: Inserter | None =
 
 
 def insert_record(connection: Any, table: InboxColumns, consumer: str, message_id: MessageId) -> Any:
-    """See `InboxTable.record`."""
+    """Insert an inbox record on the application's connection, and return whether it is new. See `InboxTable.record`."""
     if not isinstance(consumer, str) or not consumer:
         raise ValueError(not_recorded(table, f"consumer must be a non-empty string, not {consumer!r}"))
     if problem := text_problem(consumer):
@@ -195,7 +207,7 @@ class _Destination(NamedTuple):
     job: Job[Any] | None = None
 
     def body(self, message: Any) -> Message:
-        """Encode a job's message. Raises `TypeError`."""
+        """Return the body to insert: a job's message encoded, and any other unchanged. Raises `TypeError`."""
         if self.job is None:
             body: Message = message
             return body
@@ -203,7 +215,7 @@ class _Destination(NamedTuple):
         return encoded if self.table.payload else load_row(encoded, lambda _column: True)
 
     def notifies(self, notify: bool | None) -> Notify:
-        """Interpret a call's `notify` argument."""
+        """Decide from a call's `notify` argument whether its commit wakes consumers. By default, only a job's may."""
         if notify is None and self.job is not None:
             return Notify.UNLESS_CROWDED
         return Notify.ALWAYS if notify else Notify.NEVER
@@ -463,7 +475,7 @@ def insert_many(
         table: A `Job`, or the table's definition.
         messages: Any number of what `insert` takes as `body`.
         headers: The headers of every message.
-        key: The partition key of every message.
+        key: The partition key of every message: one string, unlike the function that `App.publish_many` takes.
         group: The group to publish to. Required if the table has a group column, and not allowed otherwise.
         delay: How long to postpone delivery by the database's clock, as non-negative seconds or a `timedelta`.
         due: The earliest delivery time, as a timezone-aware `datetime`. Cannot be combined with `delay`.

@@ -1,4 +1,4 @@
-"""Decides which table carries a `Job`. A job asks this module for its table, so this one does not import it."""
+"""Decides which table carries a `Job`. `Job.to_sqlalchemy` imports this module, so it cannot import `Job`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ def choose_table(name: str, table: Any = None, **options: Any) -> tuple[Table[An
     if table is None:
         return Table.standard(name, **options), None
     check_table(table)
-    return table, name if table.group else None
+    group = name if table.group else None
+    return table, group
 
 
 def place_of(job: Declared) -> tuple[Table[Any], str | None]:

@@ -24,7 +24,7 @@ class IndexLayout(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """A table.
+    """The description of a generated table on one database.
 
     Attributes:
         comment: What the table is for.

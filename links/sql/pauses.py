@@ -25,6 +25,7 @@ from links.sql.writing.inbox_ids import text_problem
 T = TypeVar("T")
 
 _CLOSE_TIMEOUT: Final = 5.0
+"""The seconds allowed for closing a broker that was opened only for one call of `Pauses`."""
 
 
 class Pauses:
@@ -95,6 +96,7 @@ class Pauses:
     async def _call(
         self, function: Callable[[PauseStore, Session], Awaitable[T]], doing: str, *, idempotent: bool = False
     ) -> T:
+        """Run a function on the table of pauses, from either event loop. The broker is opened if necessary."""
         database = self._reached()
         broker = database.broker
         check_not_replaced(broker)
@@ -154,6 +156,7 @@ def _name_of(job: object) -> str:
 
 @contextmanager
 def _within(seconds: float, failure: str) -> Generator[None, None, None]:
+    """Limit the time of a block, and raise a `LinkBroken` that starts with `failure` if it runs out."""
     with trio.move_on_after(seconds) as scope:
         yield
     if scope.cancelled_caught:

@@ -31,13 +31,15 @@ from settlement.outcomes import Ack, Duration, Outcome, due_time
 from settlement.sql import ID_HEADER
 
 _ADDED_BY_REPLAYS = frozenset({*FAILURE_HEADERS, PLACE_HEADER, REPLAY_HEADER, ID_HEADER})
+"""The headers that dead-lettering and replaying add to a row, and that must not change its forwarded id."""
 _ORIGIN = "x-origin-of-"
-"""Followed by the name of an id header, it names the header that tells which message `forward` made that id for.
+"""The prefix of the header that tells for which message `forward` made an id. The id header's name follows it.
 
-It has four digests: of the id, of the queue whose row got it, and of the content and destination of the last forward.
-Rows store it, and other versions read it: do not change how it is computed.
+The value has four hashes: the id, the originating queue, the last forwarded content, and the last destination. Rows
+store it, and other versions read it: do not change how it is computed.
 """
 _NUMBER = Context(prec=100, traps=[])
+"""The decimal context in which JSON numbers are normalized, so that 1.0 and 1 have the same hash."""
 
 F = TypeVar("F", bound=Callable[..., None])
 
@@ -56,7 +58,11 @@ def accepts_broker(constructor: F) -> F:
 
 
 class SqlPublisher(SchedulingPublisher):
-    """A publisher for one table, or one group in it. Get one from `SqlBroker.publisher`."""
+    """A publisher for one table, or one group in it. Get one from `SqlBroker.publisher`.
+
+    Applications use `publish`, `publish_many`, `send`, `publish_once`, `publish_unique`, `replace` and `cancel`. The
+    other methods are for the runtime.
+    """
 
     @accepts_broker
     def __init__(self, database: Database, table: Table[Any], group: str | None) -> None:
@@ -149,6 +155,7 @@ class SqlPublisher(SchedulingPublisher):
 
         Duplicates are detected only while the earlier row is in the table. Without a `processed_at` column, that row is
         deleted as soon as it is finished. Use ids that the database cannot generate, such as negative numbers or text.
+        To detect duplicates by a key of your own while the database generates the ids, use `publish_unique`.
 
         Args:
             id: The value for the id column.
@@ -174,7 +181,9 @@ class SqlPublisher(SchedulingPublisher):
         """
         new = NewMessage(OutgoingMessage(body, headers, key, priority=priority), due_time(delay, due), id)
         self._check([new])
-        return (await self._run(keyed_writes.InsertOnce(self.database.writer(self.table), self.group, new))).inserted
+        insert = keyed_writes.InsertOnce(self.database.writer(self.table), self.group, new)
+        await self._run(insert)
+        return insert.inserted
 
     async def publish_unique(
         self,
@@ -190,7 +199,8 @@ class SqlPublisher(SchedulingPublisher):
         """Insert a message, unless a row has its unique key. Needs a `unique_key` column.
 
         A row keeps its key while it waits, is in flight or is retried, and for as long as it stays in the table with
-        `processed_at` or `dead_at` set.
+        `processed_at` or `dead_at` set. To detect duplicates by the row's id, which needs no further column, use
+        `publish_once`.
 
         Args:
             unique_key: Text of 1 to 255 characters, which is compared exactly, and within the group.
@@ -283,7 +293,9 @@ class SqlPublisher(SchedulingPublisher):
         return await self.cancel_tick(unique_key)
 
     async def cancel_tick(self, unique_key: str) -> bool:
-        """Cancel a row that is not due, which needs no leases; see `links.abc.SchedulingPublisher.cancel_tick`.
+        """For the runtime: cancel a schedule's row that is not due yet. Unlike `cancel`, this needs no leases.
+
+        See `links.abc.SchedulingPublisher.cancel_tick`.
 
         Cancellation:
             A write that has already started may still commit.
@@ -295,7 +307,7 @@ class SqlPublisher(SchedulingPublisher):
         return cancelled
 
     async def list_ticks(self, names: Sequence[str]) -> Sequence[str]:
-        """Read the keys of unfinished ticks; see `links.abc.SchedulingPublisher.list_ticks`.
+        """For the runtime: read the keys of unfinished ticks; see `links.abc.SchedulingPublisher.list_ticks`.
 
         Cancellation:
             Has no effect.
@@ -304,7 +316,7 @@ class SqlPublisher(SchedulingPublisher):
         return await self.database.call(read, f"listing the ticks of {self.name!r}", table=self.table.name)
 
     async def current_time(self) -> datetime:
-        """Read the database's clock; see `links.abc.SchedulingPublisher.current_time`.
+        """For the runtime: read the database's clock; see `links.abc.SchedulingPublisher.current_time`.
 
         Cancellation:
             Has no effect.
@@ -313,7 +325,7 @@ class SqlPublisher(SchedulingPublisher):
         return await self.database.call(read, f"reading the clock for {self.name!r}", table=self.table.name)
 
     async def publish_ahead(self, unique_key: str, message: OutgoingMessage, due: datetime) -> bool:
-        """Insert a message that is not due yet; see `links.abc.SchedulingPublisher.publish_ahead`.
+        """For the runtime: insert a message that is not due yet; see `links.abc.SchedulingPublisher.publish_ahead`.
 
         Cancellation:
             An insert that has already started may still commit.
@@ -342,7 +354,9 @@ class SqlPublisher(SchedulingPublisher):
             await self._insert(rows)
 
     async def check_access(self) -> None:
-        """Check, for `actors.admin.check`, that the table exists and that this user may insert rows. Writes nothing.
+        """For the runtime: check that the table exists and that this user may insert rows.
+
+        `actors.admin.check` calls this. It writes nothing.
 
         Raises:
             LinkError: The table is missing or unsuitable, a privilege is missing, or the database is unreachable.
@@ -365,9 +379,9 @@ class SqlPublisher(SchedulingPublisher):
         check_table_for(self.table, action)
         self._check([new])
         writer = self.database.writer(self.table)
-        return (
-            await self._run(keyed_writes.KeyedInsert(writer, self.group, new, unique_key, action, ahead=ahead))
-        ).inserted
+        insert = keyed_writes.KeyedInsert(writer, self.group, new, unique_key, action, ahead=ahead)
+        await self._run(insert)
+        return insert.inserted
 
     def _check(self, messages: Sequence[NewMessage]) -> None:
         for number, new in enumerate(messages, 1):
@@ -382,6 +396,7 @@ class SqlPublisher(SchedulingPublisher):
         return insert
 
     def _on_inserted(self, submission: Submission[Insert]) -> None:
+        """Announce a new row. If the insert's result is unknown, wake only this broker's consumers."""
         if submission.error is None and submission.operation.inserted:
             self.database.published(self.table.name, self.group)
         elif submission.uncertain:
@@ -389,7 +404,11 @@ class SqlPublisher(SchedulingPublisher):
 
 
 def check_inserted(submission: Submission[Insert], subject: str) -> None:
-    """Raise `LinkBroken` if the result is unknown or every insert fails, and otherwise `PublishNotAccepted`."""
+    """Raise the public error for an insert, if it has failed.
+
+    That is `LinkBroken` if the result is unknown, the insert gave up on a lock, or every insert fails. Otherwise it is
+    `PublishNotAccepted`.
+    """
     if submission.error is None:
         return
     if submission.uncertain:
@@ -409,11 +428,13 @@ def check_inserted(submission: Submission[Insert], subject: str) -> None:
 
 
 def _stable_id(delivery: Delivery[Any], header: str) -> bytes:
-    """Identify a row. Every table counts from 1, and some reuse ids, so a digest of its queue and content is added.
+    """Return the id that all forwarded copies of a row share: the row's id, and a hash of its queue and content.
 
-    Consumers store the result: do not change how it is computed.
+    The hash is needed because every table counts from 1, and some reuse ids. Consumers store the result: do not change
+    how it is computed.
     """
-    if not isinstance(handle := handle_of(delivery), ClaimHandle):
+    handle = handle_of(delivery)
+    if not isinstance(handle, ClaimHandle):
         raise PublishNotAccepted(
             f"delivery {delivery.id} of {delivery.source!r} is not from a queue table and has no header {header!r}, so "
             "it has no stable id and was not forwarded; give it that header, or remove id_header"
@@ -439,34 +460,48 @@ def _content(delivery: Delivery[Any]) -> bytes:
 
 
 def _id_headers(delivery: Delivery[Any], header: str | None, publisher: Publisher) -> dict[str, bytes]:
-    """Return the ids and origins to set. A row gets a new id if it has none, or one that was made for another row."""
+    """Return the id headers and origin headers that `forward` sets on a message.
+
+    A row gets a new id if it has none, or has one that was made for another row. For example, `forward` makes an id for
+    a row of `orders`, and sends the message to the table `relay`. Forwarded from there, it has the content that was
+    sent, so it is a copy and keeps the id. If a handler publishes another body with the same headers, that row has only
+    inherited the id, and gets its own.
+    """
     headers = delivery.headers
     handle = handle_of(delivery)
     names = {name.removeprefix(_ORIGIN) for name in headers if name.startswith(_ORIGIN)}
     if header is None and not names:
         return {}
+
     owner = handle.owner if isinstance(handle, ClaimHandle) else None
-    queue = _digest(owner and [owner.dialect.name, owner.table.name, delivery.source])
+    queue = _digest([owner.dialect.name, owner.table.name, delivery.source] if owner else None)
     content = _content(delivery)
-    here, there = (_digest(name.rpartition(".")[2]) for name in (delivery.source, publisher.name))  # without a schema
+    # These two names are hashed without their schemas.
+    here = _digest(delivery.source.rpartition(".")[2])
+    there = _digest(publisher.name.rpartition(".")[2])
+
     changes = dict[str, bytes]()
     inherited = set[str]()
     for name in names:
-        made, maker, sent, sent_to, *_ = headers[_ORIGIN + name].split() + [b""] * 4
-        if made != _digest(None, headers.get(name, b"")):
+        # The padding gives a malformed header its four parts.
+        id_hash, first_queue, sent_content, sent_to, *_ = headers[_ORIGIN + name].split() + [b""] * 4
+        if id_hash != _digest(None, headers.get(name, b"")):
             continue  # the application has set this id
         # Row mode changes the body, so there a copy is known by having been sent to this queue.
-        is_copy = sent_to == here if owner and not owner.table.payload else sent == content
-        if is_copy and maker != queue:
-            changes[_ORIGIN + name] = b" ".join([made, maker, content, there])
+        in_row_mode = owner and not owner.table.payload
+        is_copy = (sent_to == here) if in_row_mode else (sent_content == content)
+        if is_copy and first_queue != queue:
+            changes[_ORIGIN + name] = b" ".join([id_hash, first_queue, content, there])
         elif owner:
             inherited.add(name)
+
     if header is None:
         return changes
     if header not in inherited and (given := headers.get(header)):
         return {**changes, header: given}
-    made = _stable_id(delivery, header)
-    return {**changes, header: made, _ORIGIN + header: b" ".join([_digest(None, made), queue, content, there])}
+    new_id = _stable_id(delivery, header)
+    origin = b" ".join([_digest(None, new_id), queue, content, there])
+    return {**changes, header: new_id, _ORIGIN + header: origin}
 
 
 def forward(publisher: Publisher, *, id_header: str | None = None) -> Callable[[Delivery[Any]], Awaitable[Outcome]]:
@@ -514,8 +549,9 @@ def forward(publisher: Publisher, *, id_header: str | None = None) -> Callable[[
     async def forwarded(delivery: Delivery[Any]) -> Outcome:
         if isinstance(delivery, list):
             raise TypeError("forward(…) takes one delivery, so nothing was published; use a Subscription, not batches")
-        # Not at start-up, because a program may open the broker itself inside `open_runtime`.
-        if isinstance(broker := getattr(publisher, "broker", None), Broker):
+        # The destination is not opened at start-up, because a program may open it itself inside `open_runtime`.
+        broker = getattr(publisher, "broker", None)
+        if isinstance(broker, Broker):
             keep_open(broker)
         headers = delivery.headers
         if ids := _id_headers(delivery, id_header, publisher):

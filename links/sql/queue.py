@@ -65,7 +65,7 @@ def options_of(queue: SqlQueue[Any]) -> dict[str, Any]:
 
 
 def _choose_strategy(dialect: Dialect, claim: sql.ClaimStrategy | None, table: Table[Any]) -> sql.ClaimStrategy:
-    """Apply the default, and raise `ValueError` if the strategy does not fit the table or the database."""
+    """Return a queue's claim strategy, or the default. Raises `ValueError` if it does not fit the table or database."""
     leases = table.locked_until is not None
     if claim is None and not leases and not dialect.isolation_levels:
         raise ValueError(
@@ -163,6 +163,7 @@ class SqlQueue(Source[R]):
         self.custom_events = frozenset(custom)
         self._poll_interval = AUTOMATIC if poll_interval is AUTOMATIC else as_seconds(poll_interval)
         self._schedule: PollSchedule | None = None
+        """The poll schedule of the latest link, from which the next link's schedule starts."""
         self._prepared: PreparedQueue[Any] | None = None
         """The validated table of the latest link."""
         self._losses = Losses()
@@ -227,27 +228,30 @@ class SqlQueue(Source[R]):
         return plan
 
     def postpone(self, delivery: Delivery[Any], delay: float) -> Plan[sql.SettlementAction]:
-        """Return the plan for `links.abc.Source.postpone`. A FIFO row gets no delay, which would reorder its group."""
+        """Plan to return a row to the queue without using an attempt; see `links.abc.Source.postpone`.
+
+        A FIFO row gets no delay, which would reorder its group.
+        """
         if self._facts.has_retry_after and not self.table.fifo:
             return sql.postpone(delay)
-        return held_for_a_pause() if getattr(handle_of(delivery), "forgiven", False) else sql.postpone(0.0)
+        if getattr(handle_of(delivery), "forgiven", False):
+            return held_for_a_pause()
+        return sql.postpone(0.0)
 
     def _guarded(self, handler: F) -> F:
         return cast("F", guarded(handler))
 
     def _first_warning(self, subject: str) -> bool:
+        """Return True only the first time that any link of this queue is about to warn of a subject."""
         first = subject not in self._warned
         self._warned.add(subject)
         return first
 
     def _for_row_mode(self, step: Step) -> Step:
         """Keep the types of a row's values if it is published to another table in row mode."""
-        if (
-            isinstance(step, Publish)
-            and isinstance(step.to, SqlPublisher)
-            and not step.to.table.payload
-            and self._prepared
-        ):
+        if not isinstance(step, Publish) or not isinstance(step.to, SqlPublisher):
+            return step
+        if not step.to.table.payload and self._prepared:
             with suppress(ValueError):  # an unreadable row, which the publisher refuses
                 body = publishable_row(self._prepared.statements.schema, load_object(step.letter.body))
                 return attrs.evolve(step, letter=attrs.evolve(step.letter, body=body))
@@ -265,9 +269,8 @@ class SqlQueue(Source[R]):
         """
         published = bool(plan.before) or plan.verb is None
         if self._prepared is not None and (published or isinstance(plan.verb, sql.MoveToTable | sql.Custom)):
-            failure = attrs.evolve(
-                failure, place=self._prepared.statements.schema.place(self.group, anywhere=published)
-            )
+            place = self._prepared.statements.schema.place(self.group, anywhere=published)
+            failure = attrs.evolve(failure, place=place)
         if published or plan.verb is None:
             return super().with_failure_record(plan, failure)
         return attrs.evolve(plan, verb=sql.RecordFailure(failure, plan.verb))
@@ -297,6 +300,7 @@ class SqlQueue(Source[R]):
                     f"record_failure=True needs a writable headers column in table {table.name!r}; add one and name "
                     "it with Table(…, headers=…)"
                 )
+
         if isinstance(to, SqlPublisher):
             itself = self._is_fed_by(to) and self._database.dialect.location == to.database.dialect.location
         elif isinstance(to, str) and self.table.group is None:
@@ -307,15 +311,19 @@ class SqlQueue(Source[R]):
             raise ValueError(
                 f"dead_letter must not be the subscription's own queue {self.name!r}; name another table or group"
             )
+
         if isinstance(to, SqlPublisher):
             self._note_destination(to.database, to.table.name, to.group)
         elif isinstance(to, str) and to != self.table.dead_at:
-            self._note_destination(self._database, *((self.table.name, to) if self.group else (to, None)))
+            if self.group:
+                self._note_destination(self._database, self.table.name, to)
+            else:
+                self._note_destination(self._database, to, None)
         if isinstance(to, str) and moves_dead_letters(self.table, policy, self.custom_events):
             self._database.moved_to.add(self._database.identify(to, None))
 
     def _note_destination(self, database: Database, table: str, group: str | None) -> None:
-        """Let a replay find out that several queues share their dead letters."""
+        """Register this queue's dead-letter destination, so that a replay can tell if several queues share it."""
         users = database.dead_lettering.setdefault(database.identify(table, group), {})
         users[self._database.identify(self.table.name, self.group)] = self.name
 
@@ -369,11 +377,9 @@ class SqlQueue(Source[R]):
         """Raise `LinkRefused` if dead letters would return to this queue. Cancellation: the thread is abandoned."""
         to = policy.dead_letter
         dialect = self._database.dialect
-        if (
-            not isinstance(to, SqlPublisher)
-            or not self._is_fed_by(to)
-            or type(to.database.dialect) is not type(dialect)
-        ):
+        if not isinstance(to, SqlPublisher) or not self._is_fed_by(to):
+            return
+        if type(to.database.dialect) is not type(dialect):
             return
         limiter = trio.CapacityLimiter(1)  # a hanging thread must not use up the shared limiter
         with trio.move_on_after(TIMING.locked_database):
@@ -385,7 +391,7 @@ class SqlQueue(Source[R]):
                 )
 
     async def _validate(self, store: Store, connections: Connections, policy: Policy, claims: int) -> None:
-        """Inspect the tables. `claims` is how many claims can be held at once."""
+        """Check the queue's tables against its policy, or raise `LinkRefused`. Up to `claims` are held at once."""
         queue = store.queue
         spec = store.queue.spec
         dedicated = 0 if isinstance(store, LeaseStore) else claims
@@ -400,22 +406,25 @@ class SqlQueue(Source[R]):
         operation = Inspect(inspect, queue, dedicated)
         submission = Submission(operation, operation.lane)
         await connections.queues.execute(submission)
-        if isinstance(submission.error, LinkRefused) or (
-            isinstance(submission.error, ConnectionBroken) and connections.queues.error
-        ):
+        if isinstance(submission.error, LinkRefused):
+            raise submission.error
+        if isinstance(submission.error, ConnectionBroken) and connections.queues.error:
             raise submission.error
         if submission.error is not None:
             raise caused_by(LinkBroken(f"subscription {spec.subscription!r}: {submission.error}"), submission.error)
+
         if self._stores and queue.statements.schema[self.table.payload].textual:
             raise LinkRefused(
                 f"{spec}: column {self.table.payload!r} (payload) has a text type, but stored messages are binary; "
                 "declare it BLOB (SQLite), bytea (PostgreSQL) or LONGBLOB (MySQL)"
             )
         regroups = policy.dead_letter != self.table.dead_at and "dead_letter" not in spec.custom
-        if regroups and (problem := label_problem(queue.statements.group, policy.dead_letter)):
-            raise LinkRefused(f"{spec}: {problem}")
-        if regroups and isinstance(policy.dead_letter, str) and (problem := regrouping_problem(queue.statements)):
-            queue.warn("%s: %s", spec, problem)
+        if regroups:
+            if problem := label_problem(queue.statements.group, policy.dead_letter):
+                raise LinkRefused(f"{spec}: {problem}")
+            if isinstance(policy.dead_letter, str) and (problem := regrouping_problem(queue.statements)):
+                queue.warn("%s: %s", spec, problem)
+
         refusal, warnings = review_foreign_keys(queue.foreign_keys, self.table, policy, spec.custom)
         if refusal is not None:
             raise LinkRefused(f"{spec}: {refusal}")
@@ -463,22 +472,26 @@ class SqlQueue(Source[R]):
         spec = QueueSpec(self.table, self.group, facts.claim, subscription, dead_letter, facts.custom)
         await self._refuse_loop(spec, policy)
         await self.broker.until_up()  # last, because the connections may be replaced during any wait
+
         connections = database.connections
         store = dialect.store(spec)
         checking = CHECKING.get() is not None
-        schedule = PollSchedule(self._poll_interval, None if checking else self._schedule, handover=self._stores)
+        previous = None if checking else self._schedule
+        schedule = PollSchedule(self._poll_interval, previous, handover=self._stores)
         if not checking:
             self._schedule = schedule
         reader = RowReader(self.table, self.name, policy)
         closing_in = as_seconds(close_timeout)
         warn = self._first_warning
         context = LinkContext(store, connections, schedule, database.wake, reader, closing_in, limit, size, warn)
+
         async with AsyncExitStack() as stack:
             stack.enter_context(database.attached(store, schedule))
             if isinstance(store, AdvisoryStore):
                 stack.callback(store.close)
             await self._validate(store, connections, policy, limit // min(size, limit))
             self._prepared = store.queue
+
             link: LeaseLink[R] | LockLink[R]
             if isinstance(store, LeaseStore):
                 link = LeaseLink(context, store, self._losses)

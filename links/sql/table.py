@@ -32,7 +32,8 @@ _ROLES = (
     "unique_key",
 )
 IdType: TypeAlias = Literal["integer", "text", "uuid"]
-_OUTBOX_ROLES = ("id", "name", "payload", "sent_at", "headers", "partition_key", "processed_at")
+_REQUIRED_OUTBOX_ROLES = ("id", "name", "payload", "sent_at")
+_OUTBOX_ROLES = (*_REQUIRED_OUTBOX_ROLES, "headers", "partition_key", "processed_at")
 MAX_INBOX_ID: Final = 255
 """The most characters of a consumer's name or a message's id. Together they fit in every database's index."""
 _PACKAGES: Final = {"mariadb": "mysql", "mysql": "mysql", "postgresql": "postgres", "sqlite": "sqlite"}
@@ -315,7 +316,8 @@ class Table(Generic[R]):
         roles_by_column = _check_roles(self.name, {role: getattr(self, role) for role in _ROLES}, required=("id",))
         if unknown := sorted(self.generated - roles_by_column.keys()):
             raise ValueError(f"generated may only list columns that have a role in {self.name!r}, not {unknown}")
-        for name in self.times.values() if isinstance(self.times, Mapping) else [self.times]:
+        formats = self.times.values() if isinstance(self.times, Mapping) else [self.times]
+        for name in formats:
             if name is not None:
                 parse_format(name)
         for column, value in self.defaults.items():
@@ -381,7 +383,10 @@ class Table(Generic[R]):
             ValueError: The name is empty or malformed, `id_type` is unknown, or both `priority` and `ordered` are set.
         """
         same: dict[str, Any] = {role: role for role in ("headers", "partition_key", "attempt", "locked_until")}
-        same |= {role: role for role, wanted in (("priority", priority), ("unique_key", unique_key)) if wanted}
+        if priority:
+            same["priority"] = "priority"
+        if unique_key:
+            same["unique_key"] = "unique_key"
         return Table(name, id="id", payload="body", retry_after="due", id_type=id_type, ordered=ordered, **same)
 
     def ddl(self, dialect: str) -> str:
@@ -475,13 +480,16 @@ class Table(Generic[R]):
 
 
 def time_format(table: Table[Any], column: str) -> TimeFormat | None:
-    """Return what `times` specifies for a column."""
+    """Return the time format that `Table(times=…)` gives a column, or None if it gives none."""
     name = table.times if table.times is None or isinstance(table.times, str) else table.times.get(column)
     return None if name is None else parse_format(name)
 
 
 def defaults_of(table: Table[Any]) -> Mapping[str, Any]:
-    """Return `defaults`, with the id and the due time if the database's could be missing, too coarse or wrong."""
+    """Return the defaults that the library writes to a new row, by column.
+
+    These are `Table.defaults`, and also the id and due time if the database's could be missing, too coarse or wrong.
+    """
     due = table.retry_after
     own_ids = table.id_type != "integer"
     added: dict[str, Any] = {table.id: new_text_id} if own_ids else {}
@@ -542,7 +550,7 @@ class OutboxTable:
 
     def __attrs_post_init__(self) -> None:
         split_name(self.table)
-        _check_roles(self.table, {role: getattr(self, role) for role in _OUTBOX_ROLES}, _OUTBOX_ROLES[:4])
+        _check_roles(self.table, {role: getattr(self, role) for role in _OUTBOX_ROLES}, _REQUIRED_OUTBOX_ROLES)
         _ = self.queue_table  # validates the options
 
     @property
@@ -568,7 +576,9 @@ class OutboxTable:
     @property
     def queue_table(self) -> Table[bytes]:
         """This table as a `Table` with one group per record name, which the outbox uses to insert records."""
-        stamped = isinstance(self.times, str) or self.sent_at in (self.times or ())
+        defaults: dict[str, Any] = {}
+        if isinstance(self.times, str) or self.sent_at in (self.times or ()):
+            defaults[self.sent_at] = NOW
         return Table(
             self.table,
             id=self.id,
@@ -579,7 +589,7 @@ class OutboxTable:
             processed_at=self.processed_at,
             generated=[self.id],
             times=self.times,
-            defaults={**({self.sent_at: NOW} if stamped else {}), **(self.defaults or {})},
+            defaults={**defaults, **(self.defaults or {})},
         )
 
     # Released names; see docs/compatibility.md.
@@ -588,7 +598,7 @@ class OutboxTable:
 
 @attrs.frozen
 class InboxColumns:
-    """What the library reads of an `InboxTable`, whose methods need the layers above this module.
+    """The names of an inbox table and its columns. `InboxTable` adds the methods, which need higher layers.
 
     Attributes:
         name: The table's name.
@@ -616,7 +626,9 @@ class InboxColumns:
     @property
     def roles(self) -> Mapping[str, str]:
         """A mapping from each configured role to its column name."""
-        return {**self.key, **({"processed_at": self.processed_at} if self.processed_at else {})}
+        if not self.processed_at:
+            return self.key
+        return {**self.key, "processed_at": self.processed_at}
 
     @property
     def queue_table(self) -> Table[dict[str, Any]]:

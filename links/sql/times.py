@@ -11,6 +11,7 @@ from zoneinfo import ZoneInfo
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _UNITS: Final = {"seconds": 1_000_000, "milliseconds": 1000, "microseconds": 1}
+"""The microseconds in each unit of Unix time that `Table(times=…)` accepts."""
 
 
 class _Default(enum.Enum):

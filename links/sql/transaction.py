@@ -160,27 +160,37 @@ async def transaction(delivery: Delivery[Any] | Sequence[Delivery[Any]]) -> Asyn
 
 
 def _require_trio(what: str, remedy: str) -> None:
-    """A portal, which `links.abc.require_trio` advises, cannot hold a block open."""
+    """Raise `RuntimeError` if a transaction block is opened outside trio.
+
+    `links.abc.require_trio` would advise a portal, which cannot hold a block open.
+    """
     if not trio.lowlevel.in_trio_task():
         raise RuntimeError(f"{what} requires trio, but was called outside a trio task; {remedy}")
 
 
 def _claim_of(argument: object) -> tuple[Delivery[Any], ClaimHandle, Sequence[ClaimHandle] | None]:
-    """Return a delivery of `transaction`'s argument, its handle and, for a batch, those of all of its deliveries."""
+    """Check the argument of `transaction`. Return its first delivery, that delivery's handle, and the batch's handles.
+
+    The last is None for a single delivery, and in an inbox's transaction.
+    """
     kind = type(argument).__name__
     given = cast("Sequence[object]", argument) if isinstance(argument, list | tuple) else [argument]
     if not all(isinstance(each, Delivery) for each in given):
         raise TypeError(f"transaction() needs the handler's delivery or batch, not {kind}")
-    if not (deliveries := cast("Sequence[Delivery[Any]]", given)):
+    deliveries = cast("Sequence[Delivery[Any]]", given)
+    if not deliveries:
         raise ValueError("transaction() was given an empty list; pass the handler's whole batch")
+
     first = deliveries[0]
     if (handle := transaction_handle(first)) is None:
         raise ValueError(
             f"delivery {first.id} of {first.source!r} has no transaction: it did not come from a SQL queue "
             "table; wrap the handler with Inbox.tracked(…), or use broker.transaction()"
         )
-    if given is not argument or isinstance(handle.owner, InboxTransaction):
+    is_single = given is not argument
+    if is_single or isinstance(handle.owner, InboxTransaction):
         return first, handle, None
+
     batch: list[Any] = [*map(handle_of, batch_of(first) or deliveries)]
     if not {*map(id, batch)}.issuperset(id(handle_of(each)) for each in deliveries):
         raise ValueError(f"{first.source!r}: transaction(batch) was given deliveries of several handler calls")
@@ -193,10 +203,16 @@ def _claim_of(argument: object) -> tuple[Delivery[Any], ClaimHandle, Sequence[Cl
 
 
 async def enter_block(argument: object) -> tuple[Delivery[Any], ClaimHandle, Transaction]:
-    """Open a block, and report whether a connection can be had. Raises as `transaction`. Cancellation: none is open."""
+    """Open a block in the handler transaction of a delivery or batch, and begin that transaction if necessary.
+
+    This tells the subscription whether a connection was available, and raises the errors of `transaction`.
+
+    Cancellation: no block is open.
+    """
     delivery, handle, batch = _claim_of(argument)
     if handle.handled:
         raise not_in_flight(delivery)
+
     begins = handle.transaction is None or not (handle.transaction.is_open or handle.transaction.entered)
     problems = PROBLEMS.get() if begins else None
     try:
@@ -213,6 +229,7 @@ async def enter_block(argument: object) -> tuple[Delivery[Any], ClaimHandle, Tra
         failure = NoConnection(f"cannot begin the handler transaction: {error}")
         failure.for_one = batch is None
         raise failure from error.__cause__
+
     if problems is not None:
         problems.available(_BEGINNING)
     if handle.callbacks is None:
@@ -225,21 +242,24 @@ async def enter_block(argument: object) -> tuple[Delivery[Any], ClaimHandle, Tra
 
 
 def _close_unawaited(connection: BlockScoped) -> bool:
-    for insert in (forgotten := connection.unawaited()):
+    """Close the coroutines of a block's inserts that were never awaited, and return whether there were any."""
+    forgotten = connection.unawaited()
+    for insert in forgotten:
         insert.close()
     return bool(forgotten)
 
 
 def check_isolation(dialect: Dialect, isolation: str | None) -> None:
-    """Raise `ValueError` unless a database has this level. SQLite's transactions satisfy all of them."""
-    if isolation is not None and isolation not in (levels := dialect.isolation_levels or ISOLATIONS):
+    """Raise `ValueError` unless a database has an isolation level. SQLite's transactions satisfy every level."""
+    levels = dialect.isolation_levels or ISOLATIONS
+    if isolation is not None and isolation not in levels:
         known = ", ".join(map(repr, levels))
         raise ValueError(f"isolation must be one of {known} on {dialect.title}, not {isolation!r}")
 
 
 @asynccontextmanager
 async def own_transaction(database: Database, isolation: str | None) -> AsyncGenerator[SqlConnection, None]:
-    """See `SqlBroker.transaction`."""
+    """Run a block in a pooled transaction, which commits when the block ends. See `SqlBroker.transaction`."""
     _require_trio(
         "broker.transaction()",
         "under asyncio or in a thread, use a transaction of your own driver, which insert(…) accepts too",
@@ -249,12 +269,14 @@ async def own_transaction(database: Database, isolation: str | None) -> AsyncGen
     keep_open(database.broker)
     try:
         try:
-            await database.patiently(current.begin, "broker.transaction()")
+            await database.begin_when_available(current.begin, "broker.transaction()")
         except SessionError as error:
             raise OperationFailed(f"{name}: cannot begin a transaction: {error}") from error.__cause__
-        current.in_block = current.waits_for_locks = True
+        current.in_block = True
+        current.waits_for_locks = True
         await current.enter()
-        connection, token = current.connection, current.hold()
+        connection = current.connection
+        token = current.hold()
         try:
             try:
                 yield connection

@@ -36,27 +36,39 @@ def url_text(url: Any) -> str:
     """Convert a `Url` to a string, and anything else to an empty one."""
     if hasattr(url, "__fspath__"):
         path = os.fsdecode(url)
-        return "" if re.match(r"[\w+]{2,}:/", path) else f"sqlite:///{path}"  # a URL in a `Path` may have a password
+        if re.match(r"[\w+]{2,}:/", path):  # A URL in a `Path` may have a password, so it must not become a file name.
+            return ""
+        return f"sqlite:///{path}"
     if not hasattr(url, "render_as_string"):
         return url if isinstance(url, str) else ""
+
     # SQLAlchemy's own rendering leaves characters unescaped that libpq does not accept.
     parts = (url.username, url.password, url.host, url.database)
     user, password, host, database = (quote(str(each or ""), safe="", errors="surrogatepass") for each in parts)
     credentials = f"{user}:{password}@" if user or password else ""
-    address = (f"[{url.host}]" if ":" in (url.host or "") else host) + (f":{url.port}" if url.port else "")
+    address = f"[{url.host}]" if ":" in (url.host or "") else host
+    if url.port:
+        address += f":{url.port}"
     path = (url.database or "") if url.get_backend_name() == "sqlite" else database
     query = urlencode(url.query, doseq=True, quote_via=quote, errors="surrogatepass")
-    return f"{url.drivername}://{credentials}{address}/{path}{query and '?'}{query}"
+    if query:
+        query = f"?{query}"
+    return f"{url.drivername}://{credentials}{address}/{path}{query}"
 
 
 def dialect_name(url: str) -> str | None:
     """Return the dialect that a URL or libpq connection string is for."""
     scheme = _SCHEME.match(url)
-    return _SCHEMES.get(scheme[1]) if scheme else "postgresql" if KEY_VALUE.match(url) else None
+    if scheme:
+        return _SCHEMES.get(scheme[1])
+    return "postgresql" if KEY_VALUE.match(url) else None
 
 
 def dialect_for(url: str) -> Dialect:
-    """Raises `ValueError`, which shows only the URL's scheme, since the rest may contain a password."""
+    """Create the `Dialect` for a database URL.
+
+    An unknown kind of URL raises a `ValueError` that shows only the scheme, since the rest may contain a password.
+    """
     scheme = _SCHEME.match(url)
     name = dialect_name(url)
     if name is None:

@@ -1,4 +1,17 @@
-"""What `Inbox.tracked` does around a handler. A single delivery is treated as a batch of one."""
+"""The wrapper that `Inbox.tracked` puts around a handler. A single delivery is treated as a batch of one.
+
+A message's record must commit together with the handler's writes, and trouble in the database should not use up the
+message's attempts. So a call waits for other copies in this process, inserts its records, and gives the handler only
+the messages whose records are new. Everything commits only if the handler acknowledges all of those. A row of a queue
+table in the same database normally uses its own transaction, and any other delivery gets one from the broker's pool.
+
+Besides the handler's outcomes, the wrapper returns three of its own. `SKIPPED` acknowledges a duplicate. `WAITED`
+postpones a message without using an attempt. `UNDONE` makes the runtime handle a delivery of a batch again, alone.
+
+For example, a batch has the ids "a", "b" and "c", and "a" already has a record. The handler gets "b" and "c". If it
+acknowledges both, their records commit, and "a" is `SKIPPED`. If it returns `Retry` for "c", nothing commits, "c" is
+retried, and the other two are `UNDONE`.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +53,9 @@ _NO_TRANSACTION: Final = (
     "that the database responds, that the table is not locked, and that pool_size is large enough"
 )
 _LINGER: Final = 10.0
+"""The least time, in seconds, for which a postponed message degrades its subscription, unless that recovers first."""
+_CLEANUP_SHARE: Final = 1 / 8
+"""The fraction of a handler's remaining time that stopping a timed-out statement may take."""
 
 
 def _time_left() -> float:
@@ -55,7 +71,7 @@ class _Rejected(Exception):
 
 
 class _Call:
-    """The argument of one call of the wrapper: a delivery or a batch."""
+    """One call of an inbox's tracked handler: its delivery or batch, and the ids of those messages."""
 
     def __init__(self, argument: Delivery[Any] | Sequence[Delivery[Any]]) -> None:
         self.argument = argument
@@ -77,7 +93,8 @@ class _Call:
     async def outcomes(self, handler: Handler) -> list[object]:
         """Call the handler for the new messages, if there are any. Returns an outcome for each delivery."""
         outcomes: list[object] = [SKIPPED] * len(self.deliveries)
-        if not (new := sorted(self.first_copies[each] for each in self.recorded)):
+        new = sorted(self.first_copies[each] for each in self.recorded)
+        if not new:
             return outcomes
         if self._single:
             return [await handler(self.argument)]
@@ -89,15 +106,17 @@ class _Call:
             )
         for n, result in zip(new, results, strict=True):
             outcomes[n] = result
-        return outcomes if all(map(is_ack, results)) else [UNDONE if is_ack(each) else each for each in outcomes]
+        if all(map(is_ack, results)):
+            return outcomes
+        return [UNDONE if is_ack(each) else each for each in outcomes]
 
     def result(self, outcomes: Sequence[object]) -> object:
-        """Return what the runtime expects."""
+        """Return the tracked handler's result: one outcome if all deliveries share it, and otherwise one for each."""
         return outcomes[0] if self._single or all(each is outcomes[0] for each in outcomes) else outcomes
 
 
 class Consumer:
-    """One tracked handler, with its records on one broker."""
+    """Runs one handler that `Inbox.tracked` has wrapped, and records its messages in one broker's inbox table."""
 
     def __init__(  # noqa: PLR0917 -- the arguments of `Inbox` and of `tracked`
         self,
@@ -121,26 +140,27 @@ class Consumer:
         self._running: dict[str, trio.Event] = {}
         """For each id that is being handled, an event that is set when that ends."""
         self._may_not_write = True
-        """Whether the handler has neither used a transaction nor been warned of."""
+        """Whether to warn if the handler acknowledges without using its transaction. False after a use or a warning."""
 
     def review(self, source: Source[Any], limit: int, size: int) -> None:
-        """See `Resource.review`."""
+        """Raise `ValueError` if the inbox's transaction would lock out other deliveries from the same SQLite file."""
         dialect = self._database.dialect
         if isinstance(source.broker, SqlBroker) and dialect.names_same_tables(source.broker.database.dialect):
             check_one_call(dialect, limit, size)
 
     async def check(self) -> None:
-        """See `Resource.check`."""
+        """Validate the inbox table and this user's privileges. Raises `LinkRefused`."""
         await self._database.call(self._store.validate, self.broker.name, table=self.table.name)
 
     async def handle(self, argument: Delivery[Any] | Sequence[Delivery[Any]]) -> object:
-        """See `Inbox.tracked`."""
-        if not (call := _Call(argument)).deliveries:
+        """Record a delivery or batch, and call the handler for the messages that are new. See `Inbox.tracked`."""
+        call = _Call(argument)
+        if not call.deliveries:
             return None
         try:
             for position, delivery in enumerate(call.deliveries):
                 call.first_copies.setdefault(self._message_id(delivery), position)
-            return await self._in_turn(call)
+            return await self._after_other_copies(call)
         except (Unstorable, _Rejected) as error:
             if len(call.deliveries) > 1:  # each is then handled alone, which finds the one at fault
                 return UNDONE
@@ -161,23 +181,30 @@ class Consumer:
             raise Unstorable(f"the function raised {type(error).__name__}") from error
         return as_text(value)
 
-    async def _in_turn(self, call: _Call) -> object:
-        """Wait for other copies in this process here, and not on the server.
+    async def _after_other_copies(self, call: _Call) -> object:
+        """Handle a call once no other call in this process is handling any of its message ids.
 
-        If the machine vanished, the server would give the record to one waiting session after another, and take the
-        full time to notice each.
+        Copies wait here, and not on the server. If this machine vanished, the server would give the record to one
+        waiting session after another, and take the full time to notice each.
         """
         ids = call.first_copies
         running = self._running
 
         async def until_free() -> None:
-            while (other := next((running[each] for each in ids if each in running), None)) is not None:
+            while True:
+                other = next((running[each] for each in ids if each in running), None)
+                if other is None:
+                    return
                 await other.wait()
 
-        since = None if running.keys().isdisjoint(ids) else trio.current_time()
-        if since is not None and not await self._in_time(call, until_free, since):
-            return WAITED
-        running.update(dict.fromkeys(ids, done := trio.Event()))
+        since = None
+        if not running.keys().isdisjoint(ids):
+            since = trio.current_time()
+            if not await self._in_time(call, until_free, since):
+                return WAITED
+
+        done = trio.Event()
+        running.update(dict.fromkeys(ids, done))
         try:
             if self._joins(handle_of(call.deliveries[0])):
                 return await guarded(lambda _: self._in_own_transaction(call))(call.argument)
@@ -188,21 +215,29 @@ class Consumer:
             done.set()
 
     def _joins(self, handle: object) -> bool:
-        """A lease's transaction is read committed, because at another level it could not see the renewals."""
+        """Return whether the inbox can use a delivery's own transaction: its database and isolation level must fit."""
         dialect = self._database.dialect
         if not (isinstance(handle, ClaimHandle) and dialect.names_same_tables(handle.owner.dialect)):
             return False
-        return dialect.single_writer or self._isolation in (None, (handle.owner.isolation or "read committed").lower())
+        if dialect.single_writer or self._isolation is None:
+            return True
+        # A lease's transaction is read committed, because at another level it could not see the renewals.
+        own_level = handle.owner.isolation or "read committed"
+        return self._isolation == own_level.lower()
 
     async def _in_time(self, call: _Call, wait: Callable[[], Awaitable[None]], since: float | None) -> bool:
-        """Wait for at most half of the time that was left at `since`, or is left now. Return whether that sufficed."""
+        """Run `wait` for at most half of the handler's remaining time, and return whether it finished.
+
+        The time counts from `since`, or from now if that is None.
+        """
         if (deadline := trio.current_effective_deadline()) == math.inf:
             await wait()
             return True
         now = trio.current_time()
         end = wait_until(now if since is None else since, deadline)
         # Stopping a statement on a silent connection must not take the rest of the time.
-        with CleanupLimit(max(deadline - now, 0) / 8).applied(), trio.move_on_at(end):
+        cleanup = CleanupLimit(max(deadline - now, 0) * _CLEANUP_SHARE)
+        with cleanup.applied(), trio.move_on_at(end):
             await wait()
             return True
         self._log_postponed(call, "its transaction did not begin within half of the time limit")
@@ -239,20 +274,27 @@ class Consumer:
     # --- on a connection from the broker's pool
 
     async def _in_pool(self, call: _Call, since: float | None) -> object:
+        """Handle a call in a pooled transaction, and start again up to `FORGIVEN` times if that is lost.
+
+        `since` is when the call began to wait for other copies of its messages, if it had to.
+        """
         keep_open(self.broker)
         for losses in count():
             current = InboxTransaction(self._database.pool, self._isolation, self._records, call.deliveries)
             try:
-                begin = partial(self._database.patiently, partial(self._begin, current, call), self._name)
+                begin = partial(self._database.begin_when_available, partial(self._begin, current, call), self._name)
                 problems = PROBLEMS.get()
                 if not await self._in_time(call, begin, None if losses else since):
                     self._database.probe()
-                    if problems is not None:  # until the message has had the time to return, and to wait again
+                    if problems is not None:
+                        # The report must last until the message has had the time to return, and to wait again.
                         problems.linger(self._name, _NO_TRANSACTION, _LINGER + 2 * _time_left())
                     return WAITED
                 if problems is not None:
                     problems.recover(self._name)
-                return call.result(await (self._call if call.recorded else self._outcomes)(call, current))
+                if call.recorded:
+                    return call.result(await self._call(call, current))
+                return call.result(await self._outcomes(call, current))  # All are duplicates, so nothing has begun.
             except _Interrupted as error:
                 if losses >= FORGIVEN:
                     raise OperationFailed(
@@ -272,6 +314,8 @@ class Consumer:
         raise AssertionError("unreachable")
 
     async def _begin(self, current: InboxTransaction, call: _Call) -> None:
+        """Begin the transaction with the call's records. If they are rejected, check the table and try once more."""
+
         async def record(session: Session) -> None:
             call.recorded = await self._store.record(call.first_copies, session)
 
@@ -295,11 +339,13 @@ class Consumer:
             outcomes = await current.call(partial(self._outcomes, call, current))
         except Exception as error:  # noqa: BLE001 -- raised after the rollback
             failure = error
+
         acked = failure is None and all(map(is_ack, outcomes))
         if current.interrupted and all(is_ack(each) or isinstance(each, Retry | RetryAfter) for each in outcomes):
             raise _Interrupted("the connection was lost or became read-only") from failure
         if acked:
             await trio.lowlevel.checkpoint_if_cancelled()
+
         end, problem = await current.finish(keep=acked)
         if end is End.BY_HANDLER:
             await self._ended_by_handler(call, failure)
@@ -307,17 +353,29 @@ class Consumer:
             return self._blocked(call, problem)
         if end in (End.REFUSED, End.LOST, End.UNKNOWN) and acked:
             raise _Interrupted(f"COMMIT failed: {problem}") from problem.__cause__
-        if failure := failure_for_handler(problem) if end is End.FAILED else failure:
+        if end is End.FAILED:
+            failure = failure_for_handler(problem)
+        if failure:
             raise failure
-        dropped = isinstance(outcomes[0], Drop)
-        await current.ended(FinalStatus.ACKED if acked else FinalStatus.DROPPED if dropped else FinalStatus.RETRIED)
+
+        if acked:
+            status = FinalStatus.ACKED
+        elif isinstance(outcomes[0], Drop):
+            status = FinalStatus.DROPPED
+        else:
+            status = FinalStatus.RETRIED
+        await current.ended(status)
         return outcomes
 
     def _blocked(self, call: _Call, problem: Exception) -> list[object]:
-        """Return the outcomes for a commit that has waited for a lock, which one delivery of a batch may need."""
+        """Return the outcomes for a call whose commit gave up waiting for a lock.
+
+        The deliveries of a batch are handled again singly, because only one of them may need that lock.
+        """
         if len(call.deliveries) > 1:
             return [UNDONE] * len(call.deliveries)
-        self._log_postponed(call, reason := f"its commit waited for another transaction's lock: {problem}")
+        reason = f"its commit waited for another transaction's lock: {problem}"
+        self._log_postponed(call, reason)
         if (problems := PROBLEMS.get()) is not None:
             problems.linger(f"committing in {self._name}", f"{call}: {reason}", _LINGER)
         return [WAITED]
@@ -338,14 +396,17 @@ class Consumer:
     # --- in the transaction of a queue table's delivery
 
     async def _in_own_transaction(self, call: _Call) -> object:
-        """The records are a block of their own. The rows return if that fails, so there is no need to wait here."""
+        """Insert the records in the transaction of the queue's rows, as a separate block, and call the handler.
+
+        If the database fails, the rows return to their queue, so there is no need to wait for it here.
+        """
 
         async def record(session: Session, then: str) -> None:
             call.recorded = await self._store.record(call.first_copies, session, then)
 
         _, handle, current = await enter_block(call.argument)
         problems = PROBLEMS.get()
-        stale = self._store.cache.known is not None
+        schema_was_cached = self._store.cache.known is not None
         try:
             await current.in_own_block(record)
         except Unstorable:
@@ -357,7 +418,8 @@ class Consumer:
         except SessionError as error:
             if isinstance(error, StatementFailed) and not is_passing(error):
                 self._store.cache.forget()
-                if not (stale and error.failure & (Failure.SCHEMA_CHANGED | Failure.DENIED)):
+                table_has_changed = schema_was_cached and error.failure & (Failure.SCHEMA_CHANGED | Failure.DENIED)
+                if not table_has_changed:
                     raise _Rejected(str(error)) from error.__cause__
             return self._postponed(call, error)
         finally:
@@ -367,7 +429,7 @@ class Consumer:
         return call.result(await self._outcomes(call, current))
 
     def _postponed(self, call: _Call, reason: object) -> object:
-        """Return rows to their queue, which plans the retry of a `forgiven` handle without an attempt."""
+        """Return the outcome that postpones a call's rows, and mark them so that the retry uses no attempt."""
         self._log_postponed(call, reason)
         for delivery in call.deliveries:
             cast("ClaimHandle", handle_of(delivery)).forgiven = True

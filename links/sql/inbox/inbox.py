@@ -157,11 +157,11 @@ class _Tracker:
 
     @property
     def broker(self) -> SqlBroker:
-        """The broker that has the table now."""
+        """The inbox's broker, or the broker with which a test has replaced it."""
         return redirected(self._own.broker, SqlBroker)
 
     def consumer(self) -> Consumer:
-        """Return the consumer on the broker that has the table now."""
+        """Return the handler's `Consumer` for the inbox's broker, or for a test's replacement of that broker."""
         broker = self.broker
         if broker is self._own.broker:
             return self._own
@@ -170,9 +170,9 @@ class _Tracker:
         return self._of_latest_test
 
     def review(self, source: Source[Any], limit: int, size: int) -> None:
-        """See `Resource.review`."""
+        """Raise `ValueError` if the inbox cannot serve `limit` deliveries in flight, `size` in each call."""
         self.consumer().review(source, limit, size)
 
     async def check(self) -> None:
-        """See `Resource.check`. Cancellation: no effect."""
+        """Validate the inbox table, or raise `LinkRefused`. Cancellation: no effect."""
         await self.consumer().check()

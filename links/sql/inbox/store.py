@@ -21,7 +21,7 @@ _SAVEPOINT: Final = "SAVEPOINT recording"
 
 
 class _Statements:
-    """The statements for the records of one consumer."""
+    """Builds the SQL that inserts, finds and deletes a given number of one consumer's inbox records."""
 
     def __init__(self, schema: TableSchema[Column], table: InboxColumns) -> None:
         self.schema = schema
@@ -58,7 +58,7 @@ class _Statements:
 
 
 class InboxStore:
-    """The records of one consumer."""
+    """Inserts and deletes one consumer's records in an inbox table."""
 
     def __init__(self, catalog: Catalog[Any, Any], table: InboxColumns, consumer: str) -> None:
         self._catalog = catalog
@@ -89,9 +89,12 @@ class InboxStore:
         unless all exist. It waits for other transactions that have inserted the same records.
         """
         statements = await self.cache.get(session)
-        column, new = statements.schema[self._table.message_id], sorted(ids)  # in one order, against deadlocks
-        if problem := next(filter(None, (length_problem(each, column) for each in new)), None):
-            raise Unstorable(f"it {problem}")
+        column = statements.schema[self._table.message_id]
+        new = sorted(ids)  # Every process inserts in the same order, so that two do not deadlock.
+        for each in new:
+            if problem := length_problem(each, column):
+                raise Unstorable(f"it {problem}")
+
         while new:
             parameters = statements.parameters(self._consumer, new)
             insert = (statements.insert(len(new)), parameters)
@@ -108,13 +111,17 @@ class InboxStore:
                 failure = error
             if inserted >= len(new):
                 return new
-            # Compared here too, so that no message is ever skipped because of a collation that was changed later.
+
+            # The count does not tell which records exist. So undo the insert, look them up, and insert the rest.
             find = statements.find(len(new)) + statements.schema.latest, parameters
             undo = [] if then is None else [f"ROLLBACK TO {_SAVEPOINT}", then]
             if then is None:
                 await session.rollback()
-            found = {tuple(map(_text, row)) for row in (await session.batch(*undo, find))[-1].rows}
-            if len(rest := [each for each in new if (self._consumer, each) not in found]) == len(new):
+            *_, existing = await session.batch(*undo, find)
+            # The texts are compared here too, so that a collation that was changed later never skips a message.
+            found = {tuple(map(_text, row)) for row in existing.rows}
+            rest = [each for each in new if (self._consumer, each) not in found]
+            if len(rest) == len(new):
                 raise failure
             new = rest
         return new
