@@ -103,8 +103,6 @@ class SqlBroker(Broker):
         ModuleNotFoundError: The database driver is not installed.
     """
 
-    job_options = frozenset({"table", "unique_key", "priority", "ordered", "delay", "due"})
-
     def __init__(
         self,
         url: Url,
@@ -133,49 +131,6 @@ class SqlBroker(Broker):
 
     def __repr__(self) -> str:
         return f"<SqlBroker {self.name}>"
-
-    @property
-    def database(self) -> Database:
-        """For the runtime: the internal state that this broker's queues, publishers and outboxes share."""
-        return self._database
-
-    # Released names; see docs/compatibility.md.
-    @property
-    def life(self) -> Connections:
-        """For the runtime: the broker's current connections. This is an alias of `connection`."""
-        return self._database.connections
-
-    connection = ShadowableAlias[Connections]("life")
-    """For the runtime: the broker's current connections. Available only after it has connected."""
-
-    async def run(  # noqa: ASYNC128 -- `Connections.run` calls started
-        self, close_timeout: Duration = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
-    ) -> None:
-        """For the runtime: connect, call `task_status.started()`, and keep the connections open until cancelled.
-
-        `open_runtime` and `connected` call this method for you, and call it again to reconnect.
-
-        Args:
-            close_timeout: The time allowed for closing, in seconds or as a `timedelta`.
-            task_status: Supplied by `nursery.start`.
-
-        Raises:
-            LinkRefused: The database is missing or read-only, access was denied, or trio is using a mock clock.
-            ConnectionBroken: The server is unreachable, or a lost connection could not be replaced within 5 seconds. On
-                SQLite, the file stayed locked for 10 seconds or was removed, or the disk is full or failing.
-
-        Cancellation:
-            Links release their rows and the connections are closed, within `close_timeout`.
-        """
-        require_trio("opening a broker")
-        testing = sys.modules.get("trio.testing")  # importing it would also import pytest, if that is installed
-        if testing is not None and isinstance(trio.lowlevel.current_clock(), testing.MockClock):
-            raise LinkRefused(
-                f"{self.name}: this trio.run has a mock clock, but a database responds in real time, so timeouts "
-                "would expire early; use MemoryBroker for tests in virtual time, or remove the mock clock "
-                "(autojump_clock)"
-            )
-        await self._database.run(as_seconds(close_timeout), task_status.started)
 
     @on_either_loop(_reached_by)
     async def create(self, table: Table[Any] | Job[Any] | OutboxTable | InboxTable | Pauses) -> None:
@@ -358,64 +313,6 @@ class SqlBroker(Broker):
         if (table, group) not in routes:
             routes.append((table, group))
 
-    def admin(self, queue: Source[Any] | Publisher) -> QueueAdmin:
-        """For the runtime: return the hooks that `actors.admin` uses; see `links.abc.Broker.admin`."""
-        if not isinstance(queue, SqlQueue | SqlPublisher):
-            return super().admin(queue)
-        publisher = SqlPublisher(self._database, queue.table, queue.group)
-        return TableAdmin(queue, publisher, queue.custom_events if isinstance(queue, SqlQueue) else ())
-
-    def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:
-        """For the runtime: choose the table of a job; see `links.abc.Broker.job_queue`.
-
-        In a table with a `group` column, a job without a source uses its name as the group. Dead letters stay in place
-        if the table has a `dead_at` column, and otherwise go to the group `<group>.dead` or the table `dead_<name>`.
-        """
-        if source is None:
-            table, group = choose_table(name, **options)
-            source = self.queue(table, group=group)
-        if not isinstance(source, SqlQueue):
-            return super().job_queue(name, source)
-        queue: SqlQueue[Any] = source
-        table = queue.table
-        beside = self._database.dialect.catalog.ddl.dead_letter_name(table)
-        if beside:
-            dead_letter = ".".join(beside)
-        elif table.dead_at:
-            dead_letter = table.dead_at
-        else:
-            dead_letter = dead_letter_group(queue.group)
-        has_headers = table.headers is not None and table.headers not in table.generated
-        return JobQueue(queue, SqlPublisher(self._database, table, queue.group), dead_letter, has_headers)
-
-    def _has_same_queues(self, other: Broker) -> bool:
-        return isinstance(other, SqlBroker) and self._database.dialect.names_same_tables(other.database.dialect)
-
-    def _adopt(self, queue: object) -> Any:
-        if isinstance(queue, Pauses):
-            return self.pauses(queue.name)
-        if isinstance(queue, SqlPublisher):
-            return self.publisher(queue.table, group=queue.group)
-        if not isinstance(queue, SqlQueue):
-            return None
-        source: Any = queue  # pyright: ignore[reportUnknownVariableType] -- any message
-        adopted: SqlQueue[Any] = self.queue(source.table, **options_of(source))
-        return adopted
-
-    def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:
-        """For the runtime: list the tables that a queue, publisher, inbox or `Pauses` needs.
-
-        See `links.abc.Broker.creations`.
-        """
-        if isinstance(queue, Pauses):
-            return [pauses_creation(self._database, queue.name)]
-        known = [table for routes in self._routes.values() for table, _ in routes]
-        return creations(self._database, known, queue, policy)
-
-    async def _already_created(self, wanted: Sequence[Creation]) -> Sequence[Creation]:
-        """Return the creations whose tables exist, so that `create=True` can skip them. Cancellation: no effect."""
-        return await already_created(self._database, wanted)
-
     def publisher(self, to: str | Table[Any] | Job[Any], *, group: str | None = None) -> SqlPublisher:
         """Return a publisher that inserts rows into a table. Does no I/O.
 
@@ -546,3 +443,109 @@ class SqlBroker(Broker):
             definition, group = table_and_group(table, group)
             table = definition.name
         self._database.wake(table, group)
+
+    # --- for the runtime; the API reference lists members in the order of this file
+
+    job_options = frozenset({"table", "unique_key", "priority", "ordered", "delay", "due"})
+    """For the runtime: the options that a job on this broker can use."""
+
+    @property
+    def database(self) -> Database:
+        """For the runtime: the internal state that this broker's queues, publishers and outboxes share."""
+        return self._database
+
+    # Released names; see docs/compatibility.md.
+    @property
+    def life(self) -> Connections:
+        """For the runtime: the broker's current connections. This is an alias of `connection`."""
+        return self._database.connections
+
+    connection = ShadowableAlias[Connections]("life")
+    """For the runtime: the broker's current connections. Available only after it has connected."""
+
+    async def run(  # noqa: ASYNC128 -- `Connections.run` calls started
+        self, close_timeout: Duration = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """For the runtime: connect, call `task_status.started()`, and keep the connections open until cancelled.
+
+        `open_runtime` and `connected` call this method for you, and call it again to reconnect.
+
+        Args:
+            close_timeout: The time allowed for closing, in seconds or as a `timedelta`.
+            task_status: Supplied by `nursery.start`.
+
+        Raises:
+            LinkRefused: The database is missing or read-only, access was denied, or trio is using a mock clock.
+            ConnectionBroken: The server is unreachable, or a lost connection could not be replaced within 5 seconds. On
+                SQLite, the file stayed locked for 10 seconds or was removed, or the disk is full or failing.
+
+        Cancellation:
+            Links release their rows and the connections are closed, within `close_timeout`.
+        """
+        require_trio("opening a broker")
+        testing = sys.modules.get("trio.testing")  # importing it would also import pytest, if that is installed
+        if testing is not None and isinstance(trio.lowlevel.current_clock(), testing.MockClock):
+            raise LinkRefused(
+                f"{self.name}: this trio.run has a mock clock, but a database responds in real time, so timeouts "
+                "would expire early; use MemoryBroker for tests in virtual time, or remove the mock clock "
+                "(autojump_clock)"
+            )
+        await self._database.run(as_seconds(close_timeout), task_status.started)
+
+    def admin(self, queue: Source[Any] | Publisher) -> QueueAdmin:
+        """For the runtime: return the hooks that `actors.admin` uses; see `links.abc.Broker.admin`."""
+        if not isinstance(queue, SqlQueue | SqlPublisher):
+            return super().admin(queue)
+        publisher = SqlPublisher(self._database, queue.table, queue.group)
+        return TableAdmin(queue, publisher, queue.custom_events if isinstance(queue, SqlQueue) else ())
+
+    def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:
+        """For the runtime: choose the table of a job; see `links.abc.Broker.job_queue`.
+
+        In a table with a `group` column, a job without a source uses its name as the group. Dead letters stay in place
+        if the table has a `dead_at` column, and otherwise go to the group `<group>.dead` or the table `dead_<name>`.
+        """
+        if source is None:
+            table, group = choose_table(name, **options)
+            source = self.queue(table, group=group)
+        if not isinstance(source, SqlQueue):
+            return super().job_queue(name, source)
+        queue: SqlQueue[Any] = source
+        table = queue.table
+        beside = self._database.dialect.catalog.ddl.dead_letter_name(table)
+        if beside:
+            dead_letter = ".".join(beside)
+        elif table.dead_at:
+            dead_letter = table.dead_at
+        else:
+            dead_letter = dead_letter_group(queue.group)
+        has_headers = table.headers is not None and table.headers not in table.generated
+        return JobQueue(queue, SqlPublisher(self._database, table, queue.group), dead_letter, has_headers)
+
+    def _has_same_queues(self, other: Broker) -> bool:
+        return isinstance(other, SqlBroker) and self._database.dialect.names_same_tables(other.database.dialect)
+
+    def _adopt(self, queue: object) -> Any:
+        if isinstance(queue, Pauses):
+            return self.pauses(queue.name)
+        if isinstance(queue, SqlPublisher):
+            return self.publisher(queue.table, group=queue.group)
+        if not isinstance(queue, SqlQueue):
+            return None
+        source: Any = queue  # pyright: ignore[reportUnknownVariableType] -- any message
+        adopted: SqlQueue[Any] = self.queue(source.table, **options_of(source))
+        return adopted
+
+    def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:
+        """For the runtime: list the tables that a queue, publisher, inbox or `Pauses` needs.
+
+        See `links.abc.Broker.creations`.
+        """
+        if isinstance(queue, Pauses):
+            return [pauses_creation(self._database, queue.name)]
+        known = [table for routes in self._routes.values() for table, _ in routes]
+        return creations(self._database, known, queue, policy)
+
+    async def _already_created(self, wanted: Sequence[Creation]) -> Sequence[Creation]:
+        """Return the creations whose tables exist, so that `create=True` can skip them. Cancellation: no effect."""
+        return await already_created(self._database, wanted)

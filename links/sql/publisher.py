@@ -122,6 +122,25 @@ class SqlPublisher(SchedulingPublisher):
         await self.send(OutgoingMessage(body, headers, key, when, priority=priority))
         return None
 
+    @keyword_aliases(messages="letters")
+    async def publish_many(self, messages: Sequence[OutgoingMessage | bytes]) -> None:
+        """Insert several messages in one transaction.
+
+        Args:
+            messages: Message bodies, or `OutgoingMessage` objects. Set `deliver_after` on a message to delay it.
+
+        Raises:
+            PublishNotAccepted: Nothing was written. If one message was the cause, the error gives its position.
+            LinkBroken: The connection was lost. Either all rows were inserted or none.
+            NotConnected: The broker is not open.
+
+        Cancellation:
+            Either all rows are inserted or none.
+        """
+        outgoing = (each if isinstance(each, OutgoingMessage) else OutgoingMessage(each) for each in messages)
+        if rows := [NewMessage(message, message.deliver_after) for message in outgoing]:
+            await self._insert(rows)
+
     async def send(self, message: OutgoingMessage) -> None:
         """Insert an `OutgoingMessage`, wait for the commit, and wake this broker's consumer of the queue.
 
@@ -292,6 +311,8 @@ class SqlPublisher(SchedulingPublisher):
         check_table_for(self.table, KeyAction.CANCEL)
         return await self.cancel_tick(unique_key)
 
+    # --- for the runtime; the API reference lists members in the order of this file
+
     async def cancel_tick(self, unique_key: str) -> bool:
         """For the runtime: cancel a schedule's row that is not due yet. Unlike `cancel`, this needs no leases.
 
@@ -333,25 +354,6 @@ class SqlPublisher(SchedulingPublisher):
         return await self._insert_keyed(
             NewMessage(message, due_time(None, due)), unique_key, KeyAction.KEEP, ahead=True
         )
-
-    @keyword_aliases(messages="letters")
-    async def publish_many(self, messages: Sequence[OutgoingMessage | bytes]) -> None:
-        """Insert several messages in one transaction.
-
-        Args:
-            messages: Message bodies, or `OutgoingMessage` objects. Set `deliver_after` on a message to delay it.
-
-        Raises:
-            PublishNotAccepted: Nothing was written. If one message was the cause, the error gives its position.
-            LinkBroken: The connection was lost. Either all rows were inserted or none.
-            NotConnected: The broker is not open.
-
-        Cancellation:
-            Either all rows are inserted or none.
-        """
-        outgoing = (each if isinstance(each, OutgoingMessage) else OutgoingMessage(each) for each in messages)
-        if rows := [NewMessage(message, message.deliver_after) for message in outgoing]:
-            await self._insert(rows)
 
     async def check_access(self) -> None:
         """For the runtime: check that the table exists and that this user may insert rows.
