@@ -476,8 +476,7 @@ class SqlQueue(Source[R]):
         connections = database.connections
         store = dialect.store(spec)
         checking = CHECKING.get() is not None
-        previous = None if checking else self._schedule
-        schedule = PollSchedule(self._poll_interval, previous, handover=self._stores)
+        schedule = PollSchedule(self._poll_interval, None if checking else self._schedule, handover=self._stores)
         if not checking:
             self._schedule = schedule
         reader = RowReader(self.table, self.name, policy)

@@ -50,8 +50,8 @@ _REMEMBERED: Final = 10_000
 _RECEIPT_TRIES: Final = 16
 """How often to try to add a consumer's receipt to a record that other consumers are changing too."""
 _NUMBER: Final = re.compile(rb"-?[0-9]{1,19}")
-_ID_LIMIT: Final = 2**63
-"""The bound of a record's id, which is a signed 64-bit integer."""
+_MIN_BIGINT: Final = -(2**63)
+_MAX_BIGINT: Final = 2**63 - 1
 _NOT_POSTPONED: Final = "sent_at was not updated, so the record may be republished before its retry"
 _FINISHED: Final = (FinalStatus.ACKED, FinalStatus.DROPPED, FinalStatus.DEAD_LETTERED)
 
@@ -282,7 +282,7 @@ class Tracking:
         if value is None or not self._is_known(name) or not _NUMBER.fullmatch(value):
             return None
         key = int(value)
-        return _Reference(name, key) if -_ID_LIMIT <= key < _ID_LIMIT else None
+        return _Reference(name, key) if _MIN_BIGINT <= key <= _MAX_BIGINT else None
 
     async def _find(self, reference: _Reference, message: Delivery[Any] | OutgoingMessage) -> RecordContent | None:
         """Read the message's record; None if this outbox has none. Raises `LinkError`. Cancellation: no effect."""

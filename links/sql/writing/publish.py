@@ -287,10 +287,9 @@ def time_column(schema: TableSchema[Column], name: str) -> Column:
 
 def _time(schema: TableSchema[Column], name: str, when: When | None) -> Any:
     """Encode a time for the column `name`. `when` is a due time, or None for a default of `NOW`."""
-    column = schema[name]
     # A known format is not always needed: PostgreSQL can write a due time to a `timestamp` in the session's zone.
-    if when is None or column.integer or not schema.typed:
-        column = time_column(schema, name)
+    needs_format = when is None or schema[name].integer or not schema.typed
+    column = time_column(schema, name) if needs_format else schema[name]
     if isinstance(when, datetime):
         return column.time.instant(when)
     return FromNow(column.time.offset(when or 0.0))
