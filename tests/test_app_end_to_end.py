@@ -22,12 +22,12 @@ from tests.support.availability import skip_if_unavailable
 from tests.support.programs import ROOT
 from tests.support.rabbitmq_fixtures import rabbit_of, version_marks
 from tests.support.sql_databases import MARKS
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.servers, pytest.mark.every_case]
 
 MODULE = "tests.support.shipping_app"
 COMMAND = (sys.executable, "-m", "actors.cli")
-PATIENCE = 60
 TRANSPORTS = {
     "memory": [pytest.mark.memory],
     **{kind: MARKS[kind] for kind in ("sqlite", "postgres", "mysql")},
@@ -101,10 +101,7 @@ def journal():
 
 
 async def until_noted(*lines):
-    with trio.move_on_after(PATIENCE):
-        while not set(lines) <= set(journal()):
-            await trio.sleep(0.01)
-    assert set(lines) <= set(journal())
+    await until(lambda: set(lines) <= set(journal()), explain=journal)
 
 
 @asynccontextmanager

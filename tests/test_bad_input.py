@@ -21,6 +21,7 @@ from links.memory import MemoryBroker
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, Table
 from links.sql.model.timing import TIMING
 from settlement import Ack, Copies, DeadLetter, Delivery, Drop, Hold, Outcome, Policy, Retry, RetryAfter, Scheduled
+from tests.support.waiting import PATIENCE
 
 SECRET = "hunter2"  # noqa: S105 -- must not appear in any error
 
@@ -450,7 +451,7 @@ async def test_a_locked_database_refuses_publishes_and_consuming_resumes_afterwa
             assert "shop.db" in str(caught.value)
             other.execute("INSERT INTO orders (body) VALUES (?)", (b"theirs",))
             other.execute("COMMIT")
-            with trio.fail_after(20):
+            with trio.fail_after(PATIENCE):
                 await received.wait()
         assert run.ledger("orders").balanced
     assert handled == [b"theirs"]
@@ -469,7 +470,7 @@ async def test_a_lock_at_start_up_is_a_transient_failure(short_lock_timeout: Non
             await trio.sleep(0.8)
             other.execute("COMMIT")
 
-        with trio.fail_after(20):
+        with trio.fail_after(PATIENCE):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(release)
                 async with open_runtime(Subscription(broker.queue(table()), handler)):
@@ -484,7 +485,7 @@ async def test_another_writer_does_not_keep_a_link_from_attaching(short_lock_tim
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
         async with broker.connect():
             other.execute("BEGIN IMMEDIATE")
-            with trio.fail_after(20):
+            with trio.fail_after(PATIENCE):
                 async with open_runtime(Subscription(broker.queue(table()), handler)) as run:
                     assert run.health().ready
                     other.execute("COMMIT")

@@ -9,6 +9,7 @@ from links.memory import MemoryBroker
 from links.testing import CheckContext, Recorder
 from settlement import Ack, DeadLetter, Policy, Retry
 from tests.support.every_transport import stack, transport
+from tests.support.waiting import PATIENCE
 
 __all__ = ["stack", "transport"]
 
@@ -46,7 +47,7 @@ async def test_every_decoded_dead_letter_is_announced_with_its_cause(transport, 
         async with open_runtime(
             kind(harness.source(broker, name), handler, **options), context.subscription(broker, dead, letters)
         ) as runtime:
-            await runtime.wait_for("q", acked=1, dead_lettered=4, within=60)
+            await runtime.wait_for("q", acked=1, dead_lettered=4, within=PATIENCE)
             await letters.sees(*bodies)
     assert causes == {
         "raises": ("KeyError", "'no custome"),

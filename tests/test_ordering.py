@@ -11,10 +11,9 @@ from links.abc import SettlementMode
 from links.testing import CheckContext
 from settlement import Drop, Policy, RetryAfter
 from tests.support.every_transport import embedded_pubsub, stack, transport
+from tests.support.waiting import PATIENCE
 
 __all__ = ["stack", "transport"]
-
-PATIENCE = 90
 
 
 async def test_a_key_that_is_held_up_delays_only_its_own_messages(transport):

@@ -12,12 +12,12 @@ from links.abc import SettlementMode
 from links.testing import CheckContext, Recorder
 from settlement import Breaker, Policy, RetryAfter
 from tests.support.every_transport import ArtemisHarness, embedded_pubsub, stack, transport
+from tests.support.waiting import PATIENCE
 
 __all__ = ["stack", "transport"]
 
 pytestmark = pytest.mark.slow
 
-PATIENCE = 90
 OUTAGE = 30
 """The calls that fail."""
 

@@ -10,6 +10,7 @@ from actors import Subscription, open_runtime
 from links.sql import Table
 from links.testing.pytest_plugin import embedded_pubsub, pubsub_broker
 from tests.support.programs import ROOT, python
+from tests.support.waiting import PATIENCE
 
 __all__ = ["embedded_pubsub", "pubsub_broker"]
 
@@ -101,7 +102,7 @@ async def test_the_pubsub_fixtures_share_a_service(pubsub_broker, embedded_pubsu
 
     async with open_runtime(Subscription(pubsub_broker.subscription("jobs", create_with_topic="jobs"), handle)) as r:
         await pubsub_broker.publisher("jobs").publish(b"job")
-        await r.wait_for("jobs", acked=1, within=60)
+        await r.wait_for("jobs", acked=1, within=PATIENCE)
     assert sizes == [1]
 
 

@@ -22,7 +22,7 @@ from settlement import Ledger
 from tests.support.command import call, objects, sql, started
 from tests.support.manual_pages import Page
 from tests.support.programs import ROOT, python
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 PAGE = Page("command-line")

@@ -15,7 +15,8 @@ from links.pubsub.wire import CREATE_SUBSCRIPTION
 from settlement import DeadLetter, FailureRecord, OutgoingMessage, Retry
 from settlement.attempts import RETRY_HEADER
 from tests.support.dead_letter_app import ack, on, queues, subscribe
-from tests.support.pubsub_fixtures import create_subscription, full_name, until
+from tests.support.pubsub_fixtures import create_subscription, full_name
+from tests.support.waiting import until
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
 

@@ -17,10 +17,10 @@ from links.memory.jobs import MemoryJobs
 from links.memory.log import replay
 from links.sql import SqlBroker
 from settlement import RetryAfter
-from tests.promises.servers import until
 from tests.support.broker_urls import broker_at
 from tests.support.sql_databases import MARKS, url_of
 from tests.support.sql_variants import Backend
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.every_case
 

@@ -14,7 +14,7 @@ from actors.cli.summary import Summary
 from settlement import FailureRecord
 from tests.support.command import call, objects, sql, started
 from tests.support.programs import ROOT
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 

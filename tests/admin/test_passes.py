@@ -21,6 +21,7 @@ from tests.support.availability import skip_if_unavailable
 from tests.support.dead_letter_app import on, queues, subscribe
 from tests.support.pubsub_fixtures import create_subscription
 from tests.support.rabbitmq_fixtures import Rabbit, node
+from tests.support.waiting import PATIENCE
 
 RABBITS = ("4.3-quorum", "4.3-classic", "4.0-quorum")
 
@@ -48,7 +49,7 @@ async def route(site, kind, name, to, **arguments):
 
 
 async def until_ready(source, count):
-    with trio.fail_after(30):
+    with trio.fail_after(PATIENCE):
         while (await depth(source)).ready != count:  # noqa: ASYNC110 -- the broker has no event for it
             await trio.sleep(0.02)
 

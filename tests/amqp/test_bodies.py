@@ -15,8 +15,9 @@ from links.amqp.engine.binding import ffi, lib
 from links.amqp.engine.events import State
 from links.errors import LinkBroken
 from settlement import DeadLetter, Drop, Policy, Retry
-from tests.support.amqp_fixtures import Backend, Embedded, Handler, Reads, backends, put, raw_of, take, until
+from tests.support.amqp_fixtures import Backend, Embedded, Handler, Reads, backends, put, raw_of, take
 from tests.support.amqp_trace import TRANSFER, ReceiverTrace
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 

@@ -19,10 +19,11 @@ from links.amqp.broker import AmqpBroker
 from links.amqp.consuming.link import AmqpLink
 from settlement import Delivery
 from settlement.ledger import FinalStatus
-from tests.support.amqp_faults import Log, allow_frequent_restarts, fill, numbered, until, until_more
+from tests.support.amqp_faults import Log, allow_frequent_restarts, fill, numbered, until_more
 from tests.support.amqp_trace import DISPOSITION, Trace, Wire
 from tests.support.faulty_network import FaultyNetwork, faulty_network
 from tests.support.rabbitmq_fixtures import Rabbit, shapes
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 

@@ -13,9 +13,10 @@ from actors import Subscription, open_runtime
 from links.amqp.broker import AmqpBroker
 from settlement import Delivery
 from tests.servers.rabbitmq import running_server
-from tests.support.amqp_faults import Log, until
+from tests.support.amqp_faults import Log
 from tests.support.availability import skip_if_unavailable
 from tests.support.rabbitmq_fixtures import Node, Rabbit
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers, pytest.mark.long]
 

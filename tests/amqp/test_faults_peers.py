@@ -22,10 +22,11 @@ from links.errors import LinkBroken, LinkRefused
 from settlement import Ack, Delivery, Outcome
 from settlement.groups import leaves
 from settlement.ledger import FinalStatus
-from tests.support.amqp_faults import Log, allow_frequent_restarts, numbered, until, until_more
+from tests.support.amqp_faults import Log, allow_frequent_restarts, numbered, until_more
 from tests.support.amqp_fixtures import Handler, take
 from tests.support.faulty_network import FaultyNetwork, faulty_network
 from tests.support.rabbitmq_fixtures import Rabbit, shapes, version_marks
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
@@ -145,7 +146,7 @@ async def test_subscription_resumes_after_an_outage(rabbit: Rabbit, seconds: flo
             assert not runtime.statistics()["orders"].attached
             assert handler.bodies == [b"before"]
             network.admit()
-            await until(lambda: len(handler.bodies) == 2, within=40.0)
+            await until(lambda: len(handler.bodies) == 2)
             _, last = log.disconnects(broker.name)[-1]
             assert last.delay is not None
             await until(lambda: runtime.ledger("orders").acked == 2)

@@ -18,17 +18,8 @@ from links.errors import ConnectionBroken, LinkBroken, LinkRefused, NotConnected
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
 from settlement.amqp import AT_MOST_ONCE
 from settlement.delivery import publishable
-from tests.support.amqp_fixtures import (
-    WAIT_TIMEOUT,
-    Backend,
-    Handler,
-    Hanging,
-    OnRabbitMQ,
-    dropped,
-    never_lost,
-    take,
-    until,
-)
+from tests.support.amqp_fixtures import Backend, Handler, Hanging, OnRabbitMQ, dropped, never_lost, take
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
@@ -73,7 +64,7 @@ async def test_at_most_once_removes_the_message_before_the_handler_runs(backend:
     handled: list[bytes] = []
 
     async def handle(delivery: Delivery[bytes]) -> Outcome | None:
-        with trio.fail_after(WAIT_TIMEOUT):
+        with trio.fail_after(PATIENCE):
             await backend.until_ready(name, 3 - len(handled))
         handled.append(delivery.body)
         return outcomes[delivery.body]

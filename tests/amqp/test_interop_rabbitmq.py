@@ -12,8 +12,9 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 from actors import Subscription, connected, open_runtime
 from links.amqp import AmqpBroker
 from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
-from tests.interop.clients import Rhea, digest, install, only, seen, until
+from tests.interop.clients import Rhea, digest, install, only, seen
 from tests.support.rabbitmq_fixtures import Rabbit, shapes
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 

@@ -12,10 +12,11 @@ from links.amqp import AmqpBroker, Topic
 from links.errors import LinkRefused, PublishNotAccepted
 from settlement import Ack, Copies, DeadLetter, Drop, Hold, Policy, Retry, RetryAfter
 from tests.servers import activemq, broker_j, shared
-from tests.support.amqp_fixtures import WAIT_TIMEOUT, Handler, declare, raw_of, take
+from tests.support.amqp_fixtures import Handler, declare, raw_of, take
 from tests.support.availability import skip_if_unavailable
 from tests.support.job_queues import create, job
 from tests.support.rabbitmq_fixtures import rabbit_of, shapes, version_marks
+from tests.support.waiting import PATIENCE
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
@@ -130,7 +131,7 @@ async def test_a_dropped_job_is_no_dead_letter(broker, name):
     await create(subscription)
     async with open_runtime(subscription) as runtime:
         await publisher.publish(b"spam")
-        await runtime.wait_for(name, dropped=1, within=WAIT_TIMEOUT)
+        await runtime.wait_for(name, dropped=1, within=PATIENCE)
     plain = Subscription(broker.queue(name, delays=Hold(1)), Handler({b"rejected": [Drop()]}))
     async with open_runtime(plain):
         await publisher.publish(b"rejected")
@@ -260,5 +261,5 @@ async def test_a_broker_that_creates_no_queues_says_so_and_then_carries_the_job(
     async with open_runtime(subscription) as runtime:
         await publisher.publish(b"spam")
         await publisher.publish(b"late")
-        await runtime.wait_for(name, acked=1, within=WAIT_TIMEOUT)
+        await runtime.wait_for(name, acked=1, within=PATIENCE)
     assert handler.bodies == [b"spam", b"late", b"late"]

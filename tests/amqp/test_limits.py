@@ -9,6 +9,8 @@ import pytest
 import trio
 import trio.testing
 
+from tests.support.waiting import PATIENCE
+
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from actors import Subscription, open_runtime
@@ -319,7 +321,7 @@ async def test_publishing_to_more_addresses_than_rabbitmq_allows_links(rabbit: R
         answered += 1
 
     name = await rabbit.queue()
-    with trio.fail_after(60):
+    with trio.fail_after(PATIENCE):
         async with broker.connect():
             for number in range(260):
                 await publish(number)

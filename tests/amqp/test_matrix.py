@@ -31,14 +31,16 @@ from links.amqp.engine.session import Session
 from links.amqp.wire.sections import Sections, split
 from links.amqp.wire.values import Timestamp
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
-from tests.support.amqp_fixtures import WAIT_TIMEOUT, Backend, backends, never_lost
+from tests.support.amqp_fixtures import Backend, backends, never_lost
+from tests.support.waiting import PATIENCE
 
 pytestmark = pytest.mark.amqp
 
 PAGE: Final = Path(__file__).parents[2] / "docs" / "fault-lab.md"
 MAX_DELIVERIES: Final = 25
 """More than any broker's default delivery limit."""
-ECHO_TIMEOUT: Final = WAIT_TIMEOUT / 2
+ECHO_TIMEOUT: Final = 10.0
+"""A broker that does not echo uses up all of these seconds."""
 """Seconds to wait for the reply to a flow frame with echo."""
 UNDELIVERABLE: Final = Disposition(State.MODIFIED, failed=True, undeliverable=True)
 SHAPES: Final = ("embedded", "4.3-quorum", "4.3-classic", "4.2-quorum", "4.2-classic", "4.0-quorum", "4.0-classic")
@@ -110,7 +112,7 @@ class Client:
 @asynccontextmanager
 async def open_client(backend: Backend) -> AsyncGenerator[Client, None]:
     broker = backend.broker()
-    with trio.fail_after(WAIT_TIMEOUT):
+    with trio.fail_after(PATIENCE):
         async with broker.connect():
             yield Client(broker, await broker.connection.client.begin())
 

@@ -18,8 +18,9 @@ from links.amqp.wire.sections import split
 from links.errors import LinkBroken, PublishNotAccepted
 from settlement import Policy, Retry
 from settlement.delivery import publishable
-from tests.support.amqp_fixtures import Backend, Handler, OnRabbitMQ, backends, put, rabbits, raw_of, take, until
+from tests.support.amqp_fixtures import Backend, Handler, OnRabbitMQ, backends, put, rabbits, raw_of, take
 from tests.support.amqp_trace import ATTACH, TRANSFER, Seen
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.amqp
 

@@ -12,10 +12,11 @@ from links.amqp import AT_MOST_ONCE, AmqpBroker, Raw, Topic
 from links.errors import ConnectionBroken, LinkRefused
 from settlement import Backoff, Breaker, Copies, DeadLetter, Hold, Policy, Retry, RetryAfter, Scheduled, Stored
 from tests.servers import activemq, shared
-from tests.support.amqp_fixtures import WAIT_TIMEOUT, Handler
+from tests.support.amqp_fixtures import Handler
 from tests.support.availability import skip_if_unavailable
 from tests.support.rabbitmq_fixtures import manage, shapes
 from tests.support.sqlite_fixtures import Database
+from tests.support.waiting import PATIENCE
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
@@ -66,7 +67,7 @@ async def test_the_tools_reach_the_last_url(rabbit, down):
 
 
 async def test_the_error_names_every_url_that_is_down(down):
-    with trio.fail_after(WAIT_TIMEOUT), pytest.raises(ConnectionBroken) as caught:
+    with trio.fail_after(PATIENCE), pytest.raises(ConnectionBroken) as caught:
         await depth(AmqpBroker(down).queue("orders"))
     assert [str(caught.value).count(url.rpartition("@")[2]) > 0 for url in down] == [True, True]
     assert "secret" not in str(caught.value)
@@ -93,7 +94,7 @@ async def test_check_accepts_the_least_permissions_with_which_the_runtime_works(
     await rabbit.until_depth(dead, 0)
     async with open_runtime(subscription) as runtime:
         await broker.publisher(name).publish(b"m")
-        await runtime.wait_for(name, dead_lettered=1, within=WAIT_TIMEOUT)
+        await runtime.wait_for(name, dead_lettered=1, within=PATIENCE)
 
 
 @quorum

@@ -13,8 +13,9 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 from actors import Subscription, open_runtime
 from settlement import Copies, Delivery, Drop, Hold, Outcome, Retry, RetryAfter
 from settlement.amqp import AT_MOST_ONCE, Delays
-from tests.support.amqp_fixtures import Backend, Handler, dropped, until
+from tests.support.amqp_fixtures import Backend, Handler, dropped
 from tests.support.amqp_trace import ATTACH, BEGIN, FLOW, TRANSFER, ReceiverTrace, ids
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 

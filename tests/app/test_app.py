@@ -22,6 +22,7 @@ from links.memory import MemoryBroker
 from links.sql import SqlBroker, Table, transaction
 from settlement import Ack, Backoff, Breaker, DeadLetter, Delivery, RetryAfter
 from tests.support.programs import python
+from tests.support.waiting import UNTIL_FULL
 
 
 @dataclass
@@ -525,7 +526,7 @@ def test_an_asyncio_app_runs_on_the_loop_that_trio_asyncio_installs(tmp_path):
 def test_a_test_does_not_wait_for_a_batch_to_fill(loop):
     app = App(unreachable(), loop=loop.name)
     sizes = []
-    app.handle(EMAILS, size=3, wait=3600)(lambda batch: sizes.append(len(batch)))
+    app.handle(EMAILS, size=3, wait=UNTIL_FULL)(lambda batch: sizes.append(len(batch)))
 
     @loop.run
     async def _():

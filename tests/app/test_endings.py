@@ -9,7 +9,6 @@ import sqlite3
 import subprocess
 import sys
 import threading
-import time
 from contextlib import closing
 from contextvars import ContextVar
 from typing import NamedTuple
@@ -25,6 +24,7 @@ from links.sql import Table, insert
 from settlement import Drop, FailFast, Policy
 from settlement.groups import leaves
 from tests.support.programs import ROOT, python
+from tests.support.waiting import PATIENCE, block_until
 
 
 class Result(NamedTuple):
@@ -73,7 +73,8 @@ HOSTS = {
     "open under asyncio": ("asyncio", [PROGRAM, "asyncio"], ["interrupted pool", "exit in a task"]),
     "open under anyio": ("asyncio", [PROGRAM, "anyio"], ["interrupted pool", "exit in a task"]),
 }
-PATIENCE = 300
+PHASE_LIMIT = 300
+"""The seconds for all cases of one phase together, which can take longer than any single wait."""
 JOB = Job("work", int)
 
 
@@ -134,12 +135,11 @@ def test_every_ending_of_every_kind_of_handler_affects_only_its_own_delivery(hos
     drained = cases(ENDINGS_IN_A_DRAIN)
     log = tmp_path / "log"
 
-    def wait_until(condition, messages):
-        deadline = time.monotonic() + PATIENCE
-        while not condition(messages):
-            assert worker.poll() is None, log.read_text()[-5000:]
-            assert time.monotonic() < deadline, records.results(messages)
-            time.sleep(0.1)
+    def wait_for(condition, messages):
+        def explain():
+            return f"{records.results(messages)}\n{log.read_text()[-5000:]}"
+
+        block_until(lambda: condition(messages), worker, within=PHASE_LIMIT, explain=explain)
 
     with closing(sqlite3.connect(tmp_path / "jobs.db", timeout=PATIENCE)) as database, log.open("w") as output:
         database.execute("PRAGMA journal_mode = WAL").fetchall()
@@ -150,18 +150,18 @@ def test_every_ending_of_every_kind_of_handler_affects_only_its_own_delivery(hos
         environment = {**os.environ, "PYTHONPATH": str(ROOT), "LOOP": loop}
         with subprocess.Popen([sys.executable, "-m", *command], cwd=tmp_path, env=environment, stderr=output) as worker:
             try:
-                wait_until(records.have_begun, neighbor)
+                wait_for(records.have_begun, neighbor)
                 records.publish(ordinary)
-                wait_until(records.have_ended, ordinary)
+                wait_for(records.have_ended, ordinary)
                 (tmp_path / "others ended").touch()
-                wait_until(records.have_ended, neighbor)
+                wait_for(records.have_ended, neighbor)
                 records.publish(drained)
-                wait_until(records.have_begun, drained)
+                wait_for(records.have_begun, drained)
                 if command is RUN:
                     worker.terminate()
                 else:
                     (tmp_path / "drain").touch()
-                assert worker.wait(PATIENCE) == 0, log.read_text()[-5000:]
+                assert worker.wait(PHASE_LIMIT) == 0, log.read_text()[-5000:]
             finally:
                 worker.kill()
         expected = {**neighbor, **ordinary, **drained}

@@ -14,9 +14,9 @@ from actors.session.handler_threads import HandlerThreads
 from links.abc import in_background
 from links.memory import MemoryBroker
 from tests.app.conftest import run_asyncio
+from tests.support.waiting import PATIENCE
 
 JOB = Job("work", int)
-PATIENCE = 60
 CONCURRENCY = 8
 MESSAGE = ContextVar("message")
 

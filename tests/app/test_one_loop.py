@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from functools import partial
@@ -22,13 +21,14 @@ from links.errors import LinkBroken
 from links.memory import MemoryBroker
 from links.sql import InboxTable, SqlBroker, forward
 from tests.app.conftest import run_asyncio
+from tests.support.waiting import PATIENCE, block_until
 
 WORK = Job("work", int)
 OTHER = Job("other", int)
-PATIENCE = 120
 
 
-async def until(condition):
+async def until_on_either_loop(condition):
+    """Wait for a condition under asyncio too, where the suite's `until` cannot run."""
     with anyio.fail_after(PATIENCE):
         while not condition():
             await anyio.sleep(0.005)
@@ -106,9 +106,9 @@ def test_a_replay_that_is_cancelled_stops_and_closes_the_broker(loop):
     async def _():
         async with anyio.create_task_group() as group:
             group.start_soon(partial(app.dead_letters(OTHER).replay, rate=0.0001))
-            await until(lambda: app.broker.is_open)
+            await until_on_either_loop(lambda: app.broker.is_open)
             group.cancel_scope.cancel()
-        await until(lambda: not app.broker.is_open)
+        await until_on_either_loop(lambda: not app.broker.is_open)
 
     kept = app.broker.ready("other") + app.broker.ready("other.dead")
     assert {each.body for each in kept} == {b"1", b"2", b"3"}
@@ -144,7 +144,7 @@ def test_a_scheduled_function_of_an_asyncio_app_runs_on_its_loop_unless_it_needs
     @run_asyncio
     async def _():
         async with app.open():
-            await until(lambda: len(threads) >= 2)
+            await until_on_either_loop(lambda: len(threads) >= 2)
 
     assert (threading.current_thread() in threads) == (library is asyncio)
     assert caplog.text.count("its function needs trio") == (library is trio)
@@ -157,20 +157,14 @@ def test_a_drain_can_cancel_a_scheduled_function_that_the_asyncio_loop_has_not_b
     async def clean_up():
         pass
 
-    def block_the_loop_until(condition):
-        deadline = time.monotonic() + PATIENCE
-        while not condition():
-            assert time.monotonic() < deadline
-            time.sleep(0.005)
-
     app.add(Schedule("clean-up", 0.05, clean_up))
 
     @run_asyncio
     async def _():
         async with app.open() as runtime:  # Leaving the block raises any failure of the runtime.
-            block_the_loop_until(lambda: runtime.health().problems)
+            block_until(lambda: runtime.health().problems)
             runtime.drain()
-            block_the_loop_until(lambda: not runtime.health().live)
+            block_until(lambda: not runtime.health().live)
 
 
 def test_middleware_that_needs_asyncio_is_told_where_to_move_its_code(caplog):
@@ -247,7 +241,7 @@ def test_an_app_that_only_publishes_outlasts_its_limits_once_it_has_started(loop
             else:
                 async with AsyncioPortal(brokers=[app.broker]) as portal:
                     await portal.call(app.broker.sever_connection)
-            await until(lambda: app.broker.connection_count == 2)
+            await until_on_either_loop(lambda: app.broker.connection_count == 2)
             await app.publish(WORK, 1)
 
     assert app.broker.published == 1
@@ -280,7 +274,7 @@ def test_an_anyio_cancellation_leaves_the_lifespan_only_after_the_handlers(loop)
         with anyio.CancelScope() as scope:
             async with app.open():
                 await app.publish(WORK, 1)
-                await until(lambda: events)
+                await until_on_either_loop(lambda: events)
                 scope.cancel()
                 await anyio.sleep_forever()
         assert events == ["handler began", "handler ended", "lifespan left"]
@@ -302,7 +296,7 @@ def test_a_thread_stops_waiting_to_publish_when_the_app_gives_up(loop):
     app.broker.fill("work", [b"1"])
 
     async def publish():
-        await until(lambda: app.broker.state is ConnectionState.DOWN)
+        await until_on_either_loop(lambda: app.broker.state is ConnectionState.DOWN)
         with anyio.fail_after(PATIENCE):
             await app.publish(OTHER, 1)
 

@@ -26,7 +26,7 @@ from links.memory import MemoryBroker
 from links.sql import SqlBroker, Table
 from settlement import Breaker, DeadLetter, Drop, FailureRecord, Policy, RetryAfter
 from tests.app.conftest import run_asyncio
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 METHODS = {
     "App": (App, "__init__"),

@@ -15,6 +15,7 @@ from links.memory import MemoryBroker
 from links.sql import Inbox, InboxTable, Outbox, OutboxTable, SqlBroker, Table, forward, insert, transaction
 from settlement import DeadLetter, Policy
 from tests.app.conftest import run_asyncio
+from tests.support.waiting import PATIENCE
 
 WORK = Job("work", int)
 NOTES = Table.standard("notes", unique_key=True)
@@ -165,7 +166,7 @@ async def test_on_another_database(use, real, tmp_path):
     declare, _, result = USES[use]
     app = App(real)
     job = declare(app)
-    with expecting(result), trio.fail_after(120):
+    with expecting(result), trio.fail_after(PATIENCE):
         async with app.open(broker=make_database(tmp_path / "test.db"), create=True) as runtime:
             await app.publish(job, 1)
             await runtime.wait_for("work", received=1, in_flight=0)
@@ -219,7 +220,7 @@ async def test_an_app_that_had_the_broker_open_before_the_test_keeps_it():
     handle(tested, succeed)
     async with running.open() as runtime, tested.in_memory():
         broker.fill("work", [b"1"])
-        await runtime.wait_for("work", acked=1, within=120)
+        await runtime.wait_for("work", acked=1, within=PATIENCE)
     assert len(broker.ready("notes")) == 1
 
 

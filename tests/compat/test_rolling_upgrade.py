@@ -34,7 +34,7 @@ from tests.support.sql_databases import (
     variants,
 )
 from tests.support.sql_variants import Backend
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers
 

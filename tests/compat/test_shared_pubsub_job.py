@@ -9,9 +9,9 @@ import trio
 
 from links.pubsub import EmbeddedPubSub
 from settlement import Retry
-from tests.support.pubsub_fixtures import until
 from tests.support.pubsub_jobs import Shop
 from tests.support.releases import unpack
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 

@@ -35,8 +35,8 @@ from tests.compat.stored_data import (
     schedules,
     shop_jobs,
     standard_queues,
-    until,
 )
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.sqlite
 
@@ -325,7 +325,7 @@ async def test_the_jobs_of_an_app(
         assert not await app.publish(SHOP.exports, "duplicate", unique_key="kept")
     async with app.open(create=True) as runtime:
         for job, messages in expected.items():
-            await runtime.wait_for(job.name, acked=len(messages), within=30)
+            await runtime.wait_for(job.name, acked=len(messages), within=PATIENCE)
     assert seen == expected
     assert database.execute('SELECT body FROM "Data-Exports"').fetchall() == [(b'"not due"',)]
     assert database.execute("SELECT sql FROM sqlite_master").fetchall() == schema
@@ -351,7 +351,7 @@ async def test_the_dead_letters_of_an_app(job: Job, message: object, broker: Sql
 
     assert (await dead.replay()).done == 1
     async with app.open() as runtime:
-        await runtime.wait_for(job.name, acked=2, within=30)  # the other one was waiting
+        await runtime.wait_for(job.name, acked=2, within=PATIENCE)  # the other one was waiting
     assert (message, HEADERS, "dead", 1) in seen
     assert await dead.list() == []
 

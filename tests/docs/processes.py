@@ -3,7 +3,6 @@
 import os
 import subprocess
 import sys
-import time
 from contextlib import contextmanager
 
 from tests.support.programs import ROOT, python
@@ -30,12 +29,3 @@ def running(folder, *arguments, **options):
             yield process
         finally:
             process.kill()
-
-
-def wait_until(condition, process):
-    """Wait up to a minute for a condition that a running process brings about."""
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert process.poll() is None, "the process has ended"
-        assert time.monotonic() < deadline, "the condition did not become true"
-        time.sleep(0.02)

@@ -17,7 +17,7 @@ from links.sql import SqlBroker, transaction
 from tests.servers import postgres, promtool
 from tests.support.availability import skip_if_unavailable
 from tests.support.manual_pages import Page
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.servers]
 
@@ -109,10 +109,10 @@ async def scrapes_of_an_outage(server):
         await until(lambda: worker.is_healthy() and all(worker.values("oldest_handler_seconds")))
         before = worker.scrape()
         server.stop(crash=True)
-        await until(lambda: not any(worker.values("attached")) and all(worker.values("schedule_degraded")), 90)
+        await until(lambda: not any(worker.values("attached")) and all(worker.values("schedule_degraded")))
         during = worker.scrape()
         server.start()
-        await until(lambda: worker.is_healthy() and any(worker.values("schedule_ticks_skipped_total")), 90)
+        await until(lambda: worker.is_healthy() and any(worker.values("schedule_ticks_skipped_total")))
         return before, during, worker.scrape()
 
 

@@ -2,6 +2,8 @@
 
 import pytest
 
+from tests.support.waiting import PATIENCE
+
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from actors import App, open_runtime
@@ -24,7 +26,7 @@ async def test_the_subscription_runs_without_warnings(capsys, caplog):
         orders = PAGE.load()["subscribe"](url)
         async with open_runtime(orders) as runtime:
             await orders.source.broker.publisher("orders").publish(b"a lamp", metadata=Metadata(subject="paid", ttl=60))
-            await runtime.wait_for("orders", acked=1, within=30)
+            await runtime.wait_for("orders", acked=1, within=PATIENCE)
     assert (capsys.readouterr().out, caplog.records) == ("shipping a lamp\n", [])
 
 
@@ -41,5 +43,5 @@ async def test_stored_delay_passes_through_the_table(tmp_path, monkeypatch):
 
         async with app.open(create=True) as runtime:
             await app.publish(job, "a lamp")
-            await runtime.wait_for("orders", delayed=1, acked=1, within=30)
-            await runtime.wait_for("delays (stored)", acked=1, within=30)
+            await runtime.wait_for("orders", delayed=1, acked=1, within=PATIENCE)
+            await runtime.wait_for("delays (stored)", acked=1, within=PATIENCE)

@@ -12,6 +12,7 @@ from actors.admin import DeadLetters
 from links.sql import SqlBroker, Table
 from settlement import DeadLetter
 from tests.support.manual_pages import Page
+from tests.support.waiting import PATIENCE
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -75,7 +76,7 @@ async def test_a_new_field_makes_dead_letters_until_it_has_a_default(database):
     app = App(SqlBroker(database), on_dead_letter=lambda _delivery, cause: reported.append(cause))
     app.handle(Job("ship_order", WithoutDefault))(ship)
     async with app.open() as runtime:
-        ledger = await runtime.wait_for("ship_order", dead_lettered=1, within=30)
+        ledger = await runtime.wait_for("ship_order", dead_lettered=1, within=PATIENCE)
     assert ledger.received == 1
     assert reported == []
 
@@ -84,7 +85,7 @@ async def test_a_new_field_makes_dead_letters_until_it_has_a_default(database):
     app.handle(job)(ship)
     async with app.open() as runtime:
         await DeadLetters(app.subscription(job)).replay()
-        await runtime.wait_for("ship_order", acked=2, within=30)
+        await runtime.wait_for("ship_order", acked=2, within=PATIENCE)
 
 
 async def test_alembic_proposes_to_drop_the_tables_of_a_renamed_job(database):
@@ -102,7 +103,7 @@ async def test_a_job_that_names_its_old_table_keeps_its_messages_and_dead_letter
     assert proposed_changes(database, job) == set()
     async with app.open() as runtime:
         await DeadLetters(app.subscription(job)).replay()
-        await runtime.wait_for("send_parcel", acked=2, within=30)
+        await runtime.wait_for("send_parcel", acked=2, within=PATIENCE)
 
 
 async def test_one_handler_consumes_the_old_queue_and_the_new_one(database):
@@ -114,5 +115,5 @@ async def test_one_handler_consumes_the_old_queue_and_the_new_one(database):
     assert {operation for operation, _ in changes} == {"add_table", "add_index"}
     async with app.open(create=True) as runtime:
         await app.publish(names["SEND_PARCEL"], Order("desk"))
-        await runtime.wait_for("ship_order", acked=1, within=30)
-        await runtime.wait_for("send_parcel", acked=1, within=30)
+        await runtime.wait_for("ship_order", acked=1, within=PATIENCE)
+        await runtime.wait_for("send_parcel", acked=1, within=PATIENCE)

@@ -17,8 +17,9 @@ from actors import App, Job, Runtime, open_runtime
 from links.memory import MemoryBroker
 from links.memory.link import MemoryLink
 from links.memory.source import MemoryQueue
-from tests.docs.processes import running, succeed, wait_until
+from tests.docs.processes import running, succeed
 from tests.support.manual_pages import Page
+from tests.support.waiting import block_until
 
 yaml = import_module("yaml" if find_spec("yaml") else "yaml_ft")  # the lock file has the latter for Python 3.13
 
@@ -61,7 +62,7 @@ def test_the_command_answers_the_probes_and_drains_on_sigterm(manager, shop):
     assert program.rpartition("/")[2] == "trio-settlement"
     local = ["--host", "127.0.0.1", "--port", "0"]  # the last value of an option applies
     with running(shop, "-m", "actors.cli", *arguments, *local) as worker, httpx.Client(trust_env=False) as client:
-        wait_until(lambda: "consuming from" in (shop / "log").read_text(), worker)
+        block_until(lambda: "consuming from" in (shop / "log").read_text(), worker)
         url = re.search(r"http://127\.0\.0\.1:\d+", (shop / "log").read_text())[0]
         assert [client.get(url + each["path"]).json()["ready"] for each in PROBES] == [True, True]
         for path in re.findall(r"`(/[\w.]*)`", Page("monitoring").text):

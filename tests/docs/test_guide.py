@@ -13,8 +13,9 @@ from contextlib import closing
 import psycopg
 import pytest
 
-from tests.docs.processes import running, succeed, wait_until
+from tests.docs.processes import running, succeed
 from tests.support.programs import ROOT
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.servers
 
@@ -89,7 +90,7 @@ def follow_the_tutorial(folder, connection):
         assert "ship_order" in succeed(folder, *stats)
         assert "LookupError" in succeed(folder, *show)
         succeed(folder, *replay)
-        wait_until(dead, service)
+        block_until(dead, service)
         service.send_signal(signal.SIGTERM)
         assert re.search(r" 1 dead-lettered\b", service.stdout.read())
         assert service.wait() == 0

@@ -12,7 +12,7 @@ from links.memory import MemoryBroker
 from links.sql import SqlBroker
 from settlement import Policy, Retry
 from tests.support.manual_pages import Page
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 PAGE = Page("inbox")
 
@@ -41,7 +41,7 @@ async def test_the_orm_books_once(tmp_path, monkeypatch):
     async with names["app"].open() as runtime:
         for _ in range(2):
             await names["app"].publish(names["BOOK_PAYMENT"], names["Payment"]("p-1", 250))
-        await runtime.wait_for("book_payment", acked=2, within=30)
+        await runtime.wait_for("book_payment", acked=2, within=PATIENCE)
     names["sessions"].kw["bind"].dispose()
     with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
         assert connection.execute("SELECT cents FROM credits").fetchall() == [(250,)]
@@ -60,13 +60,13 @@ async def test_the_breaker_keeps_an_outage_of_the_orm_from_using_attempts(tmp_pa
     }
     (tmp_path / "shop.db").mkdir()  # so that connecting fails
     async with open_runtime(Subscription(broker.queue("payments"), in_thread(names["book"]), **options)) as runtime:
-        with trio.fail_after(30):
+        with trio.fail_after(PATIENCE):
             await runtime.wait_until(lambda: runtime.statistics()["payments"].breaker == "open")
         runtime.pause("payments")
         await until(lambda: not runtime.statistics()["payments"].in_flight)
         (tmp_path / "shop.db").rmdir()
         await migrate(names, tmp_path / "shop.db")
         runtime.resume("payments")
-        await runtime.wait_for("payments", acked=20, within=30)
+        await runtime.wait_for("payments", acked=20, within=PATIENCE)
     engine.dispose()
     assert broker.ready("dead") == []

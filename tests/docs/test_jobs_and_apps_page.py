@@ -17,9 +17,10 @@ import trio
 
 from actors import App, Job
 from tests.compat.public_api import PACKAGES
-from tests.docs.processes import running, succeed, wait_until
+from tests.docs.processes import running, succeed
 from tests.support.manual_pages import Page
 from tests.support.programs import ROOT, python
+from tests.support.waiting import block_until
 
 PAGE = Page("jobs-and-apps")
 FIRST = PAGE.blocks("python")[0]
@@ -66,7 +67,7 @@ def test_the_commands_test_create_and_run_the_first_program(tmp_path, monkeypatc
     assert "1 passed" in succeed(tmp_path, *test)
     succeed(tmp_path, *create)
     with closing(sqlite3.connect(tmp_path / "jobs.db")) as connection, running(tmp_path, *run) as service:
-        wait_until(lambda: connection.execute("SELECT body FROM build_report").fetchall() == [(b'"sales"',)], service)
+        block_until(lambda: connection.execute("SELECT body FROM build_report").fetchall() == [(b'"sales"',)], service)
         service.send_signal(signal.SIGTERM)
         assert service.wait(30) == 0
 

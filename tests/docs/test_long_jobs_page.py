@@ -14,9 +14,9 @@ import trio
 
 from actors.admin import DeadLetters
 from links.sql import Table
-from tests.docs.processes import running, wait_until
+from tests.docs.processes import running
 from tests.support.manual_pages import Page
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, block_until, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -116,7 +116,7 @@ async def test_the_row_shows_the_progress_of_more_slices_than_there_are_attempts
     add_export(sql, 1, pages=8)
     assert progress(sql) == [("queued", 0)]
     async with load(write_page).app.open() as runtime:
-        await runtime.wait_for("run_export", acked=1, within=30)
+        await runtime.wait_for("run_export", acked=1, within=PATIENCE)
 
     assert seen == [("running", done) for done in range(8)]
     assert progress(sql) == [("finished", 8)]
@@ -138,7 +138,7 @@ async def test_a_cancelled_export_stops_after_the_current_page(last_page, sql, l
     add_export(sql, 1, pages=8)
     cancel_if_due()
     async with load(write_page).app.open() as runtime:
-        await runtime.wait_for("run_export", acked=1, within=30)
+        await runtime.wait_for("run_export", acked=1, within=PATIENCE)
 
     assert len(written) == last_page
     assert sql("SELECT state FROM exports") == [("cancelled",)]
@@ -157,7 +157,7 @@ async def test_a_deploy_during_every_slice_repeats_no_page_and_uses_no_attempt(s
     for _ in range(6):
         async with load(write_page).app.open() as runtime:
             runtimes.append(runtime)
-            with trio.fail_after(30):
+            with trio.fail_after(PATIENCE):
                 await runtime.finished()
 
     assert written == [1, 2, 3, 4, 5, 6]
@@ -175,10 +175,10 @@ async def test_the_failures_of_all_slices_add_up_and_a_replay_goes_on_from_there
     service = load(fail_once_for_each_page, edited(EXPORTS, "concurrency=8", "on_error=RetryAfter(0.01)"))
     add_export(sql, 1, pages=6)
     async with service.app.open() as runtime:
-        await runtime.wait_for("run_export", dead_lettered=1, within=30)
+        await runtime.wait_for("run_export", dead_lettered=1, within=PATIENCE)
         assert progress(sql) == [("failed", 4)]
         await DeadLetters(service.app.subscription(service.RUN_EXPORT)).replay()
-        await runtime.wait_for("run_export", acked=1, within=30)
+        await runtime.wait_for("run_export", acked=1, within=PATIENCE)
 
     assert calls == [1, 1, 2, 2, 3, 3, 4, 4, 5, 5, 6, 6]
     assert progress(sql) == [("finished", 6)]
@@ -200,7 +200,7 @@ def test_the_application_learns_that_a_job_keeps_crashing(code, crashes, state, 
         sql("UPDATE run_export SET locked_until = now()")  # instead of waiting for the lease
 
     with worker(tmp_path, code, KILLED_STEPS) as process:
-        wait_until(lambda: sql("SELECT id FROM dead_run_export"), process)
+        block_until(lambda: sql("SELECT id FROM dead_run_export"), process)
     assert progress(sql) == [(state, 0)]
 
 
@@ -210,7 +210,7 @@ async def test_a_healthy_job_that_shared_every_crash_fails_too(sql, load):
     add_export(sql, 1, pages=1)
     sql("UPDATE run_export SET attempt = 6")  # as after five crashes
     async with load(write_page).app.open() as runtime:
-        await runtime.wait_for("run_export", dead_lettered=1, within=30)
+        await runtime.wait_for("run_export", dead_lettered=1, within=PATIENCE)
     assert progress(sql) == [("failed", 0)]
 
 
@@ -231,9 +231,9 @@ async def test_two_workers_run_three_exports_of_a_customer_and_do_not_delay_anot
         for export_id in range(9):
             await first.request_export("large", export_id)
         await second.request_export("small", of_small_customer)
-        await until(lambda: progress(sql) == [("running", 0)] * 3 + [("queued", 0)] * 6 + [("finished", 2)])
+        await until(lambda: progress(sql) == [("running", 0)] * 3 + [("queued", 0)] * 6 + [("finished", 2)], within=30)
         go_on.set()
-        await until(lambda: progress(sql) == [("finished", 2)] * 10)
+        await until(lambda: progress(sql) == [("finished", 2)] * 10, within=30)
 
     assert [each for each in written if each % 3 == 1] == [1, 1, 4, 4, 7, 7]
 
@@ -282,9 +282,9 @@ def pool_program(request):
 def test_ctrl_c_lets_a_step_in_the_pool_finish(pool_program, sql, tmp_path):
     sql("INSERT INTO make_pdf (body) VALUES ('1')")
     with worker(tmp_path, pool_program, WAITING_STEPS) as process:
-        wait_until((tmp_path / "started").exists, process)
+        block_until((tmp_path / "started").exists, process)
         os.killpg(process.pid, signal.SIGINT)
-        wait_until(lambda: "draining" in (tmp_path / "log").read_text(), process)
+        block_until(lambda: "draining" in (tmp_path / "log").read_text(), process)
         (tmp_path / "finish").touch()
         assert process.wait(60) == 0
 
@@ -301,7 +301,7 @@ def test_a_broken_pool_stops_the_worker_and_counts_as_a_crash(pool_program, sql,
 
     sql("INSERT INTO make_pdf (body) VALUES ('2')")
     with worker(tmp_path, pool_program, KILLED_STEPS) as process:
-        wait_until(lambda: not sql("SELECT id FROM make_pdf"), process)
+        block_until(lambda: not sql("SELECT id FROM make_pdf"), process)
     assert sql("SELECT body FROM dead_make_pdf") == [(b"1",)]
 
 
@@ -309,7 +309,7 @@ def test_without_fail_fast_a_broken_pool_fails_later_jobs(sql, tmp_path):
     code = edited(POOL, "concurrency=2, failures={BrokenProcessPool: FailFast()}", "max_attempts=1")
     sql("INSERT INTO make_pdf (body) VALUES ('1'), ('2')")
     with worker(tmp_path, code, KILLED_STEPS) as process:
-        wait_until(lambda: not sql("SELECT id FROM make_pdf"), process)
+        block_until(lambda: not sql("SELECT id FROM make_pdf"), process)
     assert sql("SELECT body FROM dead_make_pdf ORDER BY body") == [(b"1",), (b"2",)]
 
 
@@ -319,7 +319,7 @@ def test_the_watched_command_frees_a_running_job_on_the_signal_that_watchfiles_s
     assert program == "trio-settlement"
     add_export(sql, 1, pages=1)
     with worker(tmp_path, EXPORTS, WAITING_STEPS, arguments) as process:
-        wait_until((tmp_path / "started").exists, process)
+        block_until((tmp_path / "started").exists, process)
         process.send_signal(signal.SIGINT)
         assert process.wait(60) == 0
 

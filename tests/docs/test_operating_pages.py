@@ -11,7 +11,7 @@ from links.sql.model.timing import TIMING
 from tests.docs.processes import succeed
 from tests.support.manual_pages import Page
 from tests.support.outbox_fixtures import BOTH, made
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 PROGRAMS = [
     pytest.param(code, output, id=f"{page}-{number}")

@@ -10,7 +10,7 @@ from links.sql import Outbox, Table, insert
 from settlement import Ack, Retry
 from tests.support.manual_pages import Page, statements
 from tests.support.outbox_fixtures import BOTH, FINGERPRINT, made
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 PAGE = Page("outbox")
 

@@ -9,6 +9,8 @@ import pytest
 import trio
 import trio.testing
 
+from tests.support.waiting import PATIENCE, until
+
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from actors import App, Job
@@ -22,7 +24,6 @@ from tests.support.rabbitmq_fixtures import shapes
 
 pytestmark = [pytest.mark.amqp, pytest.mark.postgres, pytest.mark.servers, shapes(kind="quorum")]
 
-PATIENCE = 60
 LAST_ATTEMPT = 5
 DAY = 86400
 
@@ -75,12 +76,6 @@ def shop(database, rabbit, tmp_path, monkeypatch):
     monkeypatch.setenv("AMQP_URL", rabbit.url)
     with psycopg.connect(database, autocommit=True) as connection:
         yield Shop(name, connection, tmp_path)
-
-
-async def until(condition):
-    with trio.fail_after(PATIENCE):
-        while not condition():
-            await trio.sleep(0.02)
 
 
 async def serve(app, task_status):

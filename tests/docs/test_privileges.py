@@ -15,6 +15,7 @@ from links.sql import Inbox, InboxTable, SqlBroker, Table, transaction
 from settlement import Ack, Backoff, DeadLetter, Policy
 from tests.support.manual_pages import Page, statements
 from tests.support.outbox_fixtures import BOTH, answering, made
+from tests.support.waiting import PATIENCE
 
 PAGE = Page("running-the-database")
 ORDERS = Table.standard("orders")
@@ -35,7 +36,7 @@ async def publish(broker):
 
 async def consume(broker):
     async with open_runtime(subscribe(broker)) as runtime:
-        ledger = await runtime.wait_for("orders", acked=1, dead_lettered=1, within=30)
+        ledger = await runtime.wait_for("orders", acked=1, dead_lettered=1, within=PATIENCE)
     assert ledger.received == 2
 
 
@@ -69,7 +70,7 @@ async def replace_and_cancel(broker):
 
 async def purge(broker):
     async with open_runtime(Subscription(broker.queue(KEPT), answering(Ack(), Ack()))) as runtime:
-        await runtime.wait_for("orders", acked=2, within=30)
+        await runtime.wait_for("orders", acked=2, within=PATIENCE)
         assert await broker.purge(KEPT, older_than=0) == 2
 
 
@@ -155,7 +156,7 @@ async def test_the_stated_privileges_are_enough_for_an_inbox(dialect, tmp_path, 
         broker = SqlBroker(url)
         tracked = Inbox(seen, broker).tracked(handle, consumer="c", id=lambda delivery: delivery.body)
         async with open_runtime(Subscription(memory.queue("q"), tracked, policy=POLICY)) as runtime:
-            await runtime.wait_for("q", acked=2, within=30)
+            await runtime.wait_for("q", acked=2, within=PATIENCE)
             assert await broker.purge(seen, older_than=0) == 1
 
 

@@ -2,6 +2,8 @@
 
 import pytest
 
+from tests.support.waiting import PATIENCE
+
 pytest.importorskip("google.pubsub_v1", reason="google-cloud-pubsub is not installed")
 
 from actors import open_runtime
@@ -28,7 +30,7 @@ async def test_the_subscription_runs_without_warnings(capsys, caplog):
         broker = PubSubBroker("my-project", emulator=address)
         async with open_runtime(PAGE.load()["subscribe"](broker)) as runtime:
             await broker.publisher("orders").publish(b"a lamp")
-            await runtime.wait_for("orders", acked=1, within=30)
+            await runtime.wait_for("orders", acked=1, within=PATIENCE)
     assert (capsys.readouterr().out, caplog.records) == ("shipping a lamp\n", [])
 
 

@@ -6,10 +6,11 @@ import sys
 import psycopg
 import pytest
 
-from tests.docs.processes import running, succeed, wait_until
+from tests.docs.processes import running, succeed
 from tests.support.manual_pages import Page
 from tests.support.programs import ROOT
 from tests.support.recipes import COMBINED, Store, carrier, count, save_files
+from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -96,7 +97,7 @@ def work_off_twelve_orders(folder, connection, monkeypatch):
     """Return how many orders were shipped and how many were dead-lettered, and the worker's log."""
     place_twelve_orders(folder, connection, monkeypatch)
     with running(folder, "-m", "actors.cli", "run", "closing:app") as process:
-        wait_until(lambda: count(connection, "ship") == 0, process)
+        block_until(lambda: count(connection, "ship") == 0, process)
         process.send_signal(signal.SIGTERM)
         assert process.wait(30) == 0
     return count(connection, "shop_order WHERE shipped"), count(connection, "dead_ship"), (folder / "log").read_text()
@@ -153,7 +154,7 @@ def test_fastapi_commits_a_job_with_its_order_and_either_process_ships_it(store,
     store.ship_an_order(connection)
     with store.serving(*COMBINED) as (server, client):
         assert client.post("/orders", json={"item": "sofa"}).status_code == 202
-        wait_until(lambda: count(connection, "parcels") == 2, server)
+        block_until(lambda: count(connection, "parcels") == 2, server)
         assert client.get("/live").status_code == 200
         server.send_signal(signal.SIGTERM)
         assert server.wait(30) == 0
@@ -174,5 +175,5 @@ def test_the_liveness_probe_fails_once_the_runtime_has_failed(store, connection)
     with store.serving(*COMBINED) as (server, client):
         assert client.get("/live").status_code == 200
         connection.execute("""INSERT INTO ship (body) VALUES ('{"order_id": 1}')""")  # there is no such order
-        wait_until(lambda: client.get("/live").status_code == 503, server)
+        block_until(lambda: client.get("/live").status_code == 503, server)
     assert count(connection, "ship") == 1

@@ -12,9 +12,10 @@ from actors import App, Job
 from actors.admin import Filter
 from links.memory import MemoryBroker
 from links.sql import SqlBroker
-from tests.docs.processes import running, wait_until
+from tests.docs.processes import running
 from tests.support.command import call, objects, sql
 from tests.support.manual_pages import Page
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.sqlite
 
@@ -158,7 +159,7 @@ def test_restarting_its_worker_returns_a_stuck_job(tmp_path):
     [list_running] = commands("CallStuck")
     work({"item": "hang"})
     with running(tmp_path, "-m", "actors.cli", "run", "shop:app", "--grace", "0") as worker:
-        wait_until(lambda: objects(list_running), worker)
+        block_until(lambda: objects(list_running), worker)
         assert "hanging\n" in worker.stdout
         call("jobs run-now shop:app -s orders --id 1", 4)
         call("jobs delete shop:app -s orders --id 1 --yes", 4)

@@ -16,6 +16,7 @@ from links.memory import MemoryBroker
 from links.sql import SqlBroker
 from tests.support.manual_pages import Page
 from tests.support.programs import ROOT, python
+from tests.support.waiting import until
 
 PAGE = Page("schedules-keys-priorities")
 
@@ -37,17 +38,11 @@ def test_the_commands_host_the_schedules(tmp_path):
         with subprocess.Popen(command, cwd=tmp_path, env={"PYTHONPATH": str(ROOT)}, stderr=subprocess.PIPE) as process:
             query = "SELECT DISTINCT substr(unique_key, 1, instr(unique_key, '@') - 1) FROM jobs ORDER BY 1"
             try:
-                trio.run(_until, lambda: connection.execute(query).fetchall() == [("poll",), ("report",)])
+                trio.run(until, lambda: connection.execute(query).fetchall() == [("poll",), ("report",)])
             finally:
                 process.send_signal(signal.SIGTERM)
             assert b"running the schedules: report, poll, purge" in process.communicate(timeout=30)[1]
     assert process.returncode == 0
-
-
-async def _until(condition):
-    with trio.fail_after(30):
-        while not condition():  # noqa: ASYNC110 -- another process
-            await trio.sleep(0.02)
 
 
 async def test_a_waiting_tick_is_cancelled_by_the_key_on_the_page(autojump_clock):
@@ -77,5 +72,5 @@ async def test_a_message_of_your_own_runs_beside_a_tick_despite_overlap_false(tm
     async with app.open(consume=False, create=True):
         await app.publish(job, "manual")
     async with app.open():
-        await _until(lambda: sorted(started) == ["manual", "tick"])
+        await until(lambda: sorted(started) == ["manual", "tick"])
         finish.set()

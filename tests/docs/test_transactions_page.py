@@ -9,7 +9,7 @@ from links.sql import Table, insert_statement, transaction
 from tests.support.manual_pages import Page, statements
 from tests.support.outbox_fixtures import BOTH, made
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, UNTIL_FULL, until
 
 PAGE = Page("transactions")
 TABLE = Table.standard("orders")
@@ -37,9 +37,9 @@ async def test_a_batch_commits_in_one_transaction(tables):
     page = PAGE.load()
     queue = tables.broker().queue(TABLE)
     async with open_runtime(
-        BatchSubscription(queue, page["ship_all"], size=2, wait=5, decode=from_json(str))
+        BatchSubscription(queue, page["ship_all"], size=2, wait=UNTIL_FULL, decode=from_json(str))
     ) as runtime:
-        await runtime.wait_for("orders", acked=2, within=30)
+        await runtime.wait_for("orders", acked=2, within=PATIENCE)
     assert tables.run("SELECT count(*), count(DISTINCT xmin::text) FROM shipments") == [(2, 1)]
 
 

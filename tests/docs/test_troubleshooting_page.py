@@ -15,7 +15,7 @@ from links.sql import SqlBroker
 from settlement import DeadLetter
 from tests.support.manual_pages import Page
 from tests.support.source_code import PATHS, for_each
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 PAGE = Page("troubleshooting")
 REFUSE = "CREATE TRIGGER refuse BEFORE {} BEGIN SELECT RAISE(ABORT, 'no'); END"
@@ -82,4 +82,4 @@ async def test_a_fault_logs_a_line_of_its_section(heading, message, fault, tmp_p
     with closing(sqlite3.connect(tmp_path / "shop.db", isolation_level=None)) as connection:
         connection.execute(fault)
     async with app.open():
-        await until(lambda: re.search(lines, caplog.text))
+        await until(lambda: re.search(lines, caplog.text), within=30)

@@ -10,6 +10,7 @@ import pytest
 from actors import App, Job, Subscription, from_json, open_runtime, to_json
 from links.memory import MemoryBroker
 from tests.support.manual_pages import Page
+from tests.support.waiting import PATIENCE
 
 
 @dataclass
@@ -35,7 +36,7 @@ async def test_a_header_chooses_the_decoder():
     async with open_runtime(names["shown"]) as runtime:
         await broker.publisher("events").publish(to_json(Order("lamp")), {"type": b"order"})
         await broker.publisher("events").publish(to_json(Refund(250)), {"type": b"refund"})
-        await runtime.wait_for("events", acked=2, within=30)
+        await runtime.wait_for("events", acked=2, within=PATIENCE)
 
     assert handled == [Order("lamp"), Refund(250)]
 

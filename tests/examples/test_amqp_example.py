@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 import trio
 
+from tests.support.waiting import PATIENCE
+
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from tests.support.rabbitmq_fixtures import Rabbit, shapes
@@ -34,7 +36,7 @@ sys.exit(amqp_orders.main([]))
 
 
 async def run(*command: str | Path) -> tuple[int, str]:
-    with trio.fail_after(60):
+    with trio.fail_after(PATIENCE):
         done = await trio.run_process([sys.executable, *map(str, command)], capture_stdout=True, check=False)
     return done.returncode, done.stdout.decode()
 

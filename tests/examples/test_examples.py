@@ -17,6 +17,8 @@ from typing import Any
 
 import pytest
 
+from tests.support.waiting import block_until
+
 ROOT = Path(__file__).parents[2]
 ORDERS = ROOT / "examples" / "orders.jsonl"
 
@@ -94,18 +96,11 @@ def rows(folder: Path, query: str) -> list[tuple[Any, ...]]:
         return connection.execute(query).fetchall()
 
 
-def wait_until(folder: Path, query: str, process: subprocess.Popen[str]) -> None:
-    """Wait until the query returns a true value. Fail after 60 s, or if the process exits."""
-    deadline = time.monotonic() + 60
-    while time.monotonic() < deadline:
-        assert process.poll() is None, "the example ended too early"
-        try:
-            if rows(folder, query)[0][0]:
-                return
-        except sqlite3.OperationalError:  # the table does not exist yet
-            pass
-        time.sleep(0.02)
-    pytest.fail(f"{query} was not true within 60 s")
+def has_orders_in_flight(folder: Path) -> bool:
+    try:
+        return bool(rows(folder, IN_FLIGHT)[0][0])
+    except sqlite3.OperationalError:  # the table does not exist yet
+        return False
 
 
 IN_FLIGHT = (
@@ -116,14 +111,14 @@ IN_FLIGHT = (
 
 def kill_with_rows_in_flight(folder: Path, process: subprocess.Popen[str]) -> None:
     """Suspend the process before checking its rows, so that it cannot finish them between the check and the kill."""
-    wait_until(folder, IN_FLIGHT, process)
+    block_until(lambda: has_orders_in_flight(folder), process)
     while True:
         process.send_signal(signal.SIGSTOP)
         os.waitpid(process.pid, os.WUNTRACED)
         if rows(folder, IN_FLIGHT)[0][0]:
             break
         process.send_signal(signal.SIGCONT)
-        wait_until(folder, IN_FLIGHT, process)
+        block_until(lambda: has_orders_in_flight(folder), process)
     process.kill()
     process.wait()
 
@@ -184,7 +179,7 @@ def test_orders_resumes_after_sigkill_without_repeating_finished_orders(
 
 def test_orders_detects_a_deleted_row(tmp_path: Path, running: Callable[..., subprocess.Popen[str]]) -> None:
     process = running("--folder", tmp_path)
-    wait_until(tmp_path, IN_FLIGHT, process)
+    block_until(lambda: has_orders_in_flight(tmp_path), process)
     with closing(sqlite3.connect(tmp_path / "orders.db", timeout=10, isolation_level=None)) as connection:
         deleted = connection.execute(
             "DELETE FROM orders WHERE id = (SELECT min(id) FROM orders WHERE processed_at IS NOT NULL)"

@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 import trio
 
+from tests.support.waiting import PATIENCE
+
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 ROOT = Path(__file__).parents[2]
@@ -43,7 +45,7 @@ Outbox.tracked = lambda self, handler: handler
 
 
 async def run(*command: str | Path) -> tuple[int, str, str]:
-    with trio.fail_after(90):
+    with trio.fail_after(PATIENCE):
         done = await trio.run_process(
             [sys.executable, *map(str, command)], capture_stdout=True, capture_stderr=True, check=False
         )

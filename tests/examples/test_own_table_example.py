@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from tests.support.postgres_tables import PostgresTables
+from tests.support.waiting import PATIENCE
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples" / "own_table.py"
@@ -27,7 +28,7 @@ sys.exit(own_table.main(sys.argv[1:]))
 
 
 async def run(*command: str | Path) -> tuple[int, str, str]:
-    with trio.fail_after(90):
+    with trio.fail_after(PATIENCE):
         done = await trio.run_process(
             [sys.executable, *map(str, command)], capture_stdout=True, capture_stderr=True, check=False
         )

@@ -9,7 +9,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -17,6 +16,8 @@ from pathlib import Path
 
 import pytest
 import trio
+
+from tests.support.waiting import block_until
 
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
@@ -42,13 +43,6 @@ def processes(tag: str) -> list[int]:
             if tag.encode() in path.read_bytes():
                 found.append(int(path.parent.name))
     return found
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 @contextmanager
@@ -153,13 +147,13 @@ def test_a_stall_is_reported(tmp_path: Path) -> None:
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_no_worker_outlives_the_example(number: signal.Signals, tmp_path: Path) -> None:
     with started("--transfers", 500, "--kills", 0, TMPDIR=str(tmp_path)) as (process, tag):
-        wait_until(lambda: len(processes(tag)) == 4)
+        block_until(lambda: len(processes(tag)) == 4)
         process.send_signal(number)
         _, errors = process.communicate(timeout=60)
         if number == signal.SIGINT:
             assert (process.returncode, errors, processes(tag)) == (130, "interrupted\n", [])
             assert list(tmp_path.iterdir()) == []
-        wait_until(lambda: not processes(tag))
+        block_until(lambda: not processes(tag))
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 import trio
 
+from tests.support.waiting import PATIENCE
+
 pytest.importorskip("google.pubsub_v1", reason="google-cloud-pubsub is not installed")
 
 from tests.support.pubsub_fixtures import emulator
@@ -36,7 +38,7 @@ sys.exit(pubsub_orders.main([]))
 
 
 async def run(*command: str | Path) -> tuple[int, str]:
-    with trio.fail_after(90):
+    with trio.fail_after(PATIENCE):
         done = await trio.run_process([sys.executable, *map(str, command)], capture_stdout=True, check=False)
     return done.returncode, done.stdout.decode()
 

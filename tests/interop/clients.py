@@ -7,7 +7,7 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import AsyncGenerator, Callable, Generator
+from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
@@ -17,11 +17,11 @@ import attrs
 import pytest
 import trio
 
-__all__ = ["Event", "Program", "Rhea", "digest", "install", "only", "seen", "until"]
+from tests.support.waiting import PATIENCE
+
+__all__ = ["Event", "Program", "Rhea", "digest", "install", "only", "seen"]
 
 HERE = Path(__file__).parent
-TIMEOUT = 30.0
-"""Seconds to wait for a program's output or exit."""
 
 Event = dict[str, Any]
 """One JSON line of a program's output."""
@@ -52,13 +52,6 @@ def digest(n: int, size: int = 1024) -> str:
     return hashlib.sha256((b"%d." % n * size)[:size]).hexdigest()
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    """Wait until the condition is true."""
-    with trio.fail_after(TIMEOUT):
-        while not condition():
-            await trio.sleep(0.01)
-
-
 @attrs.define
 class Program:
     """A running client."""
@@ -83,7 +76,7 @@ class Program:
     @contextmanager
     def _timeout(self) -> Generator[None, None, None]:
         try:
-            with trio.fail_after(TIMEOUT):
+            with trio.fail_after(PATIENCE):
                 yield
         except trio.TooSlowError:
             pytest.fail(f"timed out waiting for the client; its output so far: {self.events}")

@@ -9,6 +9,8 @@ from uuid import uuid4
 import pytest
 import trio
 
+from tests.support.waiting import PATIENCE
+
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from actors import Subscription, connected, open_runtime
@@ -85,7 +87,7 @@ class SharedQueue:
         async with open_runtime(Subscription(AmqpBroker(self.url).queue(f"{self.name}.dead", credit=100), collect)):
             await self.wait_for(consumers=consumers)
             yield
-            with trio.fail_after(120):
+            with trio.fail_after(PATIENCE):
                 await complete.wait()
             await self.wait_for(messages=0)
         assert sorted(dead) == list(range(COUNT))

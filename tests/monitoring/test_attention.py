@@ -17,7 +17,7 @@ from links.sql import SqlBroker
 from settlement import Ack, DeadLetter
 from tests.actors.doubles import answers
 from tests.monitoring.test_status import mounted
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 MINUTES = 10
 

@@ -21,7 +21,7 @@ from tests.actors.doubles import answers, numbered
 from tests.monitoring.test_status import mounted
 from tests.support.rabbitmq_fixtures import shapes
 from tests.support.sql_variants import Backend, backends
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 DEAD = Policy(max_attempts=3, dead_letter="dead")
 
@@ -282,7 +282,7 @@ async def test_a_table(backend):
         await until(lambda: not runtime.statistics()["q"].attached)
         await queue.broker.publisher(queue.table).publish(b"2", delay=0.001)  # so that it has a due time
         # An earlier count may have seen the first message, which has no due time and so no age.
-        await until(lambda: monitors.value("queue_oldest_age_seconds") and monitors.value("dead_letters"), within=100)
+        await until(lambda: monitors.value("queue_oldest_age_seconds") and monitors.value("dead_letters"))
         assert (monitors.value("queue_ready"), monitors.value("dead_letters")) == (1, 1)
         assert monitors.value("queue_oldest_age_seconds") < 600
 

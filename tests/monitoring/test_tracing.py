@@ -18,6 +18,7 @@ from links.memory import MemoryBroker
 from links.sql import Outbox, OutboxTable, SqlBroker, Table, insert
 from settlement import Copies, Drop, OutgoingMessage, Policy, RetryAfter
 from tests.actors.doubles import answers
+from tests.support.waiting import PATIENCE
 
 
 async def test_the_trace_and_baggage_survive_retries_and_dead_lettering(tracing, spans, autojump_clock):
@@ -215,7 +216,7 @@ async def test_large_baggage_fails_neither_a_publish_nor_a_dead_letter(tracing, 
             with carrying(tenant="acme", secret="s" * 1500, region="eu"):
                 await tracing.publisher(broker.publisher("dead")).publish(b"1")
                 await tracing.publisher(memory.publisher("q")).publish(b"2")
-            await runtime.wait_for("dead", acked=2, within=25)
+            await runtime.wait_for("dead", acked=2, within=PATIENCE)
     assert seen == [{"tenant": "acme", "region": "eu"}] * 2
     assert (caplog.text.count("the trace context is incomplete"), "sss" in caplog.text) == (1, False)
 
@@ -231,7 +232,7 @@ async def test_a_message_at_a_limit_of_pubsub_is_published(tracing):
         with tracing.sending(publisher, {f"h{number}": b"" for number in range(100)}) as headers:
             await publisher.publish(b"1", headers)
         await tracing.publisher(publisher).publish(bytes(9_999_990), key="k")
-        await runtime.wait_for("q-1", acked=2, within=25)
+        await runtime.wait_for("q-1", acked=2, within=PATIENCE)
 
 
 @pytest.mark.pubsub
@@ -260,7 +261,7 @@ async def test_pubsub_spans_name_the_server_the_subscription_and_the_key(tracing
         source = broker.subscription("projects/shop/subscriptions/billing", create_with_topic="orders")
         async with open_runtime(Subscription(source, answers(), name="s"), instruments=[tracing]) as runtime:
             await tracing.publisher(broker.publisher("orders")).publish(b"1", key="k")
-            await runtime.wait_for("s", acked=1, within=25)
+            await runtime.wait_for("s", acked=1, within=PATIENCE)
     (send,), (process,) = spans.of("PRODUCER"), spans.of("CONSUMER")
     for attributes in (send.attributes, process.attributes):
         assert broker.name == f"pubsub://{attributes['server.address']}:{attributes['server.port']}/shop"

@@ -8,9 +8,10 @@ from links.pubsub import PubSubBroker
 from settlement import Copies, Policy, RetryAfter, Stored
 from tests.actors.doubles import numbered
 from tests.support.pubsub_clock import fast_clock
-from tests.support.pubsub_fixtures import PROJECT, Handler, address, embedded, until
+from tests.support.pubsub_fixtures import PROJECT, Handler, address, embedded
 from tests.support.rabbitmq_fixtures import shapes
 from tests.support.sql_variants import Backend, backends
+from tests.support.waiting import until
 
 __all__ = ["address", "embedded", "fast_clock"]
 

@@ -10,9 +10,8 @@ from dataclasses import dataclass
 import trio
 
 from actors import App, Job
+from tests.support.waiting import PATIENCE
 
-PATIENCE = 120
-"""The seconds after which a wait counts as a hang."""
 MAX_ATTEMPTS = 5
 """The default of an `App`."""
 CONCURRENCY = 8

@@ -5,26 +5,14 @@
 import time
 from contextlib import asynccontextmanager
 
-import trio
-
 from links.memory import MemoryBroker
 from links.pubsub import EmbeddedPubSub
-from tests.promises.application import MAX_ATTEMPTS, PATIENCE
+from tests.promises.application import MAX_ATTEMPTS
 from tests.servers import activemq
 from tests.support.broker_urls import PUBSUB_PROJECT, broker_at
 from tests.support.rabbitmq_fixtures import count_ready, manage
 from tests.support.sql_databases import sessions, url_of
-
-POLL_INTERVAL = 0.03
-
-
-async def until(condition):
-    """Wait until a function returns true, or for `PATIENCE`, and return whether it did."""
-    with trio.move_on_after(PATIENCE):
-        while not condition():
-            await trio.sleep(POLL_INTERVAL)
-        return True
-    return False
+from tests.support.waiting import until
 
 
 class Server:
@@ -86,7 +74,7 @@ class Database(Server):
         past = "1000000000"
         if not self._backend.sqlite:
             past = "'2001-09-09 01:46:40'"
-            assert await until(lambda: not sessions(self._backend))  # a last claim may still be running
+            await until(lambda: not sessions(self._backend))  # a last claim may still be running
         for job in jobs:
             self._backend.run(f"UPDATE {job.name} SET locked_until = {past} WHERE locked_until IS NOT NULL")
 
@@ -145,5 +133,5 @@ class PubSub(Server):
         return self._embedded.size(f"projects/{PUBSUB_PROJECT}/subscriptions/{queue}")
 
     async def expire_leases(self, _jobs):
-        assert await until(lambda: not self._embedded.service._ending)  # an open stream would take the messages again
+        await until(lambda: not self._embedded.service._ending)  # an open stream would take the messages again
         self._seconds_ahead += self.LONGEST_LEASE + 1

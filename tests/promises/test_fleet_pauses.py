@@ -4,8 +4,8 @@ import pytest
 
 from actors import App
 from links.sql import SqlBroker
-from tests.promises.application import PATIENCE
 from tests.promises.test_scenarios import on_every_transport, tasks
+from tests.support.waiting import PATIENCE
 
 pytestmark = pytest.mark.servers
 

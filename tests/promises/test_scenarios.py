@@ -17,12 +17,12 @@ import trio
 from actors import App, Job
 from settlement import Backoff, RetryAfter
 from tests.promises import limits
-from tests.promises.application import CONCURRENCY, FAILS, FAILS_ONCE, HEALTHY, KILLS, MAX_ATTEMPTS, PATIENCE, Task
-from tests.promises.servers import until
+from tests.promises.application import CONCURRENCY, FAILS, FAILS_ONCE, HEALTHY, KILLS, MAX_ATTEMPTS, Task
 from tests.support.availability import IMPOSSIBLE
 from tests.support.programs import ROOT
 from tests.support.rabbitmq_fixtures import version_marks
 from tests.support.sql_databases import MARKS
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.servers, pytest.mark.every_case]
 
@@ -95,13 +95,13 @@ def stored(server, shop):
 
 async def check_stored(server, shop, **expected):
     """A broker may still be taking back the messages of a closed connection, so wait for the counts."""
-    assert await until(lambda: stored(server, shop) == expected), stored(server, shop)
+    await until(lambda: stored(server, shop) == expected, explain=lambda: stored(server, shop))
 
 
 async def work_off(server, shop, some_tasks):
     """Run the app until it has finished these tasks, and check that it finished each once."""
     async with shop.app.open() as runtime:
-        await until(lambda: not unfinished(shop, some_tasks))
+        await until(lambda: not unfinished(shop, some_tasks), explain=lambda: (stored(server, shop), runtime.health()))
         health = runtime.health()
     assert not unfinished(shop, some_tasks), (stored(server, shop), health)
     assert sorted(shop.journal.subjects("finished")) == sorted(names(some_tasks))
@@ -120,7 +120,10 @@ async def test_ten_deploys_during_a_backlog_of_slow_jobs(server, shop, monkeypat
     busy_handlers = 1 + CONCURRENCY + len(postings)
     for deploy in range(DEPLOYS):
         async with shop.app.open():
-            assert await until(lambda: shop.running == busy_handlers), (deploy, shop.running, stored(server, shop))
+            await until(
+                lambda: shop.running == busy_handlers,
+                explain=lambda deploy=deploy: (deploy, shop.running, stored(server, shop)),
+            )
     assert set(shop.journal.subjects("attempt")) == {"1"}
 
     shop.seconds_of_work = 0
@@ -171,7 +174,9 @@ async def test_one_job_that_kills_its_process_among_a_hundred(transport, server,
     async with process_manager(server, shop) as start_worker:
         while crashes <= server.max_crashes:
             await start_worker(SLOW if crashes < server.shared_crashes else QUICK)
-            assert await until(lambda: has_crashed() or is_over()), (unfinished(shop, healthy), stored(server, shop))
+            await until(
+                lambda: has_crashed() or is_over(), explain=lambda: (unfinished(shop, healthy), stored(server, shop))
+            )
             if not has_crashed():
                 break
             crashes += 1
@@ -180,7 +185,7 @@ async def test_one_job_that_kills_its_process_among_a_hundred(transport, server,
     statuses = [int(status) for status in shop.journal.subjects("exited")]
     if limits.COUNTS_NO_CRASHES.applies_to(transport):
         assert statuses == [-signal.SIGKILL] * (server.max_crashes + 1)
-        assert await until(lambda: stored(server, shop)["waiting"] >= len(unfinished(shop, [killer, *healthy])))
+        await until(lambda: stored(server, shop)["waiting"] >= len(unfinished(shop, [killer, *healthy])))
         assert stored(server, shop)["dead"] == 0
         return
     assert statuses == [-signal.SIGKILL] * crashes + [0]

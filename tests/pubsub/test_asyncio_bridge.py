@@ -22,11 +22,11 @@ from links.pubsub.embedded.scheduler import Scheduler
 from links.pubsub.outstanding import Outstanding
 from settlement import Retry
 from tests.faults.schedule import sized
-from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, new_name, until
+from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, new_name
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.pubsub
 
-WAIT = 60.0
 
 PROGRAM = """
 import asyncio, sys, trio
@@ -61,14 +61,14 @@ loop.close()
 async def test_trio_asyncio_is_imported_on_connect_and_only_used_if_it_runs(tmp_path: Path) -> None:
     """The first connection finds a trio-asyncio that fails as it does on Python 3.14."""
     (tmp_path / "trio_asyncio.py").write_text("raise AttributeError('BaseDefaultEventLoopPolicy')")
-    with trio.fail_after(120):
+    with trio.fail_after(PATIENCE):
         await trio.run_process([sys.executable, "-c", PROGRAM, tmp_path], cwd=Path(__file__).parents[2])
 
 
 async def test_users_share_one_loop_and_the_last_closes_it(bridge_mode: str) -> None:
     async with AsyncExitStack() as first, AsyncExitStack() as second:
-        before = await first.enter_async_context(open_bridge(WAIT))
-        assert await second.enter_async_context(open_bridge(WAIT)) is before
+        before = await first.enter_async_context(open_bridge(PATIENCE))
+        assert await second.enter_async_context(open_bridge(PATIENCE)) is before
         await first.aclose()
         assert await before.run(asyncio.sleep(0, "still works")) == "still works"
     assert before.loop.is_closed()
@@ -79,13 +79,13 @@ async def test_users_share_one_loop_and_the_last_closes_it(bridge_mode: str) -> 
 async def test_a_new_user_waits_for_a_closing_loop(bridge_mode: str) -> None:
     async with open_bridge(0.0) as before:
         pass
-    async with open_bridge(WAIT) as after:
+    async with open_bridge(PATIENCE) as after:
         assert before.loop.is_closed()
         assert not after.loop.is_closed()
 
 
 async def test_results_and_errors_cross_in_both_directions(bridge_mode: str) -> None:
-    async with open_bridge(WAIT) as bridge:
+    async with open_bridge(PATIENCE) as bridge:
         threads = list[int]()
         bridge.notify_asyncio(lambda: threads.append(threading.get_ident()))
         assert await bridge.run(bridge.call_trio(threading.get_ident)) == threading.get_ident()
@@ -101,14 +101,14 @@ async def test_cancellation_waits_for_the_coroutine_and_loses_no_result(bridge_m
     async def work() -> str:
         try:
             await bridge.call_trio(scope.cancel)
-            await asyncio.sleep(WAIT)
+            await asyncio.sleep(PATIENCE)
         except asyncio.CancelledError:
             await bridge.call_trio(steps.append, "cleanup")  # noqa: ASYNC102 -- asyncio cancels only once
             if not completes:
                 raise
         return "result"
 
-    async with open_bridge(WAIT) as bridge:
+    async with open_bridge(PATIENCE) as bridge:
         with trio.CancelScope() as scope:
             steps.append(await bridge.run(work()))
         assert steps == (["cleanup", "result"] if completes else ["cleanup"])
@@ -118,14 +118,14 @@ async def test_cancellation_waits_for_the_coroutine_and_loses_no_result(bridge_m
 @pytest.mark.parametrize("bridge_mode", ["thread"], indirect=True)
 async def test_a_failed_thread_wakes_its_callers(bridge_mode: str, caplog: pytest.LogCaptureFixture) -> None:
     """Trio is blocked while the loop ends, so the call is submitted before trio learns of the failure."""
-    async with open_bridge(WAIT) as bridge:
+    async with open_bridge(PATIENCE) as bridge:
         closed, close = threading.Event(), bridge.loop.close
         bridge.loop.close = lambda: (close(), closed.set())
         bridge.notify_asyncio(sys.exit)
-        assert closed.wait(WAIT)
+        assert closed.wait(PATIENCE)
         with pytest.raises(ConnectionBroken, match="was closed"):
             await bridge.run(asyncio.sleep(0))
-        async with open_bridge(WAIT) as after:
+        async with open_bridge(PATIENCE) as after:
             assert await after.run(asyncio.sleep(0, "works")) == "works"
     assert "has failed" in caplog.text
 
@@ -139,18 +139,18 @@ if sys.version_info < (3, 14):
     async def test_an_enclosing_loop_is_used_and_left_open(open_loop: Any) -> None:
         async with open_loop() as enclosing:
             for _ in range(2):
-                async with open_bridge(WAIT) as bridge:
+                async with open_bridge(PATIENCE) as bridge:
                     assert bridge.loop is enclosing
             assert not enclosing.is_closed()
 
     async def test_a_loop_that_the_program_closed_is_replaced(open_loop: Any) -> None:
         async with AsyncExitStack() as theirs, AsyncExitStack() as ours:
             await theirs.enter_async_context(open_loop())
-            bridge = await ours.enter_async_context(open_bridge(WAIT))
+            bridge = await ours.enter_async_context(open_bridge(PATIENCE))
             await theirs.aclose()
             with pytest.raises(ConnectionBroken, match="was closed"):
                 await bridge.run(asyncio.sleep(0))
-            async with open_bridge(WAIT) as after:
+            async with open_bridge(PATIENCE) as after:
                 assert after is not bridge
 
 
@@ -204,10 +204,10 @@ async def test_subscriptions_need_no_threads_and_close_without_a_timeout(
             await create_subscription(broker, name)
             await broker.publisher(name).publish(name.encode())
         subscriptions = [Subscription(broker.subscription(name), handler) for name in names]
-        async with open_runtime(*subscriptions, close_timeout=6 * WAIT) as runtime:
+        async with open_runtime(*subscriptions, close_timeout=6 * PATIENCE) as runtime:
             await handler.wait_for_calls(len(names))
             assert threading.active_count() - before <= 4
             runtime.drain()
-            with trio.fail_after(WAIT):
+            with trio.fail_after(PATIENCE):
                 await runtime.finished()
     assert sorted(handler.bodies) == sorted(map(str.encode, names))

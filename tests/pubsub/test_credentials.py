@@ -20,6 +20,7 @@ import trustme
 from links.pubsub.asyncio_bridge import open_bridge
 from links.pubsub.embedded.faults import Faults
 from links.pubsub.embedded.service import Service
+from tests.support.waiting import PATIENCE
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -117,7 +118,7 @@ async def test_application_default_credentials_over_tls(
         "PYTHONPATH": str(Path(__file__).parent.parent.parent),
     }
     environment.pop("PUBSUB_EMULATOR_HOST", None)
-    with trio.fail_after(60):
+    with trio.fail_after(PATIENCE):
         done = await trio.run_process(
             [sys.executable, "-c", PROGRAM, target, token_url],
             capture_stdout=True,

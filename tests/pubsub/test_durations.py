@@ -15,7 +15,8 @@ from links.pubsub.embedded import Faults
 from settlement import Policy, RetryAfter
 from settlement.outcomes import Duration
 from settlement.plans import DelayBeyondLease
-from tests.support.pubsub_fixtures import PROJECT, full_name, new_name, until
+from tests.support.pubsub_fixtures import PROJECT, full_name, new_name
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.pubsub
 

@@ -29,8 +29,8 @@ from tests.support.pubsub_fixtures import (
     new_name,
     publish_numbers,
     restarting,
-    until,
 )
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -300,7 +300,7 @@ async def test_drain_nacks_waiting_messages_and_lets_running_handlers_finish(
         await publish_numbers(broker, name, 70)
         source = broker.subscription(name, max_outstanding=100)
         async with open_runtime(Subscription(source, first, concurrency=20, name="one")) as one:
-            await until(lambda: one.ledger("one").received == 70)
+            await until(lambda: one.ledger("one").received == 70, within=25)
             async with open_runtime(Subscription(broker.subscription(name), second, concurrency=20)):
                 one.drain()
                 await second.wait_for_calls(50)  # while 20 handlers still run, within the grace period
@@ -324,7 +324,7 @@ async def test_cancellation_nacks_all_outstanding_messages(
             async with open_runtime(Subscription(broker.subscription(name), handler, concurrency=5), close_timeout=9.0):
                 await handler.wait_for_calls(5)
                 scope.cancel()
-        await until(lambda: embedded.unsettled(full_name("subscription", name)) == 0)
+        await until(lambda: embedded.unsettled(full_name("subscription", name)) == 0, within=25)
         assert embedded.size(full_name("subscription", name)) == 30
 
 

@@ -9,15 +9,8 @@ from links.pubsub.embedded import service as embedded_service
 from links.pubsub.flow_control import FlowControl
 from links.pubsub.outstanding import Outstanding
 from settlement import Policy, RetryAfter
-from tests.support.pubsub_fixtures import (
-    PROJECT,
-    Handler,
-    create_subscription,
-    full_name,
-    new_name,
-    publish_numbers,
-    until,
-)
+from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, new_name, publish_numbers
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 

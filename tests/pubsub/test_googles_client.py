@@ -14,11 +14,9 @@ from google.cloud import pubsub_v1
 from google.cloud.pubsub_v1.subscriber.exceptions import AcknowledgeError, AcknowledgeStatus
 
 from tests.support.pubsub_fixtures import full_name, new_name
+from tests.support.waiting import PATIENCE
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
-
-WAIT = 20.0
-"""Timeout in seconds for events that must happen."""
 
 
 class GoogleClients:
@@ -38,7 +36,7 @@ class GoogleClients:
         return name
 
     def publish(self, name: str, body: bytes, **attributes: str) -> str:
-        return str(self.publisher.publish(full_name("topic", name), body, **attributes).result(WAIT))
+        return str(self.publisher.publish(full_name("topic", name), body, **attributes).result(PATIENCE))
 
     @contextmanager
     def pulling(self, name: str, callback: Callable[[Any], None]) -> Generator[None, None, None]:
@@ -48,7 +46,7 @@ class GoogleClients:
             assert not future.done(), future.exception()
         finally:
             future.cancel()
-            future.result(WAIT)
+            future.result(PATIENCE)
 
     def close(self) -> None:
         self.publisher.stop()
@@ -80,14 +78,14 @@ async def test_message_is_redelivered_after_a_nack_but_not_after_an_ack(service:
         name, seen = google.create_subscription(), queue.Queue[Any]()
         with google.pulling(name, seen.put):
             number = google.publish(name, b"one", colour="blue")
-            first = seen.get(timeout=WAIT)
+            first = seen.get(timeout=PATIENCE)
             assert (first.message_id, first.data, dict(first.attributes)) == (number, b"one", {"colour": "blue"})
             first.nack()
-            again = seen.get(timeout=WAIT)
+            again = seen.get(timeout=PATIENCE)
             assert (again.message_id, again.ack_id != first.ack_id) == (number, True)
             again.ack()
             google.publish(name, b"two")
-            marker = seen.get(timeout=WAIT)
+            marker = seen.get(timeout=PATIENCE)
             assert marker.data == b"two"
             marker.ack()
         assert seen.empty()
@@ -107,8 +105,8 @@ async def test_each_of_many_messages_is_delivered_once(service: str, in_thread: 
         with google.pulling(name, callback):
             bodies = [b"%d" % number for number in range(100)]
             for future in [google.publisher.publish(full_name("topic", name), body) for body in bodies]:
-                future.result(WAIT)
-            assert sorted(seen.get(timeout=WAIT) for _ in bodies) == sorted(bodies)
+                future.result(PATIENCE)
+            assert sorted(seen.get(timeout=PATIENCE) for _ in bodies) == sorted(bodies)
         assert seen.empty()
 
     await in_thread(service, check)
@@ -125,9 +123,9 @@ async def test_messages_with_one_key_arrive_in_order(service: str, in_thread: An
 
         bodies = [b"%d" % number for number in range(20)]
         for future in [google.publisher.publish(full_name("topic", name), body, ordering_key="k") for body in bodies]:
-            future.result(WAIT)
+            future.result(PATIENCE)
         with google.pulling(name, callback):
-            assert [seen.get(timeout=WAIT) for _ in bodies] == bodies
+            assert [seen.get(timeout=PATIENCE) for _ in bodies] == bodies
 
     await in_thread(service, check)
 
@@ -138,10 +136,10 @@ async def test_exactly_once_confirms_the_first_ack_and_refuses_the_second(servic
         name, seen = google.create_subscription(enable_exactly_once_delivery=True), queue.Queue[Any]()
         with google.pulling(name, seen.put):
             google.publish(name, b"once")
-            message = seen.get(timeout=WAIT)
-            assert message.ack_with_response().result(WAIT) is AcknowledgeStatus.SUCCESS
+            message = seen.get(timeout=PATIENCE)
+            assert message.ack_with_response().result(PATIENCE) is AcknowledgeStatus.SUCCESS
             with pytest.raises(AcknowledgeError) as refused:
-                message.ack_with_response().result(WAIT)
+                message.ack_with_response().result(PATIENCE)
             assert refused.value.error_code is AcknowledgeStatus.INVALID_ACK_ID
 
     await in_thread(service, check)
@@ -164,8 +162,8 @@ async def test_message_is_dead_lettered_with_source_attributes_after_five_nacks(
 
         with google.pulling(name, nack), google.pulling(dead, collect):
             google.publish(name, b"poison", colour="red")
-            message = dead_letters.get(timeout=WAIT)
-        assert [seen.get(timeout=WAIT) for _ in range(5)] == [1, 2, 3, 4, 5]
+            message = dead_letters.get(timeout=PATIENCE)
+        assert [seen.get(timeout=PATIENCE) for _ in range(5)] == [1, 2, 3, 4, 5]
         assert seen.empty()
         assert message.attributes["colour"] == "red"
         assert message.attributes["CloudPubSubDeadLetterSourceSubscription"] == name
@@ -192,7 +190,7 @@ async def test_missing_duplicate_and_invalid_resources_raise_the_expected_errors
             google.publish(name, b"")
         missing = google.subscriber.subscribe(full_name("subscription", new_name()), callback=print)
         with pytest.raises(NotFound):
-            missing.result(WAIT)
+            missing.result(PATIENCE)
 
     await in_thread(service, check)
 

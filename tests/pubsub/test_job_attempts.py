@@ -7,8 +7,9 @@ import trio
 
 from links.pubsub import attempts
 from settlement import Breaker, Drop, Retry, RetryAfter
-from tests.support.pubsub_fixtures import full_name, until
+from tests.support.pubsub_fixtures import full_name
 from tests.support.pubsub_jobs import Shop, fail
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -154,11 +155,11 @@ async def test_a_thousand_retries_hold_up_nothing_and_health_reports_more(shop):
     shop.handle(handler, concurrency=8)
     await shop.publish([1] * 1000 + [0] * 20)
     async with shop.app.open() as runtime:
-        await until(lambda: runtime.ledger("orders").acked == 20)
+        await until(lambda: runtime.ledger("orders").acked == 20, within=25)
         assert not runtime.health().degraded
         await shop.app.publish_many(shop.job, [1] * 1100)
-        await until(lambda: runtime.ledger("orders").delayed >= 2000)
-        await until(lambda: "wait for a retry" in repr(runtime.health()))
+        await until(lambda: runtime.ledger("orders").delayed >= 2000, within=25)
+        await until(lambda: "wait for a retry" in repr(runtime.health()), within=25)
         assert shop.embedded.unsettled(ORDERS) == 2000
 
 

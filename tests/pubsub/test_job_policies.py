@@ -9,8 +9,9 @@ import trio
 from actors.admin import check
 from links.pubsub.admin import PubSubAdmin
 from tests.support.programs import ROOT
-from tests.support.pubsub_fixtures import full_name, until
+from tests.support.pubsub_fixtures import full_name
 from tests.support.pubsub_jobs import Shop, fail
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 

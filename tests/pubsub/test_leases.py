@@ -16,7 +16,8 @@ from links.pubsub.wire import UPDATE_SUBSCRIPTION, raw
 from settlement import Ack, Delivery, Outcome, RetryAfter
 from tests.faults.schedule import sized
 from tests.support.pubsub_clock import FastClock
-from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, new_name, until
+from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, new_name
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers, pytest.mark.slow]
 
@@ -39,7 +40,7 @@ async def slow_handler_and_hold(service: str, seconds: float) -> None:
         async with open_runtime(Subscription(source, handle, name="slow", concurrency=2)) as runtime:
             for body in (b"slow", b"held"):
                 await broker.publisher(name).publish(body)
-            await until(lambda: runtime.ledger("slow").acked == 2, within=60.0)
+            await until(lambda: runtime.ledger("slow").acked == 2)
     assert sorted(body for body, _ in seen) == [b"held", b"held", b"slow"]
     first, again = (time for body, time in seen if body == b"held")
     assert again - first >= 12.0
@@ -62,7 +63,7 @@ async def shortened_deadline(service: str) -> None:
                 UPDATE_SUBSCRIPTION, UPDATE_SUBSCRIPTION.request(subscription=changed, update_mask=mask)
             )
             await broker.publisher(name).publish(b"b")
-            await until(lambda: runtime.ledger("slow").acked == 2, within=60.0)
+            await until(lambda: runtime.ledger("slow").acked == 2)
     assert handler.bodies == [b"a", b"b"]
 
 

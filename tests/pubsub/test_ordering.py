@@ -11,6 +11,7 @@ from actors import Subscription, open_runtime
 from links.pubsub import PubSubBroker
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, new_name
+from tests.support.waiting import PATIENCE
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -47,7 +48,7 @@ async def test_keys_are_handled_concurrently_and_each_in_order(service: str) -> 
             async with trio.open_nursery() as nursery:
                 for key in "abcd":
                     nursery.start_soon(_publish, broker, name, key)
-            with trio.fail_after(30):
+            with trio.fail_after(PATIENCE):
                 await done.wait()
     for key in "abcd":
         firsts = list(dict.fromkeys(order[key]))
@@ -103,5 +104,5 @@ async def test_one_key_is_handled_concurrently_if_ordering_is_disabled(address: 
         async with open_runtime(Subscription(broker.subscription(name), handle, concurrency=4)):
             for number in range(4):
                 await broker.publisher(name).publish(b"%d" % number, key="k")
-            with trio.fail_after(20):
+            with trio.fail_after(PATIENCE):
                 await all_started.wait()

@@ -14,12 +14,12 @@ from tests.faults.schedule import sized
 
 pytestmark = pytest.mark.pubsub
 
-WAIT = 60.0
+REDELIVERY_WAIT = 60.0
 
 
 def make_queues(*messages: str) -> OrderingQueues[str]:
     """Queue messages whose first character is their key, such as "a1"."""
-    queues: OrderingQueues[str] = OrderingQueues(WAIT)
+    queues: OrderingQueues[str] = OrderingQueues(REDELIVERY_WAIT)
     for each in messages:
         queues.add(each[0], each, each)
     return queues
@@ -60,7 +60,7 @@ def test_key_continues_if_the_redelivery_does_not_arrive() -> None:
     queues = make_queues("a1", "a2")
     assert queues.take(1, 0.0) == ["a1"]
     queues.finish("a", "a1", 5.0, expect_redelivery=True)
-    assert queues.next_deadline() == 5.0 + WAIT
+    assert queues.next_deadline() == 5.0 + REDELIVERY_WAIT
     assert queues.take(1, 64.9) == []
     assert queues.take(1, 65.0) == ["a2"]
     assert queues.next_deadline() is None
@@ -92,9 +92,9 @@ def test_placeholder_expires_in_the_middle_of_a_queue() -> None:
     queues = make_queues("a1", "a2", "a3")
     assert queues.take(1, 0.0) == ["a1"]
     assert queues.mark_lost("a", "a2", 0.0) == "a2"
-    assert queues.take(1, WAIT) == []
-    queues.finish("a", "a1", WAIT + 1, expect_redelivery=False)
-    assert queues.take(1, WAIT + 1) == ["a3"]
+    assert queues.take(1, REDELIVERY_WAIT) == []
+    queues.finish("a", "a1", REDELIVERY_WAIT + 1, expect_redelivery=False)
+    assert queues.take(1, REDELIVERY_WAIT + 1) == ["a3"]
 
 
 class OrderingMachine(RuleBasedStateMachine):
@@ -102,7 +102,7 @@ class OrderingMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.queues: OrderingQueues[tuple[str, int]] = OrderingQueues(WAIT)
+        self.queues: OrderingQueues[tuple[str, int]] = OrderingQueues(REDELIVERY_WAIT)
         self.now = 0.0
         self.published: defaultdict[str, int] = defaultdict(int)
         self.unsent: list[tuple[str, int]] = []
@@ -147,7 +147,7 @@ class OrderingMachine(RuleBasedStateMachine):
             self.redelivered = True
             self.unsent += [(key, each) for each in range(number, self.published[key] + 1)]
             if (key, number) not in self.queued:
-                self.awaited[key] = (number, self.now + WAIT)
+                self.awaited[key] = (number, self.now + REDELIVERY_WAIT)
 
     @precondition(lambda self: self.queued)
     @rule(data=st.data())

@@ -12,7 +12,8 @@ from actors.events import Event, NoticeIssued
 from links.pubsub import EmbeddedPubSub, PubSubBroker
 from settlement import DeadLetter, Drop, FailureRecord, Policy, Retry, RetryAfter
 from settlement.plans import DelayBeyondLease
-from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, new_name, until
+from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, new_name
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -134,7 +135,7 @@ async def test_delayed_messages_count_as_outstanding_until_a_drain_nacks_them(
                 await runtime.finished()
         assert runtime.ledger(name).delayed == 3
     assert embedded.size(full_name("subscription", name)) == 5
-    await until(lambda: embedded.unsettled(full_name("subscription", name)) == 0)
+    await until(lambda: embedded.unsettled(full_name("subscription", name)) == 0, within=25)
 
 
 async def test_declared_retry_limit_is_written_to_the_subscription(embedded: EmbeddedPubSub, address: str) -> None:

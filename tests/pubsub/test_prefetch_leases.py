@@ -22,15 +22,8 @@ from links.pubsub.wire import raw
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 from tests.faults.schedule import sized
 from tests.support.pubsub_clock import FastClock
-from tests.support.pubsub_fixtures import (
-    PROJECT,
-    Handler,
-    create_subscription,
-    full_name,
-    new_name,
-    publish_numbers,
-    until,
-)
+from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, new_name, publish_numbers
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -117,7 +110,7 @@ async def test_key_continues_if_an_in_flight_redelivery_was_the_last_attempt(
         async with open_runtime(Subscription(source, handle, name="moved", policy=policy)) as runtime:
             for body in (b"first", b"last"):
                 await broker.publisher(name).publish(body, key="k")
-            await until(lambda: runtime.ledger("moved").acked == 1)
+            await until(lambda: runtime.ledger("moved").acked == 1, within=25)
     assert [body for body, _ in seen] == [b"first"] * 4 + [b"last"]
 
 
@@ -220,7 +213,7 @@ async def test_cancelled_nack_frees_capacity(embedded: EmbeddedPubSub, address: 
             (entry,) = embedded.service.store.subscription(full_name("subscription", name))._entries.values()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(link.give_back, [first])
-                await until(lambda: entry.attempt == 2)
+                await until(lambda: entry.attempt == 2, within=25)
                 nursery.cancel_scope.cancel()
             with trio.fail_after(20):
                 (again,) = await link.receive(1)
@@ -461,7 +454,9 @@ async def test_cancellation_at_any_point_leaves_no_message_leased(
                     Subscription(broker.subscription(name), handle, concurrency=8), close_timeout=30.0
                 ):
                     await trio.sleep_forever()
-            await until(lambda: embedded.unsettled(full_name("subscription", name)) == 0)  # a lease lasts for 60 s
+            await until(
+                lambda: embedded.unsettled(full_name("subscription", name)) == 0, within=25
+            )  # a lease lasts for 60 s
         assert embedded.size(full_name("subscription", name)) > 0
 
 

@@ -16,7 +16,8 @@ from actors import Subscription, connected, open_runtime
 from links.pubsub import EmbeddedPubSub, PubSubBroker, connection, reader, wire
 from links.pubsub.wire import STREAMING_PULL
 from settlement import Policy, Retry
-from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, publish_numbers, until
+from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, publish_numbers
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -81,7 +82,7 @@ async def test_an_idle_stream_sends_heartbeats_and_is_answered(embedded, address
     monkeypatch.setattr(reader, "_HEARTBEAT", 0.01)
     source = PubSubBroker(PROJECT, emulator=address).subscription("orders", create_with_topic="orders")
     async with open_runtime(Subscription(source, Handler())):
-        await until(lambda: len(responses) >= 3)
+        await until(lambda: len(responses) >= 3, within=25)
     assert streams == [(1, "subscription=projects/shop/subscriptions/orders")]
 
 

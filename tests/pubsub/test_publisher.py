@@ -14,7 +14,8 @@ from links.pubsub import EmbeddedPubSub, PubSubBroker
 from links.pubsub.ack_results import Failure
 from links.pubsub.connection import CallFailed
 from links.pubsub.embedded import store
-from tests.support.pubsub_fixtures import PROJECT, create_subscription, full_name, new_name, restarting, until
+from tests.support.pubsub_fixtures import PROJECT, create_subscription, full_name, new_name, restarting
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 

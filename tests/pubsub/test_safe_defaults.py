@@ -16,15 +16,8 @@ from links.pubsub import PubSubBroker, publish_time
 from links.pubsub.ack_results import AckResult, Failure, results_for
 from links.pubsub.wire import PUBLISH
 from settlement import FinalStatus, Policy, Retry
-from tests.support.pubsub_fixtures import (
-    PROJECT,
-    Handler,
-    create_subscription,
-    full_name,
-    new_name,
-    publish_numbers,
-    until,
-)
+from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, new_name, publish_numbers
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 

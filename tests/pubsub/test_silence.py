@@ -11,15 +11,8 @@ from links.pubsub import PubSubBroker
 from links.pubsub.embedded import service as embedded_service
 from settlement.groups import leaves
 from tests.support.faulty_network import faulty_network
-from tests.support.pubsub_fixtures import (
-    PROJECT,
-    Handler,
-    create_subscription,
-    full_name,
-    new_name,
-    restarting,
-    until,
-)
+from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, new_name, restarting
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -42,7 +35,7 @@ def through(network):
 
 async def within_bound(condition):
     with trio.fail_after(BOUND):
-        await until(condition, within=60)
+        await until(condition)
 
 
 async def publish(address, body):
@@ -104,9 +97,9 @@ async def test_the_embedded_service_ends_the_stream_of_a_silent_client(embedded,
     """It would otherwise take the messages that the client's next stream waits for. gRPC's pings use real time."""
     embedded.faults.stream_lifetime = None
     async with proxy(address) as network, open_runtime(orders(f"127.0.0.1:{network.port}"), close_timeout=1):
-        await until(lambda: embedded.service.streams)
+        await until(lambda: embedded.service.streams, within=25)
         network.freeze()
-        await until(lambda: not embedded.service.streams, within=60)
+        await until(lambda: not embedded.service.streams)
         network.thaw()
 
 
@@ -146,7 +139,7 @@ async def test_a_black_hole_is_reported_until_it_ends(fast_clock, address, caplo
         assert "orders is degraded: receiving messages" in caplog.text
         await within_bound(lambda: not runtime.health().ready)
         network.thaw()
-        await until(lambda: runtime.health().ready and not runtime.health().degraded, within=60)
+        await until(lambda: runtime.health().ready and not runtime.health().degraded)
 
 
 async def test_a_silent_stream_on_a_working_connection_is_reported(fast_clock, embedded, address):

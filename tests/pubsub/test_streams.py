@@ -10,7 +10,8 @@ from links.pubsub import PubSubBroker
 from links.pubsub.embedded import server
 from links.pubsub.wire import PUBLISH
 from settlement import Policy, Retry
-from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, publish_numbers, until
+from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, publish_numbers
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -23,7 +24,7 @@ async def test_a_hundred_streams_leave_room_for_acks(embedded, monkeypatch):
             names = [await create_subscription(broker, f"tenant-{number}") for number in range(100)]
             async with open_runtime(*(Subscription(broker.subscription(name), Handler()) for name in names)) as runtime:
                 await until(lambda: embedded.service.streams == 100)
-                with trio.fail_after(25):
+                with trio.fail_after(PATIENCE):
                     await broker.publisher(names[0]).publish(b"x")
                 await until(lambda: runtime.ledger(names[0]).acked)
 

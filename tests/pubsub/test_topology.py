@@ -11,7 +11,8 @@ from actors import Subscription, open_runtime
 from links.pubsub import EmbeddedPubSub, PubSubBroker
 from links.pubsub.wire import raw
 from settlement import Drop, Policy, Retry
-from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, new_name, until
+from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, new_name
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 

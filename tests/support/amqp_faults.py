@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any
 
 import pytest
 import trio
@@ -18,11 +18,9 @@ from links.amqp.broker import AmqpBroker
 from settlement import Delivery
 from settlement.ledger import Ended, FinalStatus, Took
 from tests.support.rabbitmq_fixtures import Rabbit
+from tests.support.waiting import until
 
-__all__ = ["WAIT_TIMEOUT", "Log", "allow_frequent_restarts", "fill", "numbered", "until", "until_more"]
-
-WAIT_TIMEOUT: Final = 30.0
-"""Seconds to wait for an expected condition."""
+__all__ = ["Log", "allow_frequent_restarts", "fill", "numbered", "until_more"]
 
 
 class Log:
@@ -86,14 +84,6 @@ class Log:
             assert self.received[body] - 1 <= allowed_repeats, (
                 f"{body!r} was received {self.received[body]} times: {statuses}"
             )
-
-
-async def until(condition: Callable[[], bool], within: float = WAIT_TIMEOUT) -> None:
-    """Poll until `condition()` is true."""
-    deadline = trio.current_time() + within
-    while not condition():
-        assert trio.current_time() < deadline, "timed out waiting for the condition"
-        await trio.sleep(0.01)
 
 
 async def until_more(count: Callable[[], int], than: int) -> None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import asynccontextmanager
 from enum import Enum
 from typing import Any, Final
@@ -36,10 +36,7 @@ from settlement import Ack, Delivery, Outcome
 from settlement.ledger import FinalStatus
 from tests.support.amqp_trace import Trace, Wire
 from tests.support.rabbitmq_fixtures import GIVEN, Rabbit, count_ready, node, version_marks
-
-WAIT_TIMEOUT: Final = 20.0
-"""Seconds to wait for an expected condition."""
-
+from tests.support.waiting import PATIENCE
 
 # --- broker capabilities
 
@@ -145,7 +142,7 @@ class Backend:
 
     async def until_ready(self, name: str, count: int) -> None:
         """Wait until a queue has exactly `count` ready messages."""
-        deadline = trio.current_time() + WAIT_TIMEOUT
+        deadline = trio.current_time() + PATIENCE
         while (ready := await self.ready(name)) != count:
             assert trio.current_time() < deadline, f"{name} has {ready} messages ready, not {count}"
             await trio.sleep(0.05 if self.is_rabbitmq else 0.005)  # each poll of RabbitMQ opens a connection
@@ -225,7 +222,7 @@ def never_lost(received: Received[Any], status: FinalStatus) -> None:
 async def take(broker: AmqpBroker, name: str, count: int) -> list[Delivery[bytes]]:
     """Return the next `count` messages of a queue. They are not settled, so the broker requeues them."""
     found: list[Delivery[bytes]] = []
-    with trio.fail_after(WAIT_TIMEOUT):
+    with trio.fail_after(PATIENCE):
         async with broker.queue(name).attach("take", never_lost, 5.0) as link:
             while len(found) < count:
                 found += [each.delivery for each in await link.receive(count - len(found))]
@@ -282,7 +279,7 @@ class Handler:
 
     async def has(self, *bodies: bytes) -> None:
         """Wait until each body has been handled at least as many times as it is listed."""
-        with trio.move_on_after(WAIT_TIMEOUT):
+        with trio.move_on_after(PATIENCE):
             while Counter(bodies) - Counter(self.bodies):
                 await self._changed.wait()
             return
@@ -308,14 +305,6 @@ async def dropped(*subscriptions: Subscription[Any]) -> AsyncGenerator[Runtime, 
         async with open_runtime(*subscriptions) as runtime:
             yield runtime
             raise ExitBlockError
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Poll until `condition()` is true."""
-    deadline = trio.current_time() + WAIT_TIMEOUT
-    while not condition():
-        assert trio.current_time() < deadline, "timed out waiting for the condition"
-        await trio.sleep(0.005)
 
 
 # --- for pytest

@@ -7,6 +7,7 @@ import trio
 
 from tests.servers.packages import debian, library_path
 from tests.support.availability import skip_if_unavailable
+from tests.support.waiting import PATIENCE
 
 FLAGS = (
     "--headless",
@@ -39,7 +40,7 @@ async def render(url, folder, *flags):
     command = [program, *FLAGS, *flags, f"--user-data-dir={folder}/profile", "--enable-logging=stderr", "--dump-dom"]
     if os.geteuid() == 0:
         command.append("--no-sandbox")
-    with trio.fail_after(100):
+    with trio.fail_after(PATIENCE):
         result = await trio.run_process(
             [*command, url], env=os.environ | environment, capture_stdout=True, capture_stderr=True, check=False
         )

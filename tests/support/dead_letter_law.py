@@ -12,8 +12,10 @@ import trio
 from actors import Subscription, open_runtime
 from actors.admin import DeadLetters, Filter, depth
 from settlement import Ack, DeadLetter, Drop, Policy, Retry
+from tests.support.waiting import PATIENCE
 
-PATIENCE = 30
+IDLE = 30
+"""The seconds without a message after which a pass ends, if it expects dead letters."""
 TEXTS = ("", "lamp", "a lamp ", "LAMP", "sofa é 🛋", "'\"\\%_", "\\x00ff", "007", "null", '{"base64": "AA=="}')
 BINARY = (b"\x00", b"\xff\xfe", b"lamp\x00\x80", bytes(range(256)))
 KEYS = (None, "k", "k", "k", "K", "ключ 1")
@@ -233,7 +235,7 @@ class Law:
     # --- the dead letters
 
     def letters(self, queue, expected):
-        idle = PATIENCE if expected else 0.1
+        idle = IDLE if expected else 0.1
         return DeadLetters(self.subscription(queue, unused), source=self.read_from, idle=idle)
 
     def bounded(self, limit, expected):

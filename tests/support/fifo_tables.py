@@ -16,7 +16,8 @@ from links.abc import Link, Received
 from links.sql import Lease, SqlBroker, SqlQueue, Table
 from settlement.ledger import FinalStatus
 from tests.support import mysql_fixtures
-from tests.support.sqlite_fixtures import bodies, until
+from tests.support.sqlite_fixtures import bodies
+from tests.support.waiting import PATIENCE, until
 
 __all__ = ["VARIANTS", "FifoTable", "Losses", "linked", "nothing", "receive_from_any", "some"]
 
@@ -114,7 +115,7 @@ class FifoTable:
         """Wait until every lease has expired according to the database's clock."""
         now = "UTC_TIMESTAMP(6)" if self.mysql else "clock_timestamp()"
         now = "julianday('now') * 86400.0 - 210866760000.0" if self.sqlite else now
-        await until(lambda: not self.run(f"SELECT 1 FROM jobs WHERE locked_until > {now}"), 10)  # noqa: S608
+        await until(lambda: not self.run(f"SELECT 1 FROM jobs WHERE locked_until > {now}"))  # noqa: S608
 
 
 @asynccontextmanager
@@ -140,7 +141,7 @@ async def receive_from_any(*links: Link[Any]) -> tuple[Link[Any], Received[Any]]
         found.append((link, received))
         nursery.cancel_scope.cancel()
 
-    with trio.fail_after(10):
+    with trio.fail_after(PATIENCE):
         async with trio.open_nursery() as nursery:
             for link in links:
                 nursery.start_soon(receive, link)

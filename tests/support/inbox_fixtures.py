@@ -16,12 +16,12 @@ from settlement import Delivery, Outcome, Policy, Retry
 from tests.support.faulty_network import FaultyNetwork, faulty_network
 from tests.support.sql_databases import SERVERS, dialect_of, run_script, url_of
 from tests.support.sql_variants import Backend, backends
+from tests.support.waiting import PATIENCE
 
 Handler = Callable[[Delivery[bytes]], Awaitable[Outcome | None]]
 SEEN = InboxTable.standard("seen")
 ONE_ATTEMPT = Policy(max_attempts=1, dead_letter="dead", on_error=Retry())
 """Any attempt that is used shows as a dead letter."""
-PATIENCE = 60.0
 every_database = backends("lease", long=())
 every_server = backends(*(f"{name} lease" for name in SERVERS), long=())
 

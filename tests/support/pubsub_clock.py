@@ -18,6 +18,7 @@ import trio
 from links.pubsub import asyncio_bridge, connection
 from links.pubsub.embedded import service
 from links.pubsub.link import PubSubLink
+from tests.support.waiting import Pace
 
 __all__ = ["FastClock", "fast_clock"]
 
@@ -28,6 +29,9 @@ STEP: Final = 0.005
 
 class FastClock(trio.abc.Clock):
     """Runs `SPEED` times faster than real time while trio is idle and no reply is expected."""
+
+    pace = Pace(limit=25 * SPEED, longest_pause=0.2)
+    """`until` waits for at least 25 real seconds."""
 
     def __init__(self) -> None:
         self.now = 0.0

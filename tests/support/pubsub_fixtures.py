@@ -9,7 +9,7 @@ from __future__ import annotations
 import socket
 import time
 import uuid
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
@@ -36,7 +36,6 @@ __all__ = [
     "publish_numbers",
     "restarting",
     "service",
-    "until",
 ]
 
 PROJECT: Final = "shop"
@@ -140,14 +139,6 @@ class Handler:
             with trio.move_on_after(1.0):
                 await self._changed.wait()
         assert len(self.seen) >= count, f"expected {count} calls within {within} s, got {self.bodies}"
-
-
-async def until(condition: Callable[[], object], within: float = 25.0) -> None:
-    """Wait until the condition holds. `within` is in real seconds on any clock, and less than the default lease."""
-    deadline, pause = time.monotonic() + within, 0.005
-    while not condition() and time.monotonic() < deadline:
-        await trio.sleep(pause := min(pause * 1.2, 0.2))
-    assert condition()
 
 
 class RestartableService:

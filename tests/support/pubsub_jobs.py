@@ -6,7 +6,8 @@ from actors import App, Job
 from links.pubsub import PubSubBroker
 from links.pubsub.wire import raw
 from settlement import Backoff
-from tests.support.pubsub_fixtures import PROJECT, full_name, until
+from tests.support.pubsub_fixtures import PROJECT, full_name
+from tests.support.waiting import until
 
 
 async def fail(delivery):

@@ -28,7 +28,8 @@ from settlement import Ack, Delivery, Outcome, Policy, Retry, RetryAfter
 from settlement.ledger import Ledger
 from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import Database, until
+from tests.support.sqlite_fixtures import Database
+from tests.support.waiting import until
 
 __all__ = ["FAKETIME", "Child", "consumer_process", "message", "queue_of", "work"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 import threading
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import asynccontextmanager, closing
 from datetime import UTC, datetime
 from pathlib import Path
@@ -13,7 +13,6 @@ from typing import Any, Self
 
 import attrs
 import pytest
-import trio
 
 from links.abc import Link, Received, Settlement
 from links.sql import SqlBroker, SqlQueue, Table
@@ -211,15 +210,6 @@ def settlement_for(received: Received[Any], verb: Verb) -> Settlement:
 
 def bodies(received: Iterable[Received[Any]]) -> list[bytes]:
     return [each.delivery.body for each in received]
-
-
-async def until(condition: Callable[[], object], within: float = 30.0) -> None:
-    """Poll until `condition` is true. A slow condition or a long wait is polled less often, to leave others the CPU."""
-    with trio.fail_after(within):
-        began = started = time.perf_counter()
-        while not condition():
-            await trio.sleep(max(0.005, time.perf_counter() - started, min((started - began) / 10, 0.05)))
-            started = time.perf_counter()
 
 
 def near(moment: float, expected: float, slack: float = 3.0) -> bool:

@@ -15,8 +15,9 @@ from actors.supervision import stored_delay_relay
 from links.amqp import AmqpBroker, EmbeddedBroker
 from links.sql import SqlQueue
 from settlement import Delivery, Policy, RetryAfter, Stored
-from tests.support.amqp_fixtures import Handler, until
+from tests.support.amqp_fixtures import Handler
 from tests.support.sqlite_fixtures import Database
+from tests.support.waiting import until
 
 __all__ = ["Harness", "check_shared_table", "harness", "quick_retries", "serving"]
 

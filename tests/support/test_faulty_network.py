@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -13,6 +13,7 @@ import trio
 import trio.testing
 
 from tests.support.faulty_network import FaultyNetwork, faulty_network
+from tests.support.waiting import PATIENCE, until
 
 
 @attrs.define
@@ -49,7 +50,7 @@ class Harness:
 @asynccontextmanager
 async def open_harness() -> AsyncGenerator[Harness, None]:
     echo = Echo()
-    with trio.fail_after(10):
+    with trio.fail_after(PATIENCE):
         async with trio.open_nursery() as nursery:
             listeners = await nursery.start(partial(trio.serve_tcp, echo.serve, 0, host="127.0.0.1"))
             port = listeners[0].socket.getsockname()[1]
@@ -61,11 +62,6 @@ async def open_harness() -> AsyncGenerator[Harness, None]:
                     for client in harness.clients:
                         client.socket.close()
             nursery.cancel_scope.cancel()
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    while not condition():
-        await trio.sleep(0.002)
 
 
 async def round_trip(stream: trio.SocketStream, data: bytes) -> bytes:

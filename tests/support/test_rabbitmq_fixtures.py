@@ -7,6 +7,8 @@ from typing import Any
 import pytest
 import trio
 
+from tests.support.waiting import PATIENCE
+
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 import proton
@@ -50,7 +52,7 @@ async def test_depth_reports_ready_and_unacknowledged_messages(rabbit: Rabbit) -
 
 
 async def test_close_connections_affects_only_the_test_user(rabbit: Rabbit) -> None:
-    with trio.fail_after(30):
+    with trio.fail_after(PATIENCE):
         other = Rabbit(rabbit.node, rabbit.kind)
         await rabbit.put_user(other.user, other.user)
         ours, theirs = [connect(rabbit), connect(rabbit)], connect(other)

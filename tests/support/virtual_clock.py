@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from links.sql.sqlite import statements
+from tests.support.waiting import Pace
 
 
 class VirtualClock(trio.abc.Clock):
@@ -17,6 +18,8 @@ class VirtualClock(trio.abc.Clock):
 
     trio's `autojump_clock` does not know about threads, so it would time out every database call.
     """
+
+    pace = Pace(limit=30)
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.stuck: Callable[[], int] = lambda: 0

@@ -19,9 +19,10 @@ from links.amqp.engine.events import Condition
 from links.amqp.wire.values import LIST, MAP, compound, string
 from links.errors import ConnectionBroken, LinkRefused
 from tests.servers.rabbitmq_oauth import token
-from tests.support.amqp_fixtures import Handler, until
+from tests.support.amqp_fixtures import Handler
 from tests.support.amqp_peers import PASSWORD, USER, closes_at_once, listening, read_until_eof, replies
 from tests.support.faulty_network import faulty_network
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 

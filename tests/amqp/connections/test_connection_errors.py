@@ -9,6 +9,8 @@ import pytest
 import trio
 import trustme
 
+from tests.support.waiting import PATIENCE
+
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from links.amqp.connections.dial import dial, explain
@@ -42,7 +44,7 @@ async def open_error(stream: trio.abc.Stream, target: Target, login: Login, idle
     """Run a connection that fails to open, and return the explained error."""
     connection = ClientConnection(stream, Engine(Settings("client", target.hostname, login, idle_timeout)))
     try:
-        with trio.fail_after(30):
+        with trio.fail_after(PATIENCE):
             await connection.run()
     except LinkError as error:
         assert connection.remote is None

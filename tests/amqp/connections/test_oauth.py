@@ -7,6 +7,8 @@ from uuid import uuid4
 import pytest
 import trio
 
+from tests.support.waiting import PATIENCE
+
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from actors import Subscription, connected, open_runtime
@@ -15,9 +17,9 @@ from links.errors import ConnectionBroken
 from settlement import Hold, RetryAfter
 from tests.servers import rabbitmq, rabbitmq_oauth
 from tests.servers.rabbitmq_oauth import token
-from tests.support.amqp_fixtures import until
 from tests.support.availability import skip_if_unavailable
 from tests.support.rabbitmq_fixtures import DEFAULT_VERSION, version_marks
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
@@ -62,7 +64,7 @@ async def test_handlers_and_delays_outlast_a_token_although_a_renewal_fails(url,
             for body in (b"delayed", b"slow"):
                 await broker.publisher(name).publish(body)
             await until(lambda: "password function raised ConnectionError" in str(runtime.health().problems))
-            await runtime.wait_for(name, acked=1, within=30)
+            await runtime.wait_for(name, acked=1, within=PATIENCE)
             assert not runtime.health().degraded
             assert sorted(calls) == [b"delayed", b"slow"]
             assert broker.connection_count == 1

@@ -14,24 +14,15 @@ from links.amqp.consuming import link as link_module
 from links.amqp.engine.events import State
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 from settlement.amqp import AT_MOST_ONCE
-from tests.support.amqp_fixtures import (
-    WAIT_TIMEOUT,
-    Backend,
-    ExitBlockError,
-    Hanging,
-    backends,
-    dropped,
-    never_lost,
-    take,
-    until,
-)
+from tests.support.amqp_fixtures import Backend, ExitBlockError, Hanging, backends, dropped, never_lost, take
 from tests.support.amqp_trace import DISPOSITION, FLOW, Trace, Wire, ids
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.amqp
 
 RELEASED, ACCEPTED = int(State.RELEASED), int(State.ACCEPTED)
 BODIES = (b"a", b"b", b"c", b"d")
-CLOSE_TIMEOUT = 2 * WAIT_TIMEOUT
+CLOSE_TIMEOUT = 2 * PATIENCE
 """A link spends at most half of its close timeout on draining credit."""
 
 
@@ -96,7 +87,7 @@ async def test_abort_releases_unstarted_deliveries(backend: Backend, clock: Cloc
 @pytest.fixture
 def long_drain_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Wait longer for the reply to a drain, because a late reply would cost the messages an attempt."""
-    monkeypatch.setattr(link_module, "DRAIN_TIMEOUT", WAIT_TIMEOUT)
+    monkeypatch.setattr(link_module, "DRAIN_TIMEOUT", PATIENCE)
 
 
 async def test_repeated_graceful_drains_use_no_attempts(
@@ -175,7 +166,7 @@ async def test_close_detaches_if_the_drain_is_not_answered(backend: Backend, clo
         nursery.start_soon(attached)
         await until(lambda: bool(wires))
         leave.set()
-        with trio.fail_after(WAIT_TIMEOUT):  # a third of the close timeout
+        with trio.fail_after(PATIENCE):  # a third of the close timeout
             await backend.until_ready(name, 4)
         wires[0].resume_reading()
     assert set(sent_states(backend.trace)) <= {RELEASED}

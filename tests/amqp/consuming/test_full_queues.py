@@ -15,11 +15,12 @@ from links.amqp.vendors.artemis import ArtemisManagement, artemis_management
 from links.errors import LinkBroken, LinkRefused, PublishNotAccepted
 from settlement import Breaker, Copies, DeadLetter, Hold, Native, Policy, Retry, RetryAfter, Scheduled
 from tests.servers import rabbitmq, shared
-from tests.support.amqp_fixtures import WAIT_TIMEOUT, Handler, declare, take, until
+from tests.support.amqp_fixtures import Handler, declare, take
 from tests.support.availability import skip_if_unavailable
 from tests.support.faulty_network import faulty_network
 from tests.support.job_queues import job
 from tests.support.rabbitmq_fixtures import DEFAULT_VERSION, shapes
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
@@ -47,7 +48,7 @@ async def full_queue(rabbit, broker, bodies):
     for body in bodies:
         await broker.publisher(name).publish(body)
     await rabbit.put_policy(f"^{name}$", {"max-length": 0})
-    with suppress(PublishNotAccepted), trio.fail_after(WAIT_TIMEOUT):
+    with suppress(PublishNotAccepted), trio.fail_after(PATIENCE):
         while True:
             await broker.publisher(name).publish(b"filler")
     return name
@@ -66,7 +67,7 @@ async def test_retries_need_no_room_in_the_queue(rabbit, delays, caplog):
         source = broker.queue(name, delays=delays, credit=1, count="copies")
         async with open_runtime(Subscription(source, handler, policy=policy)) as runtime:
             await handler.has(*(body for body, each in expected.items() for _ in each))
-            await runtime.wait_for(name, dead_lettered=1, within=WAIT_TIMEOUT)
+            await runtime.wait_for(name, dead_lettered=1, within=PATIENCE)
     assert attempts(handler) == expected
     assert "copies cannot be published" in caplog.text
 
@@ -113,13 +114,13 @@ async def test_a_consumer_that_starts_during_an_alarm_empties_its_queue(own_node
     source, policy = broker.queue(name, delays=delays, credit=1), three_attempts(f"{name}.dead")
     async with open_runtime(Subscription(source, handler, policy=policy)) as runtime:
         try:
-            await runtime.wait_for(name, acked=3, within=WAIT_TIMEOUT)
+            await runtime.wait_for(name, acked=3, within=PATIENCE)
             await handler.has(b"bad", b"bad", b"bad")
             await until(lambda: "alarm" in str(runtime.health().problems))
         finally:
-            with trio.move_on_after(WAIT_TIMEOUT, shield=True):
+            with trio.move_on_after(PATIENCE, shield=True):
                 await trio.to_thread.run_sync(lambda: own_node.set_alarm(on=False))
-        await runtime.wait_for(name, dead_lettered=1, within=WAIT_TIMEOUT)
+        await runtime.wait_for(name, dead_lettered=1, within=PATIENCE)
         await until(lambda: not runtime.health().problems)
     assert attempts(handler) == expected
 
@@ -152,7 +153,7 @@ async def test_a_queue_that_drops_its_head_gets_no_native_delay(rabbit, limit, c
     async with connected(broker):
         async with open_runtime(Subscription(broker.queue(name, delays=Native()), handler)) as runtime:
             await broker.publisher(name).publish(b"m")
-            await runtime.wait_for(name, delayed=2, within=WAIT_TIMEOUT)
+            await runtime.wait_for(name, delayed=2, within=PATIENCE)
         assert [each.body for each in await take(broker, name, 1)] == [b"m"]
     assert attempts(handler) == {b"m": [1, 2]}
     assert "cannot have Native delays" in caplog.text
@@ -183,7 +184,7 @@ async def test_more_retries_than_a_queue_may_hold_survive_a_shutdown(rabbit, del
             for body in bodies:
                 await broker.publisher(name).publish(body)
                 await handler.has(body)
-            await runtime.wait_for(name, dead_lettered=15, within=WAIT_TIMEOUT)
+            await runtime.wait_for(name, dead_lettered=15, within=PATIENCE)
             assert "do not wait" in str(runtime.health().problems)
         left = [*await take(broker, name, 5), *await take(broker, dead, 15)]
     assert sorted(each.body for each in left) == bodies
@@ -215,7 +216,7 @@ async def assert_a_pause_stays_attached(url, name):
             await source.broker.publisher(name).publish(b"m")
             assert runtime.ledger(name).received == 0
             runtime.resume()
-            await runtime.wait_for(name, acked=1, within=WAIT_TIMEOUT)
+            await runtime.wait_for(name, acked=1, within=PATIENCE)
     assert attempts(handler) == {b"m": [1]}
 
 
@@ -246,7 +247,7 @@ async def test_a_delivery_count_from_another_queue_is_no_crash(rabbit):
     second = Subscription(broker.queue(repair, delays=Hold(1)), Handler(), policy=three_attempts(dead))
     async with open_runtime(first, second) as runtime:
         await broker.publisher(name).publish(b"m")
-        await runtime.wait_for(repair, acked=1, within=WAIT_TIMEOUT)
+        await runtime.wait_for(repair, acked=1, within=PATIENCE)
 
 
 # --- Artemis
@@ -272,7 +273,7 @@ async def test_artemis_gets_no_copy_that_could_displace_another_message(artemis,
     async with open_runtime(subscription) as runtime:
         for body in expected:
             await artemis.publisher(name).publish(body, {"item": body})
-        await runtime.wait_for(name, acked=3, dead_lettered=1, within=WAIT_TIMEOUT)
+        await runtime.wait_for(name, acked=3, dead_lettered=1, within=PATIENCE)
     assert attempts(handler) == expected
     assert not [each for each in handler.deliveries if artemis.retry_header in each.headers]
     if "last-value-key" in settings:  # which can lose a message that is returned to it
@@ -289,7 +290,7 @@ async def test_retries_need_no_room_in_an_artemis_address(artemis, policy):
             await client.call("broker", "addAddressSettings", name, json.dumps(settings))
         await producer.publisher(name).publish(b"m")
     async with open_runtime(Subscription(artemis.queue(name, delays=SCHEDULED), handler)) as runtime:
-        await runtime.wait_for(name, acked=1, within=WAIT_TIMEOUT)
+        await runtime.wait_for(name, acked=1, within=PATIENCE)
     assert attempts(handler) == {b"m": [1, 2, 2]}
 
 
@@ -336,7 +337,7 @@ async def test_a_consumer_assumes_the_worst_until_artemis_has_described_its_queu
     producer = artemis.publisher(f"{name}::{name}")
     async with open_runtime(Subscription(artemis.queue(name, delays=SCHEDULED), handler)) as runtime:
         await producer.publish(b"early")
-        await runtime.wait_for(name, acked=1, within=WAIT_TIMEOUT)
+        await runtime.wait_for(name, acked=1, within=PATIENCE)
         runtime.pause()
         await until(lambda: runtime.statistics()[name].state == "paused")
         assert runtime.statistics()[name].attached
@@ -344,7 +345,7 @@ async def test_a_consumer_assumes_the_worst_until_artemis_has_described_its_queu
         silent.clear()
         await until(lambda: "are known now" in caplog.text)
         await producer.publish(b"late")
-        await runtime.wait_for(name, acked=2, within=WAIT_TIMEOUT)
+        await runtime.wait_for(name, acked=2, within=PATIENCE)
     assert [each.body for each in handler.deliveries if artemis.retry_header in each.headers] == [b"late"]
 
 

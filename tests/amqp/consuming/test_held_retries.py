@@ -7,8 +7,9 @@ from links.amqp import AmqpBroker
 from links.amqp.connections.connection import AmqpConnection
 from links.errors import LinkBroken
 from settlement import RetryAfter
-from tests.support.amqp_fixtures import take, until
+from tests.support.amqp_fixtures import take
 from tests.support.rabbitmq_fixtures import shapes
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 

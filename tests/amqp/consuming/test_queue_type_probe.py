@@ -19,8 +19,9 @@ from links.amqp.vendors.rabbitmq import QueueInfo
 from links.errors import LinkBroken, LinkRefused
 from settlement import Copies, Delivery, FailFast, Native, Policy, Retry, RetryAfter
 from settlement.delays import Hold
-from tests.support.amqp_fixtures import Handler, until
+from tests.support.amqp_fixtures import Handler
 from tests.support.rabbitmq_fixtures import Rabbit, shapes
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.amqp
 

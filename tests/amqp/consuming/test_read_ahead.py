@@ -17,10 +17,11 @@ from settlement import Ack, Breaker, DeadLetter, FinalStatus, Hold, Policy, Retr
 from settlement.amqp import Kept
 from settlement.plans import Plan
 from settlement.prefetch import MIB
-from tests.support.amqp_fixtures import WAIT_TIMEOUT, backends, declare, never_lost, until
+from tests.support.amqp_fixtures import backends, declare, never_lost
 from tests.support.amqp_trace import BEGIN, DISPOSITION, FLOW, ReceiverTrace
 from tests.support.job_queues import create, job
 from tests.support.rabbitmq_fixtures import shapes
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
@@ -70,13 +71,14 @@ class Worker:
         return self.published - (len(self.seen) - 1) - (await depth(self.subscription.source)).ready
 
     async def until_held(self, condition):
-        with trio.fail_after(WAIT_TIMEOUT):
-            while not condition(await self.held()):
-                await trio.sleep(0.02)
+        async def is_met():
+            return condition(await self.held())
+
+        await until(is_met)
 
     async def finish(self, runtime):
         self.resume()
-        await runtime.wait_for(self.name, acked=self.published, within=WAIT_TIMEOUT)
+        await runtime.wait_for(self.name, acked=self.published, within=PATIENCE)
         assert self.seen == [(number, 1) for number in range(self.published)]
 
 
@@ -102,7 +104,7 @@ async def test_credit_that_a_burst_has_left_does_not_hoard_slow_messages(rabbit)
     worker.stalls = {200}
     await worker.prepare(200, delays=Hold(50))
     async with open_runtime(worker.subscription) as runtime:
-        await runtime.wait_for(worker.name, acked=200, within=WAIT_TIMEOUT)
+        await runtime.wait_for(worker.name, acked=200, within=PATIENCE)
         await worker.publish(100)
         await worker.until_held(lambda held: held <= HOARD)
         await worker.finish(runtime)
@@ -111,7 +113,7 @@ async def test_credit_that_a_burst_has_left_does_not_hoard_slow_messages(rabbit)
 @shapes("4.3", "quorum")
 async def test_deploys_keep_the_order_while_the_queue_has_returned_messages(rabbit, monkeypatch):
     """The first worker has returned them itself. The second one finds them there."""
-    monkeypatch.setattr("links.amqp.consuming.link.DRAIN_TIMEOUT", WAIT_TIMEOUT)
+    monkeypatch.setattr("links.amqp.consuming.link.DRAIN_TIMEOUT", PATIENCE)
     worker = Worker(rabbit)
     worker.stalls = {60, 62}
     await worker.prepare(200)
@@ -122,7 +124,7 @@ async def test_deploys_keep_the_order_while_the_queue_has_returned_messages(rabb
             worker.resume()
     remaining = worker.published - len(worker.seen)
     async with open_runtime(worker.subscription) as runtime:
-        await runtime.wait_for(worker.name, acked=remaining, within=WAIT_TIMEOUT)
+        await runtime.wait_for(worker.name, acked=remaining, within=PATIENCE)
     assert worker.seen == [(number, 1) for number in range(worker.published)]
 
 
@@ -135,7 +137,7 @@ async def test_failures_do_not_raise_the_credit(rabbit, monkeypatch):
     await worker.prepare(100)
     policy = attrs.evolve(worker.subscription.policy, on_error=RetryAfter(300))
     async with open_runtime(attrs.evolve(worker.subscription, policy=policy), grace=0) as runtime:
-        await runtime.wait_for(worker.name, delayed=30, within=WAIT_TIMEOUT)
+        await runtime.wait_for(worker.name, delayed=30, within=PATIENCE)
         assert await worker.held() <= SLOW_CREDIT
 
 
@@ -171,7 +173,7 @@ async def test_credit_that_small_messages_have_earned_fetches_few_large_ones(rab
     worker.stalls = {53}
     await worker.prepare(50)
     async with open_runtime(worker.subscription) as runtime:
-        await runtime.wait_for(worker.name, acked=50, within=WAIT_TIMEOUT)
+        await runtime.wait_for(worker.name, acked=50, within=PATIENCE)
         await worker.publish(15, size=MIB)
         assert await worker.held() <= SLOW_CREDIT + fitting
         await worker.finish(runtime)
@@ -194,7 +196,7 @@ async def test_held_retries_let_other_jobs_pass_until_health_reports_their_limit
 
     async with app.open(create=True) as runtime:
         await app.publish_many(hooks, ["x" * size] * (limit - 1) + ["healthy"])
-        await runtime.wait_for(hooks.name, acked=1, within=WAIT_TIMEOUT)
+        await runtime.wait_for(hooks.name, acked=1, within=PATIENCE)
         assert not runtime.health().degraded
         await app.publish_many(hooks, ["x" * size] * 20)
         await until(lambda: "delays=Stored" in str(runtime.health()))
@@ -220,11 +222,11 @@ async def test_a_replay_passes_more_through_a_bounded_queue_than_it_holds(rabbit
     async with app.open(create=True) as runtime:
         for total in (125, 250):
             await app.publish_many(hooks, ["x" * 5000] * 125)
-            await runtime.wait_for(hooks.name, dead_lettered=total, within=WAIT_TIMEOUT)
+            await runtime.wait_for(hooks.name, dead_lettered=total, within=PATIENCE)
         outcome = Ack()
         report = await app.dead_letters(hooks).replay()
         assert not report.incomplete
-        await runtime.wait_for(hooks.name, acked=250, within=WAIT_TIMEOUT)
+        await runtime.wait_for(hooks.name, acked=250, within=PATIENCE)
 
 
 @shapes("4.3", "classic")
@@ -281,7 +283,7 @@ def hold_writes_until_a_drain(backend, monkeypatch):
 async def test_a_stop_returns_prefetched_messages_in_order_and_uncounted(backend, ending, options, monkeypatch):
     """The link has credit left, with which the queue would send it the first released messages again."""
     monkeypatch.setattr("settlement.prefetch.HORIZON", 1000)  # so that the handlers are quick on any machine
-    monkeypatch.setattr("links.amqp.consuming.link.DRAIN_TIMEOUT", WAIT_TIMEOUT)
+    monkeypatch.setattr("links.amqp.consuming.link.DRAIN_TIMEOUT", PATIENCE)
     worker = Worker(backend.rabbit, backend.broker())
     worker.stalls = {100}
     await worker.prepare(150, **options)
@@ -299,7 +301,7 @@ async def test_a_stop_returns_prefetched_messages_in_order_and_uncounted(backend
         worker.resume()
         await backend.until_ready(worker.name, 49)
     async with open_runtime(worker.subscription) as runtime:
-        await runtime.wait_for(worker.name, acked=49, within=WAIT_TIMEOUT)
+        await runtime.wait_for(worker.name, acked=49, within=PATIENCE)
     frames = list(ReceiverTrace(backend.trace, backend.address(worker.name)))
     assert worker.seen == [(number, 1) for number in range(150)]
     drained = next(each for each in frames if each.code == FLOW and each.drain and not each.ours)
@@ -326,7 +328,7 @@ async def test_the_credit_keeps_to_the_limits_of_the_queue_and_the_source(rabbit
     worker.stalls = {50}
     await worker.prepare(50, arguments, **options)
     async with open_runtime(worker.subscription) as runtime:
-        await runtime.wait_for(worker.name, acked=50, within=WAIT_TIMEOUT)
+        await runtime.wait_for(worker.name, acked=50, within=PATIENCE)
         await worker.publish(50)
         assert await worker.held() <= most
         await worker.finish(runtime)

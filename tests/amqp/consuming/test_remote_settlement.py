@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -10,6 +10,8 @@ import attrs
 import pytest
 import trio
 import trio.testing
+
+from tests.support.waiting import PATIENCE, until
 
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
@@ -158,12 +160,6 @@ async def attached(*bodies: bytes, credit: int = 2) -> AsyncGenerator[Harness]:
         yield Harness(link, broker, embedded, lost)
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    with trio.fail_after(30):
-        while not condition():
-            await trio.sleep(0.01)
-
-
 async def test_in_flight_delivery_is_superseded_and_its_slot_is_freed(autojump_clock: trio.testing.MockClock) -> None:
     """The loss is reported once, receiving continues, and a late settlement returns `LeaseLost`."""
     async with attached(b"a", b"b", b"c") as harness:
@@ -295,7 +291,7 @@ async def test_handlers_that_need_most_of_the_consumer_timeout_empty_the_queue(r
         for body in (b"a", b"b", b"c", b"d"):
             await broker.publisher(name).publish(body)
     async with open_runtime(Subscription(broker.queue(name), handle, name="orders")) as runtime:
-        await runtime.wait_for("orders", acked=4, within=90)
+        await runtime.wait_for("orders", acked=4, within=PATIENCE)
     assert sorted(handled) == [b"a", b"b", b"c", b"d"]
     await rabbit.until_depth(name, 0)
 

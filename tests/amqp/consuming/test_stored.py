@@ -20,9 +20,10 @@ from links.amqp.wire.sections import split
 from links.errors import LinkRefused
 from links.sql import Table
 from settlement import Retry, RetryAfter, Stored
-from tests.support.amqp_fixtures import Handler, put, raw_of, take, until
+from tests.support.amqp_fixtures import Handler, put, raw_of, take
 from tests.support.sqlite_fixtures import Database, now
 from tests.support.stored_fixtures import Harness, harness, serving
+from tests.support.waiting import until
 
 __all__ = ["harness"]
 

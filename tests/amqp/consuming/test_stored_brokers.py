@@ -16,8 +16,9 @@ from links.sql import AdvisoryLock, Lease
 from links.sql.leases.claims import Claim
 from settlement import RetryAfter, Stored
 from settlement.sql import ClaimStrategy
-from tests.support.amqp_fixtures import Handler, raw_of, until
+from tests.support.amqp_fixtures import Handler, raw_of
 from tests.support.stored_fixtures import Harness, check_shared_table, harness, quick_retries, serving
+from tests.support.waiting import until
 
 __all__ = ["harness", "quick_retries"]
 

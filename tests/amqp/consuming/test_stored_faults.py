@@ -18,9 +18,10 @@ from links.amqp.publisher import Encoded
 from links.sql import SqlPublisher
 from links.sql.leases.link import LeaseLink
 from settlement import Ack, Delivery, Outcome, RetryAfter, Stored
-from tests.support.amqp_fixtures import Handler, until
+from tests.support.amqp_fixtures import Handler
 from tests.support.sqlite_fixtures import now
 from tests.support.stored_fixtures import Harness, harness, quick_retries, serving
+from tests.support.waiting import until
 
 __all__ = ["harness", "quick_retries"]
 

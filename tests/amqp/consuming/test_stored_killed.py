@@ -7,10 +7,12 @@ import sqlite3
 import time
 from collections.abc import AsyncGenerator, Callable
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
-import trio
+
+from tests.support.waiting import until
 
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
@@ -47,19 +49,17 @@ def update(path: Path, assignment: str, *values: object) -> None:
         connection.execute(f"UPDATE delays SET {assignment}", values)  # noqa: S608
 
 
+def progress(child: Child) -> str:
+    """Describe how far the child has come, for a wait that fails."""
+    errors = child.log.with_suffix(".err").read_text()
+    return f"{len(child.calls())} calls; {errors[-2000:]}"
+
+
 def make_due_soon(path: Path) -> float:
     """Move every row's due time to `DELAY` from now, and return that time."""
     due = time.time() + DELAY
     update(path, "due = ?", due)
     return due
-
-
-async def until(condition: Callable[[], bool], child: Child, within: float = 60.0) -> None:
-    with trio.move_on_after(within):
-        while not condition():
-            await trio.sleep(0.05)
-        return
-    pytest.fail(f"timed out after {len(child.calls())} calls; {child.log.with_suffix('.err').read_text()[-2000:]}")
 
 
 @pytest.fixture
@@ -90,11 +90,14 @@ async def test_kill_at_any_step_loses_nothing(
     target, log = Target(url, "orders", create_database(tmp_path)), tmp_path / "log"
     calls = 1 if point in CONCURRENT_POINTS else 3
     with child_process(log, target, stored=True, delay=DELAY, point=point, calls=calls) as child:
-        await until(lambda: child.code is not None, child)
+        await until(lambda: child.code is not None, explain=partial(progress, child))
         assert child.code == -9, (tmp_path / "log.err").read_text()
     update(tmp_path, "locked_until = locked_until - ?", HOUR)  # expire the killed process's leases
     async with in_this_process(log, target, stored=True, delay=DELAY):
-        await until(lambda: done() and len({call.body for call in child.calls() if call.attempt > 1}) == 12, child)
+        await until(
+            lambda: done() and len({call.body for call in child.calls() if call.attempt > 1}) == 12,
+            explain=partial(progress, child),
+        )
         handled = child.calls()
     first = {call.body: call.at for call in reversed(handled) if call.attempt == 1}
     retries = [call for call in handled if call.attempt > 1]
@@ -119,14 +122,16 @@ async def test_kill_with_two_hundred_waiting_messages(
         return not (server.ready("orders") or server.unsettled("orders"))
 
     with child_process(log, target, stored=stored, delay=delay) as child:
-        await until(lambda: len(child.calls()) == 200 and settled(), child)
+        await until(lambda: len(child.calls()) == 200 and settled(), explain=partial(progress, child))
         assert [call.attempt for call in child.calls()] == [1] * 200
         assert row_count(tmp_path) == (200 if stored else 0)
     assert {call.body for call in child.calls()} == set(bodies)
-    await until(lambda: not server.peers, child)
+    await until(lambda: not server.peers, explain=partial(progress, child))
     due = make_due_soon(tmp_path)
     async with in_this_process(log, target, stored=stored, delay=delay):
-        await until(lambda: bool(server.peers) and not row_count(tmp_path) and settled(), child)  # no work is left
+        await until(
+            lambda: bool(server.peers) and not row_count(tmp_path) and settled(), explain=partial(progress, child)
+        )  # no work is left
     retries = child.calls()[200:]
     early = [call for call in retries if call.at < due]
     report_measurement(f"{kind}: {len({call.body for call in retries})} of 200 redelivered, {len(early)} of them early")
@@ -148,11 +153,13 @@ async def test_another_process_relays_the_rows_of_a_killed_one(
     log = tmp_path / "log"
     async with in_this_process(log, other_target, stored=True, delay=DELAY):
         with child_process(log, target, stored=True, delay=HOUR) as child:
-            await until(lambda: row_count(tmp_path) == 12 and not server.unsettled("orders"), child)
+            await until(
+                lambda: row_count(tmp_path) == 12 and not server.unsettled("orders"), explain=partial(progress, child)
+            )
         assert server.ready("orders") == []
-        await until(lambda: len(server.peers) == 1, child)
+        await until(lambda: len(server.peers) == 1, explain=partial(progress, child))
         make_due_soon(tmp_path)
-        await until(lambda: not row_count(tmp_path), child)
+        await until(lambda: not row_count(tmp_path), explain=partial(progress, child))
     assert sorted(message.body.decode() for message in server.ready("orders")) == sorted(BODIES)
     assert [message.headers["x-ruststream-retry-count"] for message in server.ready("orders")] == [b"1"] * 12
     assert len(child.calls()) == 12
@@ -166,12 +173,15 @@ async def test_stored_delays_survive_a_kill_on_rabbitmq(
     await fill(rabbit.url, name, BODIES)
     target, log = Target(rabbit.url, name, create_database(tmp_path)), tmp_path / "log"
     with child_process(log, target, stored=True, delay=HOUR) as child:
-        await until(lambda: row_count(tmp_path) == 12, child)
+        await until(lambda: row_count(tmp_path) == 12, explain=partial(progress, child))
     due = make_due_soon(tmp_path)
     async with in_this_process(log, target, stored=True, delay=DELAY):
         # An original that was not yet accepted is redelivered at once; only its copy has to wait.
-        await until(lambda: {call.body for call in child.calls() if call.is_copy} == set(BODIES), child)
-        await until(lambda: not row_count(tmp_path), child)
+        await until(
+            lambda: {call.body for call in child.calls() if call.is_copy} == set(BODIES),
+            explain=partial(progress, child),
+        )
+        await until(lambda: not row_count(tmp_path), explain=partial(progress, child))
         await rabbit.until_depth(name, 0)
     assert all(call.at >= due for call in child.calls() if call.is_copy)
     report_measurement(f"{len(child.calls()) - 12} redelivered")

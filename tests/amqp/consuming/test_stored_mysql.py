@@ -13,10 +13,11 @@ from links.errors import LinkRefused
 from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, Table
 from settlement import RetryAfter, Stored
 from settlement.sql import ClaimStrategy
-from tests.support.amqp_fixtures import Handler, until
+from tests.support.amqp_fixtures import Handler
 from tests.support.mysql_fixtures import run
 from tests.support.stored_consumer import DELAYS
 from tests.support.stored_fixtures import check_shared_table, quick_retries
+from tests.support.waiting import until
 
 __all__ = ["quick_retries"]
 

@@ -16,9 +16,10 @@ from links.errors import LinkRefused
 from links.sql import AdvisoryLock, Lease, RowLock
 from settlement import RetryAfter, Stored
 from settlement.sql import ClaimStrategy
-from tests.support.amqp_fixtures import Handler, until
+from tests.support.amqp_fixtures import Handler
 from tests.support.postgres_tables import PostgresTables
 from tests.support.stored_fixtures import check_shared_table, quick_retries
+from tests.support.waiting import until
 
 __all__ = ["quick_retries"]
 

@@ -11,8 +11,9 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 from actors import BatchSubscription, Subscription, open_runtime
 from links.amqp import AmqpBroker, EmbeddedBroker
 from settlement import Copies, Delivery, Hold, Policy, RetryAfter
-from tests.support.amqp_fixtures import WAIT_TIMEOUT, Handler, until
+from tests.support.amqp_fixtures import Handler
 from tests.support.rabbitmq_fixtures import Rabbit, shapes
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.amqp
 
@@ -148,7 +149,7 @@ async def test_changed_rabbitmq_password_is_reported_as_the_degraded_reason(rabb
     broker = AmqpBroker(rabbit.url)
     async with open_runtime(Subscription(broker.queue(name), handler)) as runtime:
         await rabbit.put_user(rabbit.user, "another password")
-        with trio.fail_after(WAIT_TIMEOUT):
+        with trio.fail_after(PATIENCE):
             while not await rabbit.connections():  # the connection can be closed only once it is listed
                 await trio.sleep(0.01)
         await rabbit.close_connections()

@@ -9,6 +9,8 @@ from functools import partial
 import pytest
 import trio
 
+from tests.support.waiting import PATIENCE
+
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from links.amqp.embedded.broker import EmbeddedBroker, QueuePolicy
@@ -87,7 +89,7 @@ print("done")
 
 
 async def run_client(program: str, *arguments: str) -> None:
-    with trio.fail_after(60):
+    with trio.fail_after(PATIENCE):
         done = await trio.run_process(
             [sys.executable, "-c", program, *arguments], capture_stdout=True, stderr=subprocess.STDOUT, check=False
         )
@@ -159,7 +161,7 @@ async def test_messages_of_a_killed_client_are_requeued_and_counted() -> None:
     )
     async with broker.serve() as url:
         await trio.run_process([sys.executable, "-c", program, url, "5", "ANONYMOUS"], check=False)
-        with trio.fail_after(10):
+        with trio.fail_after(PATIENCE):
             while broker.peers:
                 await trio.sleep(0.01)
     assert [message.count for message in broker.store.queue("q")] == [1] * 5

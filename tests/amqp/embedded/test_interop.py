@@ -16,8 +16,9 @@ from links.amqp.embedded.server_connection import ServerConnection
 from links.amqp.embedded.store import Message
 from links.amqp.engine.events import ACCEPTED, Condition, Disposition, State, Terminus
 from links.errors import LinkRefused
-from tests.interop.clients import Rhea, digest, install, only, seen, until
+from tests.interop.clients import Rhea, digest, install, only, seen
 from tests.support.amqp_client import client
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 

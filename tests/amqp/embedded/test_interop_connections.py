@@ -9,7 +9,8 @@ import pytest
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from links.amqp.embedded.broker import EmbeddedBroker
-from tests.interop.clients import Rhea, install, only, seen, until
+from tests.interop.clients import Rhea, install, only, seen
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 

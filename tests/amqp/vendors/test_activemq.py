@@ -24,10 +24,11 @@ from settlement import Copies, Delivery, Drop, Hold, Native, Policy, Retry, Retr
 from settlement.amqp import Delays
 from tests.amqp.test_conformance import MALFORMED
 from tests.servers import activemq, shared
-from tests.support.amqp_fixtures import WAIT_TIMEOUT, Handler, take, until
+from tests.support.amqp_fixtures import Handler, take
 from tests.support.availability import skip_if_unavailable
 from tests.support.conformance import SILENCE_CHECK, ProxiedHarness, conforms
 from tests.support.sqlite_fixtures import Database
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
@@ -231,7 +232,7 @@ async def test_the_retry_limit_is_reached_unless_there_is_a_warning(
 
 async def test_rabbitmq_features_are_refused(server: Server, name: str) -> None:
     broker = server.broker()
-    with trio.fail_after(WAIT_TIMEOUT):
+    with trio.fail_after(PATIENCE):
         async with connected(broker):
             with pytest.raises(PublishNotAccepted, match="routing_key requires RabbitMQ"):
                 await broker.publisher(Topic(name)).publish(b"m", routing_key="k")

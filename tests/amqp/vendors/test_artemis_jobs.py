@@ -16,9 +16,10 @@ from links.amqp.vendors.artemis import artemis_management
 from links.errors import LinkBroken, PublishNotAccepted
 from settlement import RetryAfter
 from tests.servers import activemq, java, shared
-from tests.support.amqp_fixtures import WAIT_TIMEOUT, Handler, declare, take, until
+from tests.support.amqp_fixtures import Handler, declare, take
 from tests.support.availability import skip_if_unavailable
 from tests.support.programs import ROOT
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
@@ -95,12 +96,12 @@ async def test_a_full_broker_is_asked_again_and_its_workers_go_on(small_server, 
         with pytest.raises(LinkBroken):
             await depth(broker.queue(job.name))
         full.set()
-        await runtime.wait_for(job.name, acked=1, within=WAIT_TIMEOUT)
+        await runtime.wait_for(job.name, acked=1, within=PATIENCE)
 
         async with open_runtime(Subscription(broker.queue("backlog"), Handler())):
             await until(lambda: activemq.counts(small_server.counts_url, "backlog").messages == 0)
         await app.publish(job, "after")
-        await runtime.wait_for(job.name, acked=2, within=WAIT_TIMEOUT)
+        await runtime.wait_for(job.name, acked=2, within=PATIENCE)
     assert "permission" not in caplog.text
 
 
@@ -188,7 +189,7 @@ async def test_deploys_use_none_of_the_brokers_deliveries(url, job):
             await until(lambda: len(attempts) == 4)
     deployed.set()
     async with app.open() as runtime:
-        await runtime.wait_for(job.name, acked=12, within=WAIT_TIMEOUT)
+        await runtime.wait_for(job.name, acked=12, within=PATIENCE)
     assert set(attempts) == {1}
 
 
@@ -232,10 +233,10 @@ async def test_the_first_large_job_warns_that_its_crashes_are_not_counted(url, j
     app.handle(job)(succeed)
     async with app.open() as runtime:
         await app.publish(job, "small")
-        await runtime.wait_for(job.name, acked=1, within=WAIT_TIMEOUT)
+        await runtime.wait_for(job.name, acked=1, within=PATIENCE)
         assert not warnings_in(caplog)
         await app.publish_many(job, ["large" * 30_000] * 2)
-        await runtime.wait_for(job.name, acked=3, within=WAIT_TIMEOUT)
+        await runtime.wait_for(job.name, acked=3, within=PATIENCE)
     [warning] = warnings_in(caplog)
     assert "'DLQ' after 10 deliveries" in warning
     assert "100,000 bytes" in warning

@@ -14,9 +14,10 @@ from links.amqp import AmqpBroker, Metadata, Queue, Raw, Topic
 from links.amqp.publisher import Encoded
 from settlement import Copies, DeadLetter, Hold, Policy, RetryAfter, Scheduled, Stored
 from tests.servers import activemq, shared
-from tests.support.amqp_fixtures import WAIT_TIMEOUT, Handler, take, until
+from tests.support.amqp_fixtures import Handler, take
 from tests.support.availability import skip_if_unavailable
 from tests.support.sqlite_fixtures import Database
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
@@ -76,7 +77,7 @@ async def test_retry_copies_return_to_their_queue(artemis, routing_type, delays,
     source = broker.queue(names[0], delays=setting)
     async with open_runtime(Subscription(source, handler, policy=Policy(max_attempts=5))) as runtime:
         await broker.publisher(Raw(names[0])).publish(b"m")
-        await runtime.wait_for(names[0], acked=1, within=WAIT_TIMEOUT)
+        await runtime.wait_for(names[0], acked=1, within=PATIENCE)
     assert [each.attempt for each in handler.deliveries] == [1, 2, 3]
     await artemis.holds(names, [0, 0])
 
@@ -91,9 +92,9 @@ async def test_a_dead_letter_and_its_replay_arrive(artemis, source_type, dead_ty
     subscription = Subscription(broker.queue(source, delays=Hold(1)), handler, policy=policy)
     async with open_runtime(subscription) as runtime:
         await broker.publisher(Raw(source)).publish(b"m")
-        await runtime.wait_for(source, dead_lettered=1, within=WAIT_TIMEOUT)
+        await runtime.wait_for(source, dead_lettered=1, within=PATIENCE)
     await artemis.holds([source, other, dead, other_dead], [0, 0, 1, 0])
-    with trio.fail_after(WAIT_TIMEOUT):
+    with trio.fail_after(PATIENCE):
         assert (await DeadLetters(subscription).replay(limit=1)).done == 1
     await artemis.holds([source, other, dead, other_dead], [1, 0, 0, 0])
 
@@ -109,6 +110,6 @@ async def test_copies_for_one_queue_of_a_topic_need_no_warning_about_other_subsc
     handler, source = Handler({b"m": [RetryAfter(0.01)]}), broker.topic(names[0], delays=Hold(1))
     async with open_runtime(Subscription(source, handler, policy=Policy(max_attempts=5))) as runtime:
         await broker.publisher(Topic(names[0].partition("::")[0])).publish(b"m")
-        await runtime.wait_for(names[0], acked=1, within=WAIT_TIMEOUT)
+        await runtime.wait_for(names[0], acked=1, within=PATIENCE)
     await artemis.holds(names, [0, 1])
     assert "every subscriber" not in caplog.text

@@ -26,10 +26,11 @@ from settlement import (
     Stored,
 )
 from tests.servers import broker_j, shared
-from tests.support.amqp_fixtures import WAIT_TIMEOUT, Handler, take, until
+from tests.support.amqp_fixtures import Handler, take
 from tests.support.availability import skip_if_unavailable
 from tests.support.conformance import ProxiedHarness, conforms
 from tests.support.sqlite_fixtures import Database
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers, pytest.mark.long]
 
@@ -97,7 +98,7 @@ async def test_the_advised_settings_keep_the_limit_without_a_warning(qpid, delay
     async with open_runtime(subscription) as runtime:
         for body in (b"fails", b"spam", b"good"):
             await broker.publisher(name).publish(body)
-        await runtime.wait_for(name, acked=1, dead_lettered=2, within=WAIT_TIMEOUT)
+        await runtime.wait_for(name, acked=1, dead_lettered=2, within=PATIENCE)
     await qpid.holds(name, 0)
     await qpid.holds(dead, 2)
     assert [each.attempt for each in handler.of(b"fails")] == [1, 2, 3, 4]
@@ -150,7 +151,7 @@ async def test_drop_requeues_with_one_warning_and_ack_discards(qpid, caplog):
     handler, policy = Handler({b"m": [Drop(), Drop(), Ack()]}), Policy(max_attempts=9, dead_letter=qpid.queue())
     async with open_runtime(Subscription(broker.queue(name, delays=Hold(1)), handler, policy=policy)) as runtime:
         await broker.publisher(name).publish(b"m")
-        await runtime.wait_for(name, dropped=2, acked=1, within=WAIT_TIMEOUT)
+        await runtime.wait_for(name, dropped=2, acked=1, within=PATIENCE)
     await qpid.holds(name, 0)
     assert ["instead of Drop()" in each for each in about_broker_j(caplog.messages)] == [True]
 
@@ -169,7 +170,7 @@ async def test_copies_multiply_a_message(qpid):
     broker, name, handler = qpid.broker(), qpid.queue(), Handler({b"m": [RetryAfter(0.01)]})
     async with open_runtime(Subscription(broker.queue(name, delays=Copies()), handler)) as runtime:
         await broker.publisher(name).publish(b"m")
-        await runtime.wait_for(name, acked=2, within=WAIT_TIMEOUT)
+        await runtime.wait_for(name, acked=2, within=PATIENCE)
 
 
 async def test_at_most_once_removes_the_message(qpid):
@@ -203,7 +204,7 @@ async def test_an_exchange_is_a_topic(qpid):
 
 async def test_rabbitmq_features_are_refused(qpid):
     broker, name = qpid.broker(), qpid.queue()
-    with trio.fail_after(WAIT_TIMEOUT):
+    with trio.fail_after(PATIENCE):
         async with connected(broker):
             with pytest.raises(PublishNotAccepted, match="routing_key requires RabbitMQ"):
                 await broker.publisher(Topic("amq.topic")).publish(b"m", routing_key="k")

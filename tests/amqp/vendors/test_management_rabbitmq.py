@@ -13,6 +13,8 @@ import attrs
 import pytest
 import trio
 
+from tests.support.waiting import PATIENCE
+
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
 from links.amqp.engine.client_connection import ClientConnection
@@ -99,7 +101,7 @@ async def connected(rabbit: Rabbit, user: str) -> AsyncGenerator[ClientConnectio
 @asynccontextmanager
 async def open_client(rabbit: Rabbit) -> AsyncGenerator[Client, None]:
     """Open a connection with a management client. The block times out after 30 s."""
-    with trio.fail_after(30):
+    with trio.fail_after(PATIENCE):
         async with connected(rabbit, rabbit.user) as connection, management(connection) as manage:
             client = Client(connection, await connection.begin(), manage)
             try:

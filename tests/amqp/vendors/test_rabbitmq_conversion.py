@@ -6,8 +6,9 @@ from actors import Subscription, open_runtime
 from actors.admin import DeadLetters
 from links.amqp import AmqpBroker
 from settlement import DeadLetter, Drop, Hold, Policy
-from tests.support.amqp_fixtures import WAIT_TIMEOUT, Handler
+from tests.support.amqp_fixtures import Handler
 from tests.support.rabbitmq_fixtures import manage, shapes
+from tests.support.waiting import PATIENCE
 
 pytestmark = [pytest.mark.amqp, pytest.mark.servers]
 
@@ -33,7 +34,7 @@ async def test_arrays_and_tables_survive_a_copy_only_under_an_x_name(rabbit, by_
     source = AmqpBroker(rabbit.url).queue(name, delays=Hold(1))
     subscription = Subscription(source, handler, policy=Policy(dead_letter=dead))
     async with open_runtime(subscription) as runtime:
-        await runtime.wait_for(name, received=1, within=WAIT_TIMEOUT)
+        await runtime.wait_for(name, received=1, within=PATIENCE)
         await handler.has(b"m")
     await rabbit.until_depth(dead, 1)
     assert "timelimit" not in handler.deliveries[0].headers

@@ -20,7 +20,7 @@ from settlement import DeadLetter, Retry
 from tests.support.dead_letter_app import subscribe, table
 from tests.support.sql_databases import dialect_of, run_script, uncommitted, url_of
 from tests.support.sql_variants import Backend, backends, cases, linked, receive
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.slow
 LONG = ("mysql", "mariadb", "postgres", "advisory")
@@ -133,7 +133,7 @@ async def test_depth_and_age(backend, kind, times):
 
 async def dead_letter_all(subscription, count):
     async with open_runtime(subscription) as runtime:
-        await runtime.wait_for(subscription.name, dead_lettered=count, within=60)
+        await runtime.wait_for(subscription.name, dead_lettered=count, within=PATIENCE)
 
 
 async def refuse(delivery):
@@ -383,7 +383,7 @@ async def test_a_text_id_that_no_header_can_keep_stays_in_the_queue(variant, req
     backend.run("INSERT INTO jobs (id, body) VALUES ('007', 'a'), ('8', 'b')")
     assert any("such a row stays in the queue" in each.text for each in await check(subscription))
     async with open_runtime(subscription) as runtime:
-        await runtime.wait_for("jobs", dead_lettered=1, within=60)
+        await runtime.wait_for("jobs", dead_lettered=1, within=PATIENCE)
         await until(lambda: "would change the id '007'" in str(runtime.statistics()["jobs"].degraded))
     assert (backend.run("SELECT id FROM jobs"), backend.run("SELECT id FROM dead_jobs")) == ([("007",)], [(8,)])
 
@@ -476,6 +476,6 @@ async def test_check_and_a_runtime_do_not_take_each_other_for_a_second_consumer(
     async with open_runtime(subscription) as runtime:
         assert await errors(subscription) == []
         await subscription.source.broker.publisher(backend.table()).publish(b"x")
-        await runtime.wait_for("q", acked=1, within=30)
+        await runtime.wait_for("q", acked=1, within=PATIENCE)
     (twice,) = await errors(subscription, Subscription(subscription.source, handle, name="again"))
     assert ("already consumed" in twice, handled) == (True, [1])

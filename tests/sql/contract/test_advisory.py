@@ -29,7 +29,8 @@ from tests.support.sql_databases import (
 )
 from tests.support.sql_links import open_limited_link, receive_exactly, receives_nothing
 from tests.support.sql_variants import Backend
-from tests.support.sqlite_fixtures import KEY, bodies, order, since, until
+from tests.support.sqlite_fixtures import KEY, bodies, order, since
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -153,9 +154,9 @@ async def test_a_row_whose_settlements_keep_failing_is_reported(backend: Backend
     add_keyed(backend, ("a", b"bad"))
     backend.refuse("raise", "BEFORE DELETE")
     async with open_runtime(Subscription(queue_of(backend), acknowledge)) as runtime:
-        await until(lambda: "not today" in str(runtime.health().problems), within=20)
+        await until(lambda: "not today" in str(runtime.health().problems))
         backend.run(remedy)
-        await until(lambda: not runtime.health().problems, within=20)
+        await until(lambda: not runtime.health().problems)
 
 
 @each_dialect
@@ -342,7 +343,7 @@ async def test_two_runtimes_never_handle_one_key_concurrently(backend: Backend) 
         open_runtime(Subscription(queue_of(backend), handler, concurrency=4)) as one,
         open_runtime(Subscription(queue_of(backend), handler, concurrency=4)) as two,
     ):
-        await until(lambda: one.ledger("jobs").acked + two.ledger("jobs").acked == 200, 90)
+        await until(lambda: one.ledger("jobs").acked + two.ledger("jobs").acked == 200)
         await until_locked(backend)
     assert (overlaps, backend.rows()) == ([], [])
     assert calls == {number: 1 + (number % 7 == 0) for number in range(1, 201)}
@@ -357,7 +358,7 @@ async def test_batch_handlers_receive_distinct_keys(backend: Backend) -> None:
         batches.append([delivery.key for delivery in batch])
 
     async with open_runtime(BatchSubscription(queue_of(backend), handler, size=20, concurrency=2)) as runtime:
-        await until(lambda: runtime.ledger("jobs").acked == 100, 90)
+        await until(lambda: runtime.ledger("jobs").acked == 100)
     assert [keys for keys in batches if len(set(keys)) < len(keys)] == []
     assert backend.rows() == []
 
@@ -384,7 +385,7 @@ async def test_connection_loss_releases_the_row(backend: Backend) -> None:
     async with open_limited_link(queue, losses, limit=1) as link:
         (received,) = await receive_exactly(link, 1)
         assert terminate(backend, *sessions(backend, holder)) == 1
-        await until(lambda: losses.reported == [(b"1", FinalStatus.UNSETTLED)])
+        await until(lambda: losses.reported == [(b"1", FinalStatus.UNSETTLED)], within=30)
         assert [type(each) for each in await link.settle([order(queue, received, Ack())])] == [LeaseLost]
         (again,) = await receive_exactly(link, 1)
         assert again.delivery.attempt == 2

@@ -13,6 +13,7 @@ from actors.admin import check
 from links.sql import Inbox, InboxTable, Outbox, OutboxTable, SqlBroker, Table
 from settlement import DeadLetter, Policy
 from tests.support.outbox_fixtures import BOTH, RECORDS, made
+from tests.support.waiting import PATIENCE
 
 pytestmark = pytest.mark.slow
 
@@ -138,7 +139,7 @@ async def test_a_job_gains_unique_keys_by_a_migration(tables, project, begun_by)
         assert [each.text for each in await check(subscription) if each.level != "info"] == []
         async with open_runtime(subscription) as runtime:
             await queue.publisher.publish(b"1")
-            await runtime.wait_for("mail", dead_lettered=1, within=60)
+            await runtime.wait_for("mail", dead_lettered=1, within=PATIENCE)
             if job.options:
                 assert [await queue.publisher.publish_unique("a", b"2", delay=600) for _ in "12"] == [True, False]
         assert tables.run("SELECT count(*) FROM dead_mail") == [(count,)]

@@ -15,7 +15,8 @@ from links.sql.model.timing import TIMING
 from settlement import Ack, Delivery, Outcome, OutgoingMessage, Policy, Retry, RetryAfter
 from tests.faults.schedule import sized
 from tests.support.sql_variants import BACKENDS, ON_MYSQL, ON_POSTGRES, Backend, serving, shorten_retry_delays
-from tests.support.sqlite_fixtures import broker_of, until
+from tests.support.sqlite_fixtures import broker_of
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.slow
 
@@ -62,13 +63,13 @@ async def test_a_row_is_skipped_and_reported_while_a_trigger_blocks_its_claim(
     handler = ScriptedHandler()
     async with serving(backend, handler) as (runtime, ledger):
         if variant.endswith("row lock"):  # a row-lock claim does not update the row
-            await until(lambda: ledger().acked == 3, 20)
+            await until(lambda: ledger().acked == 3)
             return
-        await until(lambda: ledger().acked == 2, 20)
-        await until(lambda: "row 1 skipped" in str(runtime.statistics()), 20)
+        await until(lambda: ledger().acked == 2)
+        await until(lambda: "row 1 skipped" in str(runtime.statistics()))
         assert backend.rows() == [before]
         await backend.alter("DELETE FROM refusing")
-        await until(lambda: ledger().acked == 3, 30)
+        await until(lambda: ledger().acked == 3)
     assert handler.calls.count((b"bad", 1)) == 1
     assert backend.rows() == []
 
@@ -93,10 +94,10 @@ async def test_a_settlement_is_not_recorded_while_a_trigger_blocks_it(
     backend.add(b"bad", b"good", b"fine")
     handler = ScriptedHandler()
     async with serving(backend, handler, concurrency=2) as (_, ledger):
-        await until(lambda: ledger().acked == 2 and backend.payloads() == [b"bad"], 20)
+        await until(lambda: ledger().acked == 2 and backend.payloads() == [b"bad"])
         assert ledger().acked == 2
         await backend.alter("DELETE FROM refusing")
-        await until(lambda: ledger().acked == 3, 30)
+        await until(lambda: ledger().acked == 3)
     assert backend.rows() == []
     assert ledger().balanced
     assert handler.calls.count((b"good", 1)) == handler.calls.count((b"fine", 1)) == 1
@@ -126,7 +127,7 @@ async def test_null_attempt_and_retry_after_mean_first_attempt_and_due_now(
         backend.run("INSERT INTO jobs (payload, attempt, retry_after) VALUES (?, NULL, NULL)", payload)
     handler = ScriptedHandler(retried=Retry(), delayed=RetryAfter(0.05))
     async with serving(backend, handler, TWO_ATTEMPTS) as (_, ledger):
-        await until(lambda: ledger().acked == 1 and ledger().dead_lettered == 2, 20)
+        await until(lambda: ledger().acked == 1 and ledger().dead_lettered == 2)
     assert sorted(handler.calls) == [
         (b"acked", 1), (b"delayed", 1), (b"delayed", 2), (b"retried", 1), (b"retried", 2),
     ]  # fmt: skip
@@ -146,13 +147,13 @@ async def test_consuming_resumes_after_a_dropped_table_is_recreated(
     handler = ScriptedHandler()
     async with serving(backend, handler) as (runtime, ledger):
         backend.add(b"before")
-        await until(lambda: ledger().acked == 1, 20)
+        await until(lambda: ledger().acked == 1)
         await backend.alter("DROP TABLE jobs")
         await backend.alter("DROP TABLE dead")
-        await until(lambda: "'jobs': there is no such table" in str(runtime.statistics()), 20)
+        await until(lambda: "'jobs': there is no such table" in str(runtime.statistics()))
         backend.create()
         backend.add(b"after")
-        await until(lambda: ledger().acked == 2, 40)
+        await until(lambda: ledger().acked == 2)
     assert [body for body, _ in handler.calls] == [b"before", b"after"]
     assert backend.rows() == []
 
@@ -172,27 +173,27 @@ async def test_renaming_the_table_with_a_row_in_flight_loses_nothing(
         await gate.wait()
 
     async with serving(backend, handler) as (runtime, ledger), trio.open_nursery() as nursery:
-        await until(lambda: seen, 10)
+        await until(lambda: seen)
         nursery.start_soon(backend.alter, "ALTER TABLE jobs RENAME TO other")
         if variant == "postgres row lock":
             waits = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'relation'"
-            await until(lambda: backend.run(waits), 20)
+            await until(lambda: backend.run(waits))
         elif variant.endswith("row lock"):
             waits = "SELECT 1 FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND STATE LIKE '%metadata lock'"
-            await until(lambda: backend.run(waits), 20)
+            await until(lambda: backend.run(waits))
         else:
-            await until(lambda: table_exists(backend, "other"), 10)
+            await until(lambda: table_exists(backend, "other"))
         gate.set()
-        await until(lambda: table_exists(backend, "other"), 20)
-        await until(lambda: "no such table" in str(runtime.statistics()), 20)
+        await until(lambda: table_exists(backend, "other"))
+        await until(lambda: "no such table" in str(runtime.statistics()))
         acked = ledger().acked
         assert backend.run("SELECT count(*) FROM other") == [(1 - acked,)]
         await backend.alter("ALTER TABLE other RENAME TO jobs")
         backend.add(b"later")
-        await until(lambda: b"later" in seen, 40)
+        await until(lambda: b"later" in seen)
         if backend.leased and ledger().unsettled:  # the first lease could not be released: do not wait for it to expire
             await backend.alter("UPDATE jobs SET locked_until = NULL WHERE id = 1 AND attempt = 2")
-        await until(lambda: ledger().acked == 2, 40)
+        await until(lambda: ledger().acked == 2)
     assert backend.rows() == []
     assert ledger().balanced
 
@@ -240,7 +241,7 @@ async def test_a_dead_letter_gets_a_new_id_if_its_id_is_taken(
     backend.run("INSERT INTO dead (id, payload) VALUES (1, ?)", b"older")
     handler = ScriptedHandler(bad=Retry())
     async with serving(backend, handler, Policy(max_attempts=1, dead_letter="dead")) as (_, ledger):
-        await until(lambda: ledger().acked == 1 and ledger().dead_lettered == 1, 20)
+        await until(lambda: ledger().acked == 1 and ledger().dead_lettered == 1)
     assert sorted(backend.payloads("dead")) == [b"bad", b"older"]
     assert backend.rows() == []
     assert "row 1 was given the new id 2 in the dead-letter table 'dead'" in caplog.text
@@ -261,7 +262,7 @@ async def test_a_dead_letter_id_conflict_still_rolls_back_the_handler_transactio
         return Retry()
 
     async with serving(backend, handler, Policy(max_attempts=1, dead_letter="dead")) as (_, ledger):
-        await until(lambda: ledger().dead_lettered == 1, 20)
+        await until(lambda: ledger().dead_lettered == 1)
     assert backend.run("SELECT count(*) FROM notes") == [(0,)]
     assert sorted(backend.payloads("dead")) == [b"bad", b"older"]
     assert backend.rows() == []
@@ -279,7 +280,7 @@ async def test_a_nullable_priority_warns_and_all_rows_are_handled(
     handler = ScriptedHandler(b=lambda each: Retry() if each.attempt == 1 else Ack())
     queue = backend.queue(backend.table(priority="level"))
     async with serving(backend, handler, queue=queue) as (_, ledger):
-        await until(lambda: ledger().acked == 4, 20)
+        await until(lambda: ledger().acked == 4)
     assert sorted(handler.calls) == [(b"a", 1), (b"b", 1), (b"b", 2), (b"c", 1), (b"d", 1)]
     assert backend.rows() == []
     assert "'level'" in caplog.text
@@ -301,9 +302,9 @@ async def test_a_large_payload_survives_retry_and_dead_lettering(variant: str, r
     queue = backend.queue()
     async with serving(backend, handler, TWO_ATTEMPTS, queue) as (_, ledger):
         publisher = broker_of(queue).publisher(backend.table())
-        with trio.fail_after(60):
+        with trio.fail_after(PATIENCE):
             await publisher.publish_many([b"small", body, b"small too"])
-        await until(lambda: ledger().dead_lettered == 1 and ledger().acked == 2, 60)
+        await until(lambda: ledger().dead_lettered == 1 and ledger().acked == 2)
     assert (intact, backend.rows()) == ([True, True], [])
     assert backend.payloads("dead") == [body]
 
@@ -323,7 +324,7 @@ async def test_generated_always_ids_work_for_publishing_retries_and_dead_letters
         await publisher.publish(b"bad")
         await publisher.publish_many([b"slow", b"good"])
         assert await publisher.publish_once(1000, b"own")
-        await until(lambda: ledger().acked == 3 and ledger().dead_lettered == 1, 20)
+        await until(lambda: ledger().acked == 3 and ledger().dead_lettered == 1)
     assert [(row["id"], row["payload"]) for row in backend.rows("dead")] == [(1, b"bad")]
     assert backend.rows() == []
 
@@ -340,11 +341,11 @@ async def test_a_settlement_is_not_recorded_while_a_deferred_constraint_fails(
     handler = ScriptedHandler()
     async with serving(backend, handler, concurrency=2) as (_, ledger):
         if not backend.postgres:  # SQLite does not enforce foreign keys by default
-            await until(lambda: ledger().acked == 2, 20)
+            await until(lambda: ledger().acked == 2)
             return
-        await until(lambda: ledger().acked == 1 and backend.payloads() == [b"bad"], 20)
+        await until(lambda: ledger().acked == 1 and backend.payloads() == [b"bad"])
         await backend.alter("DELETE FROM notes")
-        await until(lambda: ledger().acked == 2, 30)
+        await until(lambda: ledger().acked == 2)
     assert backend.rows() == []
     assert ledger().balanced
 
@@ -384,10 +385,10 @@ async def test_a_claim_that_hits_statement_timeout_is_logged_and_retried(
         with psycopg.connect(backend.tables.url) as other:
             other.execute(b"LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
             other.execute(b"INSERT INTO jobs (payload) VALUES ('a'), ('b')")
-            await until(lambda: "due to statement timeout" in caplog.text, 20)
+            await until(lambda: "due to statement timeout" in caplog.text)
             assert "billing" in caplog.text
             other.commit()
-        await until(lambda: ledger().acked == 2, 40)
+        await until(lambda: ledger().acked == 2)
     assert sorted(handler.calls) == [(b"a", 1), (b"b", 1)]
     assert backend.rows() == []
 
@@ -410,12 +411,10 @@ async def test_a_settlement_that_hits_statement_timeout_is_retried_and_blocks_no
     handler = ScriptedHandler(bad=refer_to_the_row)
     with psycopg.connect(backend.tables.url) as other:
         async with serving(backend, handler, concurrency=2) as (_, ledger):
-            await until(lambda: ledger().acked == 1 and backend.payloads() == [b"bad"], 20)
-            await until(
-                lambda: "statement timeout" in caplog.text or "another transaction has locked" in caplog.text, 20
-            )
+            await until(lambda: ledger().acked == 1 and backend.payloads() == [b"bad"])
+            await until(lambda: "statement timeout" in caplog.text or "another transaction has locked" in caplog.text)
             other.rollback()
-            await until(lambda: ledger().acked == 2, 30)
+            await until(lambda: ledger().acked == 2)
     assert handler.calls.count((b"good", 1)) == handler.calls.count((b"bad", 1)) == 1
     assert backend.rows() == []
     assert ledger().balanced
@@ -435,9 +434,9 @@ async def test_a_lock_wait_that_the_library_ends_is_logged_as_a_timeout(request,
 
     with psycopg.connect(backend.tables.url) as other:
         async with serving(backend, ScriptedHandler(bad=lock_the_row)):
-            await until(lambda: "during settlement" in caplog.text, 20)
+            await until(lambda: "during settlement" in caplog.text)
             other.rollback()
-            await until(lambda: not backend.rows(), 30)
+            await until(lambda: not backend.rows())
     assert "timed out during settlement" in caplog.text
     assert "connection lost during" not in caplog.text
 
@@ -453,9 +452,9 @@ async def test_a_row_is_not_reclaimed_while_its_settlement_is_retried(
     backend.add(*[b"bad"] * 5, *good)
     handler = ScriptedHandler()
     async with serving(backend, handler, concurrency=8) as (_, ledger):
-        await until(lambda: ledger().acked == len(good), 30)
+        await until(lambda: ledger().acked == len(good))
         await backend.alter("DELETE FROM refusing")
-        await until(lambda: ledger().acked == len(good) + 5, 30)
+        await until(lambda: ledger().acked == len(good) + 5)
     assert backend.rows() == []
     # Another worker can take a row between the commit of part of its batch and the statement that locks it again.
     taken = sum("could not be locked again" in message for message in caplog.messages)

@@ -14,6 +14,7 @@ from links.sql import Lease, SqlBroker, transaction
 from settlement import Ack, Drop
 from tests.support.inbox_fixtures import ONE_ATTEMPT, Shop
 from tests.support.sql_variants import backends
+from tests.support.waiting import PATIENCE, UNTIL_FULL
 
 pytestmark = pytest.mark.slow
 
@@ -63,7 +64,7 @@ async def test_the_deliveries_of_a_split_batch_have_separate_transactions(shop: 
 
     options = {"size": 6, "concurrency": 3, "isolate_failures": True, "policy": ONE_ATTEMPT}
     async with open_runtime(BatchSubscription(backend.queue(), handler, **options)) as runtime:
-        await runtime.wait_for("jobs", acked=8, dead_lettered=4, within=30)
+        await runtime.wait_for("jobs", acked=8, dead_lettered=4, within=PATIENCE)
     assert shop.notes() == sorted(str(number) for number in range(12) if number % 3)
     assert sorted(map(int, backend.payloads("dead"))) == [0, 3, 6, 9]
 
@@ -87,7 +88,7 @@ async def test_a_transaction_per_delivery_warns_once_and_survives_a_lack_of_conn
     backend.add(*bodies)
     queue = SqlBroker(shop.url, password=password, listen_notify=False).queue(backend.table())
     async with open_runtime(BatchSubscription(queue, handler, size=4, wait=1.0, policy=ONE_ATTEMPT)) as runtime:
-        await runtime.wait_for("jobs", acked=8, within=30)
+        await runtime.wait_for("jobs", acked=8, within=PATIENCE)
     assert (shop.notes(), backend.rows("dead")) == ([each.decode() for each in bodies], [])
     assert "each is now handled alone" in caplog.text
     assert caplog.text.count("call transaction(batch)") == 1
@@ -105,9 +106,9 @@ async def test_a_batch_without_a_connection_is_postponed_as_a_whole(shop: Shop) 
 
     shop.backend.add(b"a", b"b")
     queue = SqlBroker(shop.url, password=password, listen_notify=False).queue(shop.backend.table())
-    options = {"size": 2, "wait": 5.0, "isolate_failures": True, "policy": ONE_ATTEMPT}
+    options = {"size": 2, "wait": UNTIL_FULL, "isolate_failures": True, "policy": ONE_ATTEMPT}
     async with open_runtime(BatchSubscription(queue, writer(shop, calls), **options)) as runtime:
-        await runtime.wait_for("jobs", acked=2, delayed=2, within=30)
+        await runtime.wait_for("jobs", acked=2, delayed=2, within=PATIENCE)
     assert (bool(refused), [*map(sorted, calls)], shop.notes()) == (True, [[b"a", b"b"]] * 2, ["a", "b"])
 
 
@@ -118,9 +119,11 @@ async def test_a_bad_id_fails_only_its_own_message(shop: Shop, source: str) -> N
     shop.backend.add(*bodies)
     shop.memory.fill("jobs", bodies)
     queue = shop.backend.queue() if source == "table" else shop.memory.queue("jobs")
-    subscription = BatchSubscription(queue, shop.tracked(writer(shop, calls)), size=3, wait=1.0, policy=ONE_ATTEMPT)
+    subscription = BatchSubscription(
+        queue, shop.tracked(writer(shop, calls)), size=3, wait=UNTIL_FULL, policy=ONE_ATTEMPT
+    )
     async with open_runtime(subscription) as runtime:
-        await runtime.wait_for("jobs", acked=2, dead_lettered=1, within=30)
+        await runtime.wait_for("jobs", acked=2, dead_lettered=1, within=PATIENCE)
     assert (calls, shop.notes(), shop.records()) == ([[b"a"], [b"c"]], ["a", "c"], ["a", "c"])
 
 
@@ -139,9 +142,9 @@ async def test_middleware_cannot_acknowledge_an_undone_delivery_that_shares_its_
         return [Drop() if each.body == b"bad" else Ack() for each in batch]
 
     shop.memory.fill("jobs", [b"good", b"bad"])
-    options = {"size": 2, "wait": 5.0, "middleware": [same_ids, acknowledge_all], "policy": ONE_ATTEMPT}
+    options = {"size": 2, "wait": UNTIL_FULL, "middleware": [same_ids, acknowledge_all], "policy": ONE_ATTEMPT}
     async with open_runtime(BatchSubscription(shop.memory.queue("jobs"), shop.tracked(handler), **options)) as runtime:
-        await runtime.wait_for("jobs", acked=2, within=30)
+        await runtime.wait_for("jobs", acked=2, within=PATIENCE)
     assert shop.notes() == shop.records() == ["good"]
 
 
@@ -155,9 +158,11 @@ async def test_a_batch_is_recorded_in_one_statement(shop: Shop) -> None:
     )
     backend.run("CREATE TRIGGER counted AFTER INSERT ON seen FOR EACH STATEMENT EXECUTE FUNCTION counted()")
     shop.memory.fill("jobs", bodies)
-    subscription = BatchSubscription(shop.memory.queue("jobs"), shop.tracked(writer(shop, calls)), size=50, wait=5.0)
+    subscription = BatchSubscription(
+        shop.memory.queue("jobs"), shop.tracked(writer(shop, calls)), size=50, wait=UNTIL_FULL
+    )
     async with open_runtime(subscription) as runtime:
-        await runtime.wait_for("jobs", acked=50, within=30)
+        await runtime.wait_for("jobs", acked=50, within=PATIENCE)
     assert (calls, len(shop.records()), backend.run("SELECT * FROM statements")) == ([bodies], 50, [(1,)])
 
 
@@ -166,9 +171,9 @@ async def test_a_duplicate_is_counted_only_if_its_batch_commits(shop: Shop) -> N
     shop.backend.run("ALTER TABLE notes ADD UNIQUE (body) DEFERRABLE INITIALLY DEFERRED")
     shop.backend.run("INSERT INTO notes VALUES ('bad')")
     shop.backend.add(b"a", b"a", b"bad", b"bad")
-    options = {"size": 4, "wait": 1.0, "isolate_failures": True, "policy": ONE_ATTEMPT}
+    options = {"size": 4, "wait": UNTIL_FULL, "isolate_failures": True, "policy": ONE_ATTEMPT}
     async with open_runtime(BatchSubscription(shop.backend.queue(), shop.tracked(writer(shop, [])), **options)) as run:
-        await run.wait_for("jobs", acked=2, dead_lettered=2, within=30)
+        await run.wait_for("jobs", acked=2, dead_lettered=2, within=PATIENCE)
     assert run.statistics()["jobs"].duplicates == 1
 
 
@@ -189,6 +194,6 @@ async def test_wrong_uses_are_refused(shop: Shop) -> None:
         with pytest.raises(TransactionUsageError, match=r"use only transaction\(batch\)"):
             await open_block(batch)
 
-    async with open_runtime(BatchSubscription(shop.backend.queue(), handler, size=2, wait=1.0)) as runtime:
-        await runtime.wait_for("jobs", acked=2, within=30)
+    async with open_runtime(BatchSubscription(shop.backend.queue(), handler, size=2, wait=UNTIL_FULL)) as runtime:
+        await runtime.wait_for("jobs", acked=2, within=PATIENCE)
     assert shop.notes() == ["a"]

@@ -28,7 +28,8 @@ from tests.support.sql_variants import (
     settle,
     shorten_retry_delays,
 )
-from tests.support.sqlite_fixtures import bodies, until
+from tests.support.sqlite_fixtures import bodies
+from tests.support.waiting import until
 
 ROLLBACK = "SELECT RAISE(ROLLBACK, 'not this one')"
 CLEAR_LEASE = "UPDATE jobs SET locked_until = NULL WHERE id = OLD.id AND locked_until IS NOT NULL"

@@ -19,7 +19,7 @@ from links.sql.model.timing import TIMING
 from settlement import Ack, DeadLetter, Policy
 from tests.support.faulty_network import Direction, faulty_network
 from tests.support.sql_variants import Backend, backends, cases, linked, receive, record_calls, shorten_retry_delays
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 LOCK_GATES = "SELECT 1 FROM gates FOR UPDATE"
 
@@ -72,9 +72,9 @@ async def test_the_rest_of_a_batch_goes_first(backend, cause, dead, monkeypatch)
     with backend.other_transaction() as execute:
         execute(LOCK_GATES)
         async with open_runtime(BatchSubscription(queue, handler, size=30, policy=policy)) as runtime:
-            await until(lambda: backend.payloads() == [b"bad"] * 4 and runtime.health().degraded, within=20)
+            await until(lambda: backend.payloads() == [b"bad"] * 4 and runtime.health().degraded)
             execute("COMMIT")
-            await until(lambda: not (backend.rows() or runtime.health().degraded), within=20)
+            await until(lambda: not (backend.rows() or runtime.health().degraded))
     ledger = runtime.ledger("jobs")
     assert (ledger.acked, ledger.dead_lettered) == ((16, 4) if dead else (20, 0))
     assert (handled.count(b"x"), handled.count(b"y")) == (12, 4)
@@ -90,9 +90,9 @@ async def test_the_rest_of_a_batch_goes_first_where_every_wait_is_short(backend,
     with backend.other_transaction() as execute:
         execute(LOCK_GATES)
         async with open_runtime(BatchSubscription(backend.queue(), acknowledge, size=4, name="jobs")) as runtime:
-            await runtime.wait_for("jobs", acked=3, within=30)
+            await runtime.wait_for("jobs", acked=3, within=PATIENCE)
             execute("COMMIT")
-            await runtime.wait_for("jobs", acked=4, within=20)
+            await runtime.wait_for("jobs", acked=4, within=PATIENCE)
     assert (backend.rows(), backend.run("SELECT n FROM gates")) == ([], [(1,)])
 
 
@@ -106,7 +106,7 @@ async def test_a_search_for_blocked_rows_continues_where_it_ran_out_of_time(back
     with backend.other_transaction() as execute:
         execute(LOCK_GATES)
         async with open_runtime(BatchSubscription(backend.queue(), acknowledge, size=64, name="jobs")) as runtime:
-            await runtime.wait_for("jobs", acked=32, within=20)
+            await runtime.wait_for("jobs", acked=32, within=PATIENCE)
             execute("COMMIT")
     assert (runtime.ledger("jobs").received, backend.rows()) == (64, [])
 
@@ -137,10 +137,10 @@ async def test_a_row_whose_settlements_time_out_is_reported_and_lets_the_queue_g
         execute(LOCK_GATES)
         async with open_runtime(BatchSubscription(backend.queue(), acknowledge, size=1, name="jobs")) as runtime:
             monkeypatch.setattr(TIMING, "statement", 1.0)
-            await runtime.wait_for("jobs", acked=5, within=20)
-            await until(lambda: "settling a redelivered row" in str(runtime.health()), within=20)
+            await runtime.wait_for("jobs", acked=5, within=PATIENCE)
+            await until(lambda: "settling a redelivered row" in str(runtime.health()))
             execute("COMMIT")
-            await runtime.wait_for("jobs", acked=6, within=20)
+            await runtime.wait_for("jobs", acked=6, within=PATIENCE)
             await until(lambda: not runtime.health().degraded)
 
 
@@ -163,9 +163,9 @@ async def test_an_ack_that_gives_up_in_a_handler_transaction_uses_no_attempt(bac
         execute(LOCK_GATES)
         async with open_runtime(Subscription(backend.queue(), handler, policy=policy)) as runtime:
             monkeypatch.setattr(TIMING, "statement" if backend.postgres else "refused_ack", 1.0)
-            await until(lambda: len(attempts) > 1, within=20)
+            await until(lambda: len(attempts) > 1)
             execute("COMMIT")
-            await runtime.wait_for("jobs", acked=1, within=20)
+            await runtime.wait_for("jobs", acked=1, within=PATIENCE)
     assert ({*attempts}, backend.run("SELECT n FROM notes")) == ({1}, [(1,)])
 
 
@@ -182,12 +182,12 @@ async def test_a_row_whose_claim_waits_is_skipped(backend, size, monkeypatch) ->
     with backend.other_transaction() as execute:
         execute(LOCK_GATES)
         async with open_runtime(BatchSubscription(backend.queue(), acknowledge, size=size, name="jobs")) as runtime:
-            await until(lambda: b"x" not in backend.payloads(), within=20)
+            await until(lambda: b"x" not in backend.payloads())
             if not backend.row_lock:  # such a claim updates nothing
                 await until(lambda: runtime.health().degraded)  # MySQL's first timeout may be a lock on the row itself
                 assert backend.row()["attempt"] == 1
             execute("COMMIT")
-            await until(lambda: not (backend.rows() or runtime.health().degraded), within=20)
+            await until(lambda: not (backend.rows() or runtime.health().degraded))
     assert runtime.ledger("jobs").received == 4
 
 
@@ -201,9 +201,9 @@ async def test_claims_get_past_more_waiting_rows_than_they_can_try_in_one_pause(
     with backend.other_transaction() as execute:
         execute(LOCK_GATES)
         async with open_runtime(BatchSubscription(backend.queue(), acknowledge, size=1, name="jobs")) as runtime:
-            await runtime.wait_for("jobs", acked=1, within=50)
+            await runtime.wait_for("jobs", acked=1, within=PATIENCE)
             execute("COMMIT")
-            await runtime.wait_for("jobs", acked=waiting + 1, within=20)
+            await runtime.wait_for("jobs", acked=waiting + 1, within=PATIENCE)
     assert runtime.ledger("jobs").received == waiting + 1
 
 
@@ -356,7 +356,7 @@ async def test_a_drain_releases_a_row_that_waits_after_the_others(backend, max_a
     jobs = BatchSubscription(backend.queue(), handler, size=2, policy=policy)
     with backend.other_transaction() as execute:
         async with trio.open_nursery() as nursery, open_runtime(jobs, grace=0, close_timeout=60):
-            await until(lambda: handled)
+            await until(lambda: handled, within=30)
             execute(LOCK_GATES)
             nursery.start_soon(unlock)
     assert (leased(), [row["attempt"] for row in backend.rows()]) == ([], [min(max_attempts, 2)] * 2)
@@ -376,7 +376,7 @@ async def test_a_release_that_waits_is_reported_and_repeated_and_lets_claims_go_
                 again = await receive(link)
                 assert "row 1" in problems["releasing rows"]
             again += await receive(link)
-            await until(lambda: not any(problems.values()))
+            await until(lambda: not any(problems.values()), within=30)
     assert [(each.delivery.body, each.delivery.attempt) for each in again] == [(b"x", 1), (b"bad", 1)]
 
 
@@ -419,7 +419,7 @@ async def test_a_locked_database_delays_a_settlement_without_a_redelivery(backen
         async with open_runtime(BatchSubscription(backend.queue(), handler, size=size, name="jobs")) as runtime:
             monkeypatch.setattr(TIMING, "locked_database", 0.1)
             monkeypatch.setattr(TIMING, "stall_report", 0.1)
-            await until(lambda: "kept the database locked" in str(runtime.health()))
+            await until(lambda: "kept the database locked" in str(runtime.health()), within=30)
             other.execute("COMMIT")
             await runtime.wait_for("jobs", acked=size, within=20)
     assert len(handled) == size

@@ -13,10 +13,10 @@ from links.errors import LinkBroken, NotConnected, OperationFailed, PublishNotAc
 from links.sql import SqlBroker, insert
 from links.sql.model.timing import TIMING
 from settlement import Delivery
-from tests.support.inbox_fixtures import PATIENCE, CancelAfterSteps, Shop, every_database, every_server
+from tests.support.inbox_fixtures import CancelAfterSteps, Shop, every_database, every_server
 from tests.support.sql_databases import sessions
 from tests.support.sql_variants import backends
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 
 async def write(shop: Shop, broker: SqlBroker, text: str, then: Any = trio.lowlevel.checkpoint) -> None:
@@ -76,7 +76,7 @@ async def test_waiting_for_a_connection_is_fair_and_can_be_cancelled(shop: Shop)
         for number in range(5):
             nursery.start_soon(wait, number)
             await wait_all_tasks_blocked()
-        await until(lambda: order, PATIENCE)
+        await until(lambda: order)
         scopes[2].cancel()
         release.set()
     assert order == [0, 1, 3, 4]
@@ -95,7 +95,7 @@ async def test_the_pool_is_bounded_and_closes_with_the_broker(shop: Shop) -> Non
         for _ in range(10):
             nursery.start_soon(identify)
     assert len(used) == 2
-    await until(lambda: sessions(shop.backend) <= others, PATIENCE)
+    await until(lambda: sessions(shop.backend) <= others)
 
 
 @every_server
@@ -104,7 +104,7 @@ async def test_nesting_fails_only_if_it_would_deadlock(shop: Shop) -> None:
 
     async def nest() -> None:
         inside.append(None)
-        await until(lambda: len(inside) == 2, PATIENCE)
+        await until(lambda: len(inside) == 2)
         await write(shop, broker, "inner")
 
     async def outer() -> None:

@@ -23,8 +23,8 @@ from tests.faults.schedule import chosen, steps
 from tests.support.postgres_tables import reusing_connections
 from tests.support.sql_databases import sessions
 from tests.support.sql_variants import Backend, backends
-from tests.support.sqlite_fixtures import until
 from tests.support.virtual_clock import VirtualClock
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -20,7 +20,7 @@ from settlement.sql import Finish, MoveToTable
 from tests.support.faulty_network import faulty_network
 from tests.support.sql_databases import SERVERS, sessions, url_of
 from tests.support.sql_variants import Backend, backends, linked, receive, settle
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 pytestmark = [backends(*SERVERS), pytest.mark.parametrize("kind", ["ack", "transaction", "move"])]
 

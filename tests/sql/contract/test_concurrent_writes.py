@@ -17,6 +17,7 @@ from settlement import OutgoingMessage
 from tests.support.own_tables import everywhere, on_servers
 from tests.support.sql_databases import variants
 from tests.support.sql_variants import cases, linked, receive, record_calls
+from tests.support.waiting import PATIENCE
 
 WORK = Table.standard("work", unique_key=True)
 KEPT = attrs.evolve(WORK, group="queue", processed_at="done")
@@ -33,7 +34,7 @@ async def together(calls):
         except PublishNotAccepted as error:
             results[index] = type(error)
 
-    with trio.fail_after(60):
+    with trio.fail_after(PATIENCE):
         async with trio.open_nursery() as nursery:
             for index in range(len(calls)):
                 nursery.start_soon(run, index)

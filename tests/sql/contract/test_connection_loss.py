@@ -23,7 +23,8 @@ from tests.support.faulty_network import Direction, FaultyNetwork, faulty_networ
 from tests.support.sql_databases import SERVERS, STRATEGIES, backends, sessions, set_to_past, terminate, url_of
 from tests.support.sql_links import receive_exactly
 from tests.support.sql_variants import Backend, shorten_retry_delays
-from tests.support.sqlite_fixtures import attached, bodies, finish, open_link, settlement_for, until
+from tests.support.sqlite_fixtures import attached, bodies, finish, open_link, settlement_for
+from tests.support.waiting import until
 
 each_server = backends("lease", on=SERVERS, long=("mysql",))
 each_action = pytest.mark.parametrize(
@@ -117,7 +118,9 @@ async def test_sessions_are_ended_if_only_the_client_learns_that_they_are_lost(b
         queue = SqlBroker(network.url(url_of(backend))).queue(backend.table(), claim=backend.claim)
         jobs = Subscription(queue, handler, policy=Policy(on_error=Retry()))
         async with open_runtime(jobs, grace=0, close_timeout=30) as runtime:
-            await (until(lambda: orphans) if then == "drain" else runtime.wait_for("jobs", acked=1, within=20))
+            await (
+                until(lambda: orphans, within=30) if then == "drain" else runtime.wait_for("jobs", acked=1, within=20)
+            )
         await until(lambda: orphans[0] not in sessions(backend), within=10)
     acked = int(then != "drain")
     assert (len(backend.rows()), backend.run("SELECT n FROM counter")) == (1 - acked, [(acked,)])
@@ -210,10 +213,10 @@ async def test_an_interrupted_settlement_whose_repeat_fails_stays_in_doubt(backe
     async with proxied(backend) as proxy:
         with ExitStack() as faults:
             async with open_runtime(Subscription(proxy.queue(), handler), grace=0, close_timeout=1) as runtime:
-                await until(lambda: "settling" in str(runtime.health()), within=30)
+                await until(lambda: "settling" in str(runtime.health()))
                 if then == "unlock":
                     faults.close()
-                    await until(lambda: not runtime.ledger("jobs").in_flight, within=30)
+                    await until(lambda: not runtime.ledger("jobs").in_flight)
     ledger = runtime.ledger("jobs")
     assert (backend.rows(), ledger.received, ledger.acked if lost == "request" else ledger.unknown) == ([], 1, 1)
 

@@ -8,7 +8,7 @@ from links.errors import LinkRefused
 from links.sql import SqlBroker, Table, insert
 from settlement import Policy, RetryAfter
 from tests.support.outbox_fixtures import BOTH, RECORDS, answering, made
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -30,7 +30,7 @@ async def test_concurrent_starts_get_a_working_queue_and_outbox(tables, caplog):
         assert await outbox.republish() == 0
         assert caplog.messages == []
         await outbox.broker.publisher(JOBS).publish(b"a", {"x": b"1"}, key="k")
-        await until(lambda: runtime.ledger("jobs").dead_lettered, 60)
+        await until(lambda: runtime.ledger("jobs").dead_lettered)
     assert handler.calls == [b"a", b"a"]
     assert tables.run("SELECT body, partition_key FROM dead_jobs") == [(b"a", "k")]
 
@@ -52,7 +52,7 @@ async def test_waiting_for_another_process_that_creates_the_table(tables, cancel
         with tables.connection() as other:
             other.execute(JOBS.ddl_statements("postgresql")[0])
             nursery.start_soon(tables.broker().create, JOBS)
-            await until(lambda: tables.run("SELECT 1 FROM pg_locks WHERE NOT granted"), 60)
+            await until(lambda: tables.run("SELECT 1 FROM pg_locks WHERE NOT granted"))
             if cancel:
                 nursery.cancel_scope.cancel()
     assert tables.run("SELECT to_regclass('dead_jobs') IS NULL") == [(cancel,)]

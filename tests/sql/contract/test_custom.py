@@ -23,7 +23,8 @@ from settlement.sql import ClaimStrategy
 from tests.servers.mysql import KINDS
 from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import order, until
+from tests.support.sqlite_fixtures import order
+from tests.support.waiting import PATIENCE, until
 
 RETRY_LIMIT = Policy(max_attempts=9, dead_letter="nowhere")
 
@@ -254,7 +255,7 @@ async def test_a_custom_ack_commits_with_the_handler_transaction(jobs: CustomQue
             await connection.execute("INSERT INTO written VALUES ('a')")
         assert jobs.run("SELECT * FROM written") == []
 
-    with trio.fail_after(30):
+    with trio.fail_after(PATIENCE):
         async with open_runtime(Subscription(jobs.queue, handle)) as runtime:
             await until(lambda: runtime.ledger("jobs").acked == 1)
     assert jobs.row[0] == "ack"

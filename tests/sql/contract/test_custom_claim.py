@@ -17,7 +17,8 @@ from links.errors import LeaseLost, LinkRefused, NotApplied, OperationFailed
 from links.sql.model.timing import TIMING
 from settlement import Ack, Delivery, Retry
 from tests.support.custom_sql import LEASE, ROW_LOCK, SQLITE, JobsTable, create_jobs
-from tests.support.sqlite_fixtures import bodies, order, until
+from tests.support.sqlite_fixtures import bodies, order
+from tests.support.waiting import PATIENCE, UNTIL_FULL, until
 
 ALL = [SQLITE, LEASE, ROW_LOCK]
 
@@ -79,7 +80,7 @@ async def test_the_claim_sent_with_a_settlement_uses_the_custom_statement(jobs: 
         seen.append(delivery.id)
 
     queue = jobs.queue({"claim": jobs.claim})
-    with trio.fail_after(20):
+    with trio.fail_after(PATIENCE):
         async with open_runtime(Subscription(queue, handle)) as runtime:
             await until(lambda: runtime.ledger("here").acked == 7)
     assert seen == ["7", "6", "5", "4", "3", "2", "1"]
@@ -94,8 +95,8 @@ async def test_each_row_of_a_batch_is_fetched(jobs: JobsTable) -> None:
         seen.append({each.body for each in deliveries})
 
     queue = jobs.queue({"claim": jobs.claim, "fetch": jobs.fetch})
-    with trio.fail_after(20):
-        async with open_runtime(BatchSubscription(queue, handle, size=2, wait=1.0)) as runtime:
+    with trio.fail_after(PATIENCE):
+        async with open_runtime(BatchSubscription(queue, handle, size=2, wait=UNTIL_FULL)) as runtime:
             await until(lambda: runtime.ledger("here").acked == 4)
     assert seen == [{b"fetched 4", b"fetched 3"}, {b"fetched 2", b"fetched 1"}]
 
@@ -130,7 +131,7 @@ async def test_an_empty_claim_fetches_nothing(jobs: JobsTable) -> None:
         count_polls = "SELECT last_value FROM polls"
     fetch = f"INSERT INTO calls VALUES (:id) RETURNING {jobs.bytes('a')} AS payload"
     async with jobs.linked(jobs.queue({"claim": claim, "fetch": fetch})) as link:
-        with trio.fail_after(30), trio.CancelScope() as scope:
+        with trio.fail_after(PATIENCE), trio.CancelScope() as scope:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(link.receive, 1)
                 await until(lambda: jobs.run(count_polls)[0][0] >= 3)
@@ -170,7 +171,7 @@ async def test_a_row_that_cannot_be_fetched_is_undecodable(jobs: JobsTable, fetc
     async def handle(_: Delivery[bytes]) -> None:
         raise AssertionError
 
-    with trio.fail_after(20):
+    with trio.fail_after(PATIENCE):
         async with open_runtime(
             Subscription(jobs.queue({"claim": jobs.claim, "fetch": fetch}), handle, name="s")
         ) as runtime:
@@ -448,10 +449,10 @@ async def test_two_consumers_handle_each_row_once(jobs: JobsTable) -> None:
         seen.append(delivery.id)
 
     queues = [jobs.queue({"claim": jobs.claim}) for _ in range(2)]
-    with trio.fail_after(30):
+    with trio.fail_after(PATIENCE):
         async with (
             open_runtime(Subscription(queues[0], handle, name="a", concurrency=3)) as first,
             open_runtime(Subscription(queues[1], handle, name="b", concurrency=3)) as other,
         ):
-            await until(lambda: first.ledger("a").acked + other.ledger("b").acked == 60, within=25)
+            await until(lambda: first.ledger("a").acked + other.ledger("b").acked == 60)
     assert sorted(map(int, seen)) == [*range(1, 61)]

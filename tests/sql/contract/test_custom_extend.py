@@ -13,7 +13,8 @@ from actors import Subscription, open_runtime
 from links.errors import OperationFailed
 from settlement import Ack, Delivery
 from tests.support.custom_sql import LEASE, SQLITE, JobsTable, create_jobs
-from tests.support.sqlite_fixtures import order, until
+from tests.support.sqlite_fixtures import order
+from tests.support.waiting import until
 
 EXTEND = (
     "UPDATE jobs SET locked_until = :until, note = coalesce(note, '') || :group "

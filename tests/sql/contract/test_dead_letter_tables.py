@@ -22,7 +22,8 @@ from tests.support.sql_variants import (
     receive,
     settle,
 )
-from tests.support.sqlite_fixtures import attached, until
+from tests.support.sqlite_fixtures import attached
+from tests.support.waiting import until
 
 POLICY = Policy(max_attempts=2, dead_letter="dead")
 MOVE = MoveToTable("dead")

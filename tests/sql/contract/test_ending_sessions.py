@@ -17,7 +17,7 @@ from settlement import Backoff, Policy
 from tests.support.faulty_network import FaultyNetwork, ProxiedConnection, faulty_network
 from tests.support.sql_databases import sessions, url_of
 from tests.support.sql_variants import Backend, backends
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 POLICY = Policy(on_error=Backoff(0.05))
 
@@ -88,7 +88,7 @@ async def test_silence_is_reported_and_ends_if_sessions_cannot_be_inspected(
     backend.run("REVOKE SELECT ON pg_stat_activity FROM PUBLIC")
     try:
         async with falling_silent(backend, assuming_a_role) as (_, session):
-            await until(lambda: "cannot end the session" in caplog.text)
+            await until(lambda: "cannot end the session" in caplog.text, within=30)
             assert session in sessions(backend)
     finally:
         backend.run("GRANT SELECT ON pg_stat_activity TO PUBLIC")
@@ -123,7 +123,7 @@ async def test_a_session_that_was_closed_in_good_order_is_not_ended(backend: Bac
     async with faulty_network("127.0.0.1", urlsplit(url_of(backend)).port) as network:
         broker, lost = SqlBroker(network.url(url_of(backend)), poll_interval=3600), []
         async with open_runtime(Subscription(broker.queue(backend.table(), claim=backend.claim), handler)) as runtime:
-            await runtime.wait_for("jobs", acked=1, within=30)
+            await runtime.wait_for("jobs", acked=1, within=PATIENCE)
             async with trio.open_nursery() as nursery:
                 with pytest.raises(backend.driver.OperationalError):
                     await lose_a_transaction()

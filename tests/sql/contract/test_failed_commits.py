@@ -16,7 +16,7 @@ from settlement.groups import leaves
 from tests.support.inbox_fixtures import ONE_ATTEMPT, Shop
 from tests.support.sql_databases import sessions, terminate
 from tests.support.sql_variants import backends, cases, serving
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.slow
 
@@ -59,10 +59,10 @@ async def test_a_refused_ack_is_rolled_back_and_delays_only_its_row(shop: Shop, 
     else:
         subscription = BatchSubscription(backend.queue(), write_all, size=size, policy=UNFORGIVING)
     async with open_runtime(subscription) as runtime:
-        await until(lambda: "not today" in problems(runtime) and runtime.ledger("jobs").acked == 2, 30)
+        await until(lambda: "not today" in problems(runtime) and runtime.ledger("jobs").acked == 2)
         assert shop.notes() == ["a", "c"]
         await backend.alter("DELETE FROM refusing")
-        await runtime.wait_for("jobs", acked=3, within=30)
+        await runtime.wait_for("jobs", acked=3, within=PATIENCE)
         assert problems(runtime) == ""
     assert (shop.notes(), backend.rows(), backend.rows("dead"), attempts) == (["a", "bad", "c"], [], [], {1})
 
@@ -90,7 +90,7 @@ async def test_an_ack_gives_way_to_a_transaction_that_has_its_row_and_needs_its_
             execute("UPDATE jobs SET lane = 'edited'")
             locked.set()
             await trio.to_thread.run_sync(execute, "UPDATE account SET n = n + 10 WHERE id = 1")
-        await runtime.wait_for("billing", acked=1, within=30)
+        await runtime.wait_for("billing", acked=1, within=PATIENCE)
     assert (backend.run("SELECT n FROM account"), set(attempts), backend.rows("dead")) == ([(11,)], {1}, [])
 
 
@@ -111,7 +111,7 @@ async def test_an_ack_outlasts_a_short_lock_on_its_row(shop: Shop, monkeypatch: 
             execute("SELECT * FROM jobs FOR UPDATE")
             locked.set()
             await until(lambda: len(tried) > 2)
-        await runtime.wait_for("billing", acked=1, within=30)
+        await runtime.wait_for("billing", acked=1, within=PATIENCE)
     assert (shop.calls, shop.notes()) == ([(b"a", 1)], ["a"])
 
 
@@ -133,8 +133,8 @@ async def test_an_ack_outlasts_the_table_lock_of_a_short_backup(shop: Shop) -> N
         with backend.other_transaction() as execute:
             execute("LOCK TABLES jobs READ")
             locked.set()
-            await until(lambda: backend.run(waited) or len(shop.calls) > 1, 30)
-        await runtime.wait_for("billing", acked=1, within=30)
+            await until(lambda: backend.run(waited) or len(shop.calls) > 1)
+        await runtime.wait_for("billing", acked=1, within=PATIENCE)
     assert (shop.calls, shop.notes()) == ([(b"a", 1)], ["a"])
 
 
@@ -150,9 +150,9 @@ async def test_a_commit_gives_up_on_the_lock_that_a_deferred_constraint_needs(sh
     with backend.other_transaction() as execute:
         execute("SELECT * FROM accounts FOR UPDATE")
         async with open_runtime(subscription) as runtime:
-            await until(lambda: 'relation "accounts"' in problems(runtime), 25)
+            await until(lambda: 'relation "accounts"' in problems(runtime))
             execute("COMMIT")
-            await runtime.wait_for("jobs", acked=1, within=30)
+            await runtime.wait_for("jobs", acked=1, within=PATIENCE)
     assert (set(shop.calls), shop.notes(), runtime.ledger("jobs").unknown) == ({(b"a", 1)}, ["a"], 0)
 
 
@@ -170,7 +170,7 @@ async def test_a_handler_that_always_loses_its_connection_is_not_taken_for_a_cra
 
     policy = Policy(max_attempts=1, dead_letter="dead", on_error=lambda _, error: errors.append(error) or DeadLetter())
     async with serving(backend, handler, policy) as (runtime, _):
-        await runtime.wait_for("billing", dead_lettered=1, within=30)
+        await runtime.wait_for("billing", dead_lettered=1, within=PATIENCE)
     assert (shop.calls, shop.notes(), [*map(type, errors)]) == ([(b"a", 1)] * 3, [], [OperationFailed])
     assert "lost its connection 3 times" in str(errors[0])
 
@@ -188,7 +188,7 @@ async def test_a_handler_that_always_loses_its_lock_is_paused_and_reported(shop:
                 await shop.kill_own_connection(connection)
 
     async with serving(shop.backend, handler, ONE_ATTEMPT) as (runtime, ledger):
-        await until(lambda: "settling a redelivered row" in problems(runtime) and ledger().acked, 30)
+        await until(lambda: "settling a redelivered row" in problems(runtime) and ledger().acked)
     assert shop.notes() == ["good"]
 
 
@@ -205,8 +205,8 @@ async def test_a_lock_that_is_lost_before_its_transaction_leaves_no_lasting_repo
             await shop.write(delivery)
 
     async with serving(shop.backend, handler, UNFORGIVING) as (runtime, ledger):
-        await until(lambda: ledger().acked, 30)
-        await until(lambda: not problems(runtime), 20)
+        await until(lambda: ledger().acked)
+        await until(lambda: not problems(runtime))
     assert (shop.notes(), shop.backend.rows(), shop.backend.rows("dead")) == ([], [], [])
 
 
@@ -235,11 +235,11 @@ async def test_without_connections_the_subscription_is_degraded_and_uses_no_atte
     async with open_runtime(gated(shop, gate, "table")) as runtime:
         gate.closed = True
         shop.backend.add(b"a")
-        await runtime.wait_for("jobs", delayed=1, within=30)
+        await runtime.wait_for("jobs", delayed=1, within=PATIENCE)
         assert "beginning a handler transaction" in problems(runtime)
         assert "PermissionError" in problems(runtime)
         gate.closed = False
-        await runtime.wait_for("jobs", acked=1, within=30)
+        await runtime.wait_for("jobs", acked=1, within=PATIENCE)
         await until(lambda: not problems(runtime))
     assert (set(shop.calls), shop.notes(), shop.backend.rows("dead")) == ({(b"a", 1)}, ["a"], [])
 
@@ -250,10 +250,10 @@ async def test_a_lack_of_connections_is_no_longer_reported_once_the_message_has_
     async with open_runtime(gated(shop, gate, "table")) as runtime:
         gate.closed = True
         shop.backend.add(b"a")
-        await runtime.wait_for("jobs", delayed=1, within=30)
+        await runtime.wait_for("jobs", delayed=1, within=PATIENCE)
         assert "beginning a handler transaction" in problems(runtime)
         shop.backend.run("DELETE FROM jobs")
-        await until(lambda: not problems(runtime), 30)
+        await until(lambda: not problems(runtime))
 
 
 @backends("postgres lease", "mariadb lease", "mysql lease")

@@ -20,7 +20,7 @@ from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sql_databases import sessions, url_of
 from tests.support.sql_variants import Backend, backends, serving
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 
 def demote(backend: Backend, event: str, *, only_open_sessions: bool) -> None:

@@ -10,7 +10,7 @@ import pytest
 from actors import Subscription
 from settlement import DeadLetter, Delivery, Policy
 from tests.support.sql_variants import Backend, backends, serving, shorten_retry_delays
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 POLICY = Policy(max_attempts=5, dead_letter="dead", record_failure=True)
 

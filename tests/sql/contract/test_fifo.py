@@ -21,7 +21,8 @@ from tests.servers.mysql import KINDS
 from tests.support.fifo_tables import VARIANTS, FifoTable, linked, nothing, receive_from_any, some
 from tests.support.mysql_fixtures import connect
 from tests.support.sql_variants import shorten_retry_delays
-from tests.support.sqlite_fixtures import finish, order, settlement_for, until
+from tests.support.sqlite_fixtures import finish, order, settlement_for
+from tests.support.waiting import PATIENCE, until
 
 SERVER = [pytest.mark.postgres, pytest.mark.servers]
 MARKS: dict[str, list[pytest.MarkDecorator]] = {
@@ -249,7 +250,7 @@ async def test_a_head_that_cannot_be_claimed_blocks_its_group(fifo: FifoTable, m
     reports: list[str | None] = []
     async with linked(fifo.queue()) as link:
         link.degraded = lambda what, why: reports.append(why) if what == "claiming rows" else None
-        with trio.fail_after(30):
+        with trio.fail_after(PATIENCE):
             while not reports:
                 await nothing(link)
         assert "row 1" in (reports[-1] or "")
@@ -415,7 +416,7 @@ async def test_eight_workers_never_overlap_and_never_overtake(fifo: FifoTable) -
         [Subscription(queue, handler, policy=policy) for queue in queues_of_one_broker(fifo, groups)] for _ in range(2)
     )
     async with open_runtime(*one), open_runtime(*two):
-        await until(lambda: not fifo.left(), 60)
+        await until(lambda: not fifo.left())
     assert violations == []
     assert calls > len(groups) * count
 

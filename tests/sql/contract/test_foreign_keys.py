@@ -17,7 +17,8 @@ from links.memory import MemoryBroker
 from links.sql import RowLock, SqlBroker, SqlQueue
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 from tests.support.sql_variants import BACKENDS, ON_POSTGRES, Backend, serving
-from tests.support.sqlite_fixtures import attached, order, until
+from tests.support.sqlite_fixtures import attached, order
+from tests.support.waiting import until
 
 ON_MYSQL = [
     pytest.param(f"{kind} lease", marks=[pytest.mark.mysql, pytest.mark.servers]) for kind in ("mariadb", "mysql")
@@ -83,7 +84,7 @@ async def test_a_dead_letter_can_stay_in_place(
     else:
         queue, policy = backend.queue(), Policy(max_attempts=1, dead_letter=memory.publisher("dead"))
     async with connected(memory), serving(backend, fail_bad, policy, queue) as (_, ledger):
-        await until(lambda: ledger().acked == ledger().dead_lettered == 1, 30)
+        await until(lambda: ledger().acked == ledger().dead_lettered == 1)
     assert [row["state"] for row in backend.rows()] == ["live" if remedy == "publisher" else "dead", "live"]
     assert backend.run("SELECT job FROM notes") == [(1,)]
     assert "foreign key" not in caplog.text

@@ -21,7 +21,8 @@ from settlement.delivery import OutgoingMessage
 from tests.support.mysql_tables import MysqlTables
 from tests.support.outbox_fixtures import BOTH
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import Database, until
+from tests.support.sqlite_fixtures import Database
+from tests.support.waiting import PATIENCE, until
 
 
 @pytest.fixture(params=BOTH)
@@ -212,7 +213,7 @@ async def test_a_follow_up_keeps_its_id_when_it_is_replayed(broker: SqlBroker) -
     failing = Subscription(broker.queue(FIRST), handler, policy=policy)
     async with open_runtime(failing) as runtime:
         await broker.publisher(FIRST).publish(b"fee", cause.headers)
-        await runtime.wait_for("first", dead_lettered=1, within=30)
+        await runtime.wait_for("first", dead_lettered=1, within=PATIENCE)
     assert (await DeadLetters(failing).replay()).done == 1
     await relay(broker.queue(FIRST), memory.publisher("out"), 1)
     before, after = ids_of(memory.ready("out"))

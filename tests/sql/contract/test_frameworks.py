@@ -28,7 +28,7 @@ from settlement.sql import Delay
 from tests.support.manual_pages import Page
 from tests.support.sql_databases import application_connection, dialect_of, run_script, url_of
 from tests.support.sql_variants import Backend, backends, cases, linked, receive, serving, settle
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.slow
 HOUR, SECOND = timedelta(hours=1), timedelta(seconds=1)
@@ -164,7 +164,7 @@ async def test_a_job_uses_the_table_and_keeps_its_dead_letters_there(backend, or
     for action in ("fail", "ack"):
         orm.add(args={"do": action})
     async with app.open() as runtime:
-        await runtime.wait_for("errands", acked=1, dead_lettered=1, within=30)
+        await runtime.wait_for("errands", acked=1, dead_lettered=1, within=PATIENCE)
     assert [(row.args, row.failed_at is not None) for row in orm.read(orm.job)] == [({"do": "fail"}, True)]
 
 

@@ -16,7 +16,7 @@ from settlement import Ack, Delivery, Outcome, Policy, Retry
 from tests.support.mysql_fixtures import a_database, own_server
 from tests.support.mysql_tables import MysqlTables
 from tests.support.sql_variants import Backend, backends, linked, receive, serving, settle
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 

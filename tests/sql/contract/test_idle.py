@@ -10,7 +10,7 @@ from links.sql.consuming.merged_poll import MergedPoll
 from links.sql.leases.key_turns import OrderedClaim
 from links.sql.model.statements import QueueSpec
 from tests.support.sql_variants import backends, record_calls
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 # ruff: noqa: S608 -- the names are constants
 
@@ -35,9 +35,9 @@ async def test_a_merged_poll_finds_exactly_the_queues_with_rows(site, monkeypatc
     spared = record_calls(monkeypatch, OrderedClaim, "found_empty")
     handled = []
     async with idle_app(site.url, handled, poll_interval=0.05).open(create=True):
-        await until(lambda: {claim.store.queue.table.name for (claim,) in spared} == set(ORDERED))
+        await until(lambda: {claim.store.queue.table.name for (claim,) in spared} == set(ORDERED), within=30)
         assert all(claim.result.complete for (claim,) in spared)
-        await until(lambda: len({store for *_, stores in polls for store in stores}) == len(NAMES))
+        await until(lambda: len({store for *_, stores in polls for store in stores}) == len(NAMES), within=30)
     stores = {store.queue.table.name: store for *_, stores in polls for store in stores}
 
     # A running app would hide a wrong answer, because each queue also claims alone in its turn.
@@ -64,17 +64,17 @@ async def test_many_queues_are_polled_less_often_only_while_the_worker_listens(s
     handled = []
     app = idle_app(site.url, handled)
     async with app.open(create=True):
-        await until(lambda: intervals[-3:] == [(2.0,)] * 3)
+        await until(lambda: intervals[-3:] == [(2.0,)] * 3, within=30)
 
         # Ten rounds of polls pass without a query for due times.
-        await until(lambda: looks and len(intervals) > looks[-1] + 10)
+        await until(lambda: looks and len(intervals) > looks[-1] + 10, within=30)
         for name in NAMES:
             site.run(f"INSERT INTO {name} (body, partition_key) VALUES ('1', 'a')")
-        await until(lambda: len(handled) == len(NAMES))
+        await until(lambda: len(handled) == len(NAMES), within=30)
         app.broker.database.connections.notifier.make_room()
-        await until(lambda: intervals[-3:] == [(1.0,)] * 3)
+        await until(lambda: intervals[-3:] == [(1.0,)] * 3, within=30)
         looks.clear()
-        await until(lambda: len(looks) > 3 * len(NAMES))
+        await until(lambda: len(looks) > 3 * len(NAMES), within=30)
 
 
 @pytest.mark.parametrize(

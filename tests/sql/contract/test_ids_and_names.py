@@ -13,6 +13,7 @@ from links.sql import AdvisoryLock, Table, insert, insert_statement
 from settlement import Ack, Backoff, DeadLetter, Policy
 from tests.support.sql_databases import application_connection, dialect_of, run_script
 from tests.support.sql_variants import Backend, backends, cases, linked, receive, settle
+from tests.support.waiting import PATIENCE
 
 # ruff: noqa: S608 -- the SQL is built from test constants
 
@@ -169,7 +170,7 @@ async def dies_and_returns(backend, jobs, dead, queue=None):
     assert await check(subscription) == []
     async with open_runtime(subscription) as runtime:
         await queue.broker.publisher(jobs, group=queue.group).publish(b"a")
-        await runtime.wait_for(queue.name, dead_lettered=1, within=60)
+        await runtime.wait_for(queue.name, dead_lettered=1, within=PATIENCE)
     assert (await DeadLetters(subscription).replay()).done == 1
     assert await drain(queue, 1) == [b"a"]
 

@@ -18,10 +18,10 @@ from actors.testing import make_delivery
 from links.errors import OperationFailed, TransactionEnded, TransactionUsageError
 from links.sql import Inbox, InboxTable, Outbox, OutboxTable, SqlBroker, Table, forward, insert, transaction
 from settlement import Ack, DeadLetter, Delivery, Drop, Outcome, OutgoingMessage, Retry, RetryAfter
-from tests.support.inbox_fixtures import ONE_ATTEMPT, PATIENCE, CancelAfterSteps, Shop, every_database, every_server
+from tests.support.inbox_fixtures import ONE_ATTEMPT, CancelAfterSteps, Shop, every_database, every_server
 from tests.support.sql_databases import sessions
 from tests.support.sql_variants import backends
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 every_strategy = backends(long=("mysql row lock", "mysql advisory"))
 
@@ -102,10 +102,10 @@ async def test_concurrent_copies_wait_for_the_first(shop: Shop, first: Outcome) 
     async with one.connect(), two.connect(), three.connect(), trio.open_nursery() as nursery:
         for broker in brokers:
             nursery.start_soon(copy, broker)
-        await until(lambda: shop.calls, PATIENCE)
+        await until(lambda: shop.calls)
         if not shop.backend.sqlite:
             blocked = shop.backend.choose(postgres="wait_event_type = 'Lock'", mysql="INFO LIKE 'INSERT INTO `seen`%%'")
-            await until(lambda: len(sessions(shop.backend, blocked)) == 2, PATIENCE)
+            await until(lambda: len(sessions(shop.backend, blocked)) == 2)
         release.set()
     assert (shop.notes(), len(shop.calls), len(outcomes)) == (["a"], 1 + (first == Drop()), 3)
 
@@ -131,7 +131,7 @@ async def test_copies_in_one_process_do_not_wait_on_the_server(shop: Shop, sourc
     blocked = shop.backend.choose(postgres="wait_event_type = 'Lock'", mysql="INFO LIKE 'INSERT INTO `seen`%%'")
     async with open_runtime(subscription) as runtime:
         await runtime.wait_for(subscription.name, acked=1, within=PATIENCE)
-        await until(lambda: len(shop.calls) == 2, PATIENCE)
+        await until(lambda: len(shop.calls) == 2)
         assert not sessions(shop.backend, blocked)
         release.set()
         await runtime.wait_for(subscription.name, acked=4, within=PATIENCE)
@@ -263,7 +263,7 @@ async def test_a_drain_commits_what_finishes_and_rolls_back_the_rest(shop: Shop)
         async with open_runtime(shop.subscription(shop.tracked(handler), body), grace=grace) as runtime:
             await runtime.finished()
     assert (shop.notes(), shop.records(), shop.dead()) == (["quick"], ["quick"], [])
-    await until(lambda: shop.backend.sqlite or sessions(shop.backend) <= others, PATIENCE)
+    await until(lambda: shop.backend.sqlite or sessions(shop.backend) <= others)
     await shop.consume(shop.tracked())
     assert shop.notes() == ["quick", "slow"]
 

@@ -13,10 +13,10 @@ from links.errors import LinkRefused
 from links.sql import SqlBroker, transaction
 from links.sql.model.timing import TIMING
 from settlement import Ack, Delivery, Outcome, Policy, Retry
-from tests.support.inbox_fixtures import ONE_ATTEMPT, PATIENCE, Shop, every_server
+from tests.support.inbox_fixtures import ONE_ATTEMPT, Shop, every_server
 from tests.support.sql_databases import sessions, terminate, uncommitted
 from tests.support.sql_variants import backends
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 
 @pytest.fixture(autouse=True)
@@ -102,7 +102,7 @@ async def test_an_outage_waits_and_health_says_why(shop: Shop, moment: str) -> N
             fail()
         shop.memory.fill("orders", [b"a"])
         expected = {("orders", "inbox 'seen'"), (broker.name, "the connection")}
-        await until(lambda: {(each.name, each.operation) for each in runtime.health().problems} == expected, 60)
+        await until(lambda: {(each.name, each.operation) for each in runtime.health().problems} == expected)
         network.admit()
         await shop.until_empty()
         assert not runtime.health().degraded
@@ -135,9 +135,9 @@ async def test_a_wait_that_the_time_limit_keeps_short_is_reported(shop: Shop, mo
             await runtime.wait_for("orders", delayed=1, within=PATIENCE)
             assert "pool_size" in str(runtime.health().problems)
             runtime.pause()  # as if another process had taken the message
-            await until(lambda: not runtime.health().degraded, PATIENCE)
+            await until(lambda: not runtime.health().degraded)
             runtime.resume()
-            await until(lambda: runtime.health().degraded, PATIENCE)
+            await until(lambda: runtime.health().degraded)
         await shop.until_empty()
         assert not runtime.health().degraded
     assert (shop.calls, shop.dead()) == ([(b"a", 1)], [])
@@ -189,7 +189,7 @@ async def test_the_time_limit_uses_no_attempt_where_every_redelivery_counts(
         network.refuse()
         network.cut()
         shop.memory.fill("orders", [b"a"])
-        await until(lambda: caplog.text.count("will be tried again without using an attempt") > 1, PATIENCE)
+        await until(lambda: caplog.text.count("will be tried again without using an attempt") > 1)
         network.admit()
         await shop.until_empty()
     assert (runtime.ledger("orders").received, shop.notes()) == (1, ["a"])
@@ -219,7 +219,7 @@ async def test_a_locked_file_waits(shop: Shop, monkeypatch: pytest.MonkeyPatch) 
         monkeypatch.setattr(TIMING, "locked_database", 0.1)
         with uncommitted(shop.backend, "BEGIN IMMEDIATE"):
             shop.memory.fill("orders", [b"a"])
-            await until(lambda: "locked" in str(runtime.health().problems), PATIENCE)
+            await until(lambda: "locked" in str(runtime.health().problems))
         await shop.until_empty()
     assert (shop.calls, shop.notes()) == ([(b"a", 1)], ["a"])
 
@@ -273,7 +273,7 @@ async def test_a_failover_during_a_leased_rows_statement_uses_no_attempt(shop: S
         await shop.write(delivery)
         if len(shop.calls) == 1:
             terminate(backend, *(ours := sessions(backend) - others))
-            await until(lambda: not sessions(backend) & ours, PATIENCE)
+            await until(lambda: not sessions(backend) & ours)
             async with transaction(delivery) as connection:
                 await connection.execute("SELECT 1")
 

@@ -19,11 +19,12 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from links.errors import LinkRefused, OperationFailed, TransactionUsageError
 from links.sql import InboxTable, SqlBroker, transaction
-from tests.support.inbox_fixtures import PATIENCE, SEEN, every_database
+from tests.support.inbox_fixtures import SEEN, every_database
 from tests.support.mysql_fixtures import connect
 from tests.support.programs import python
 from tests.support.sql_databases import application_connection, blocked, dialect_of, run_script
 from tests.support.sql_variants import backends
+from tests.support.waiting import PATIENCE
 
 pytestmark = pytest.mark.slow
 

@@ -16,11 +16,11 @@ from links.errors import LinkRefused
 from links.sql import InboxTable, SqlBroker
 from links.sql.admin.purge import Purge
 from settlement import Delivery, Outcome
-from tests.support.inbox_fixtures import PATIENCE, SEEN, Shop, every_database, every_server
+from tests.support.inbox_fixtures import SEEN, Shop, every_database, every_server
 from tests.support.programs import python
 from tests.support.sql_databases import run_script
 from tests.support.sql_variants import backends
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 OWN = InboxTable("own", consumer="c", message_id="m")
 FOLDS = "different texts can count as equal"
@@ -106,7 +106,7 @@ async def test_a_collation_that_is_changed_later_skips_no_message(shop: Shop) ->
         await shop.until_empty()
         await shop.backend.alter("ALTER TABLE seen MODIFY message_id varchar(255) COLLATE utf8mb4_general_ci")
         shop.memory.fill("orders", [b"A"])
-        await until(lambda: FOLDS in str(runtime.health().problems), PATIENCE)
+        await until(lambda: FOLDS in str(runtime.health().problems))
         await shop.backend.alter(f"ALTER TABLE seen MODIFY message_id {exact(shop)}")
         await shop.until_empty()
     assert (shop.notes(), shop.dead()) == (["A", "a"], [])
@@ -124,7 +124,7 @@ async def test_messages_wait_while_the_table_is_missing(shop: Shop, source: str)
     async with open_runtime(subscription) as runtime:
         await shop.backend.alter("DROP TABLE seen")
         add()
-        await until(lambda: "there is no such table" in str(runtime.health().problems), PATIENCE)
+        await until(lambda: "there is no such table" in str(runtime.health().problems))
         await SqlBroker(shop.url).create(SEEN)
         await runtime.wait_for(subscription.name, acked=1, within=PATIENCE)
         assert not runtime.health().degraded

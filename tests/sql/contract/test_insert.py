@@ -30,7 +30,8 @@ from settlement import Ack, Delivery, Outcome
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sql_databases import application_connection, backends, dialect_of, url_of
 from tests.support.sql_variants import Backend
-from tests.support.sqlite_fixtures import TIMES, Database, bodies, now, open_link, seconds, since, until
+from tests.support.sqlite_fixtures import TIMES, Database, bodies, now, open_link, seconds, since
+from tests.support.waiting import PATIENCE, until
 
 POSTGRES = [pytest.mark.postgres, pytest.mark.servers]
 INSTANT = datetime(2031, 5, 6, 7, 8, 9, 125000, UTC)
@@ -491,7 +492,7 @@ class TestApplicationTransactions:
             return Ack()
 
         queue = broker.queue(tables.table(), claim=RowLock())
-        with trio.fail_after(20):
+        with trio.fail_after(PATIENCE):
             async with open_runtime(Subscription(queue, handler)) as runtime:
-                await until(lambda: runtime.ledger("jobs").acked == 1, within=15)
+                await until(lambda: runtime.ledger("jobs").acked == 1)
         assert [row["payload"] for row in tables.rows("dead")] == [b"order shipped"]

@@ -20,7 +20,7 @@ from links.sql.model.timing import TIMING
 from settlement import Ack, Policy, Retry
 from tests.support.outbox_fixtures import BOTH, RECORDS, FakePublisher, made
 from tests.support.programs import python
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -284,7 +284,7 @@ async def consume_one(broker, handler, claim=None, on_error=None):
     queue = broker.queue(attrs.evolve(JOBS, locked_until=None) if claim else JOBS, claim=claim, poll_interval=0.02)
     async with open_runtime(Subscription(queue, handler, policy=Policy(on_error=on_error))) as runtime:
         await broker.publisher(JOBS).publish(b"a")
-        await until(lambda: runtime.ledger("jobs").acked, 60)
+        await until(lambda: runtime.ledger("jobs").acked)
 
 
 @pytest.mark.parametrize("claim", [None, AdvisoryLock("{id}")], ids=["lease", "advisory"])

@@ -28,7 +28,8 @@ from settlement.sql import Finish, MoveToTable
 from tests.support.faulty_network import FaultyNetwork, faulty_network
 from tests.support.sql_databases import blocked, holding, sessions, uncommitted, url_of
 from tests.support.sql_variants import Backend, backends, linked, receive, serving, settle, shorten_retry_delays
-from tests.support.sqlite_fixtures import attached, settlement_for, until
+from tests.support.sqlite_fixtures import attached, settlement_for
+from tests.support.waiting import PATIENCE, until
 
 each_server = backends("postgres lease", "mariadb lease", "mysql lease")
 grouped = pytest.mark.parametrize("table_options", [{"grouped": True}], ids=["grouped"])
@@ -70,7 +71,7 @@ def more_tables(backend: Backend, count: int = 8) -> list[str]:
 @asynccontextmanager
 async def proxied(backend: Backend) -> AsyncGenerator[tuple[SqlBroker, FaultyNetwork], None]:
     url = urlsplit(url_of(backend))
-    with trio.fail_after(60):
+    with trio.fail_after(PATIENCE):
         async with faulty_network(url.hostname, url.port) as network:
             broker = SqlBroker(network.url(url_of(backend)), poll_interval=0.05, listen_notify=False)
             async with broker.connect():
@@ -106,14 +107,14 @@ async def test_a_locked_table_is_degraded_and_delays_no_other(backend: Backend) 
         async with trio.open_nursery() as nursery:
             with await trio.to_thread.run_sync(holding, backend, "dead"):
                 nursery.start_soon(broker.publisher(backend.table("dead")).publish, b"late")
-                await until(lambda: len(blocked(backend)) == 2)
+                await until(lambda: len(blocked(backend)) == 2, within=30)
                 await broker.publisher(backend.table()).publish(b"a")
                 received = await receive(link)
                 if backend.leased:
                     assert not await link.extend(received)
                 assert await settle(link, received) == [None]
-                await until(lambda: "'dead' is locked or slow" in str(runtime.statistics()["dead"].degraded))
-        await until(lambda: runtime.ledger("dead").acked == 1 and not runtime.statistics()["dead"].degraded)
+                await until(lambda: "'dead' is locked or slow" in str(runtime.statistics()["dead"].degraded), within=30)
+        await until(lambda: runtime.ledger("dead").acked == 1 and not runtime.statistics()["dead"].degraded, within=30)
 
 
 @backends("postgres lease")
@@ -135,7 +136,7 @@ async def test_a_waiting_publish_delays_no_other_to_its_table(backend: Backend) 
         publisher = broker.publisher(backend.table())
         with uncommitted(backend, "INSERT INTO jobs (id, payload) VALUES (500, 'uncommitted')"):
             nursery.start_soon(publisher.publish_once, 500, b"waiting")
-            await until(lambda: blocked(backend))
+            await until(lambda: blocked(backend), within=30)
             await publisher.publish(b"a")
             assert backend.payloads() == [b"a"]
     assert sorted(backend.payloads()) == [b"a", b"waiting"]
@@ -149,7 +150,7 @@ async def test_a_slow_claim_delays_no_renewal_of_its_queue(backend: Backend) -> 
         held = await receive(link)
         with uncommitted(backend, "INSERT INTO dead (id, payload) VALUES (1, 'x')"):
             nursery.start_soon(receive, link)
-            await until(lambda: blocked(backend))
+            await until(lambda: blocked(backend), within=30)
             before = backend.rows()[0]["locked_until"]
             assert not await link.extend(held)
             assert backend.rows()[0]["locked_until"] > before
@@ -170,17 +171,17 @@ async def test_any_number_of_locked_tables_delays_no_other(backend: Backend, mon
                         for name in tables:
                             for number in range(3):
                                 nursery.start_soon(broker.publisher(backend.table(name)).publish_once, number + 1, b"a")
-                        await until(lambda: all(runtime.statistics()[name].degraded for name in tables))
-                        await until(lambda: len(blocked(backend)) <= 2)
+                        await until(lambda: all(runtime.statistics()[name].degraded for name in tables), within=30)
+                        await until(lambda: len(blocked(backend)) <= 2, within=30)
                         await broker.publisher(backend.table()).publish(b"free")
                         received = await receive(link)
                         assert not await link.extend(received)
                         assert await settle(link, received) == [None]
-                        await until(lambda: len(network.open) <= 12)  # a new one may have turned out spare
+                        await until(lambda: len(network.open) <= 12, within=30)  # a new one may have turned out spare
                     await runtime.wait_for(last, acked=3)
             for name in names:
                 await runtime.wait_for(name, acked=3)
-        await until(lambda: len(network.open) == 1)
+        await until(lambda: len(network.open) == 1, within=30)
 
 
 @each_server
@@ -206,7 +207,7 @@ async def test_a_locked_table_delays_no_other_that_is_polled_with_it(backend: Ba
         async with open_runtime(*subscriptions) as runtime:
             for number, locked in enumerate(names[:2], 1):
                 with await trio.to_thread.run_sync(holding, backend, locked):
-                    await until(lambda: blocked(backend))
+                    await until(lambda: blocked(backend), within=30)
                     for name in names[2:]:
                         backend.run(f"INSERT INTO {name} (payload) VALUES ('a')")  # noqa: S608 -- a constant
                     await runtime.wait_for(names[2], acked=number)
@@ -265,13 +266,13 @@ async def test_silent_connections_are_replaced_and_their_sessions_ended(backend:
         network.silence()
         assert not await link.extend(received)
         assert await settle(link, received) == [None]
-        await until(lambda: before - sessions(backend))
+        await until(lambda: before - sessions(backend), within=30)
         before = sessions(backend)
         network.silence()
         with pytest.raises(LinkBroken, match="may or may not"):
             await publisher.publish(b"lost")
         await publisher.publish(b"b")
-        await until(lambda: before - sessions(backend))
+        await until(lambda: before - sessions(backend), within=30)
     assert backend.payloads() == [b"b"]
 
 
@@ -280,7 +281,7 @@ async def test_a_slow_statement_is_not_taken_for_silence(backend: Backend) -> No
     async with proxied(backend) as (broker, network), trio.open_nursery() as nursery:
         with holding(backend, "jobs"):
             nursery.start_soon(broker.publisher(backend.table()).publish, b"a")
-            await until(lambda: network.connections >= 2 + 3)  # each check connects
+            await until(lambda: network.connections >= 2 + 3, within=30)  # each check connects
     assert backend.payloads() == [b"a"]
 
 
@@ -343,11 +344,11 @@ async def test_idle_groups_share_their_inspection_and_polls(backend: Backend, ro
     async with open_runtime(*subscriptions) as runtime:
         assert len(round_trips) < 3 * len(groups)
         round_trips.clear()
-        await until(lambda: len(round_trips) > 60)
+        await until(lambda: len(round_trips) > 60, within=30)
         assert sum(each.count("group-") for each in round_trips) > 3 * len(round_trips)
         for group in groups[::13]:
             backend.add(b"a", group=group)
-        await until(lambda: all(runtime.ledger(group).acked == 1 for group in groups[::13]))
+        await until(lambda: all(runtime.ledger(group).acked == 1 for group in groups[::13]), within=30)
 
 
 @each_server
@@ -357,12 +358,14 @@ async def test_idle_tables_share_their_polls(
     monkeypatch.setattr(TIMING, "merged_poll", 600.0)
     broker, names = backend.broker(), more_tables(backend)
     async with open_runtime(*(Subscription(broker.queue(backend.table(name)), accept) for name in names)) as runtime:
-        await until(lambda: any(each.count("table_") > len(names) / 2 and "UNION" in each for each in round_trips))
+        await until(
+            lambda: any(each.count("table_") > len(names) / 2 and "UNION" in each for each in round_trips), within=30
+        )
         for name in names:
             backend.run(f"INSERT INTO {name} (payload) VALUES ('a')")  # noqa: S608 -- a constant
-        await until(lambda: all(runtime.ledger(name).acked == 1 for name in names))
+        await until(lambda: all(runtime.ledger(name).acked == 1 for name in names), within=30)
         await backend.alter(f"ALTER TABLE {names[-1]} DROP COLUMN payload")  # which the shared query does not read
-        await until(lambda: runtime.statistics()[names[-1]].restarts)
+        await until(lambda: runtime.statistics()[names[-1]].restarts, within=30)
 
 
 @each_server
@@ -374,7 +377,9 @@ async def test_idle_tables_share_their_first_polls_and_their_queries_for_due_tim
     broker, names = backend.tables.broker(600.0), more_tables(backend, 40)
     async with open_runtime(*(Subscription(broker.queue(backend.table(name)), accept) for name in names)):
         round_trips.clear()
-        await until(lambda: all(any(name in each for each in round_trips if "u.due" in each) for name in names))
+        await until(
+            lambda: all(any(name in each for each in round_trips if "u.due" in each) for name in names), within=30
+        )
         await trio.sleep(0.3)
         assert len(round_trips) < len(names)
 
@@ -427,10 +432,10 @@ async def test_a_locked_dead_letter_table_stops_only_the_dead_letters(
     async with serving(backend, handle, policy, concurrency=4) as (runtime, ledger):
         with holding(backend, "dead"):
             backend.add(*[b"bad", b"good"] * 10)
-            await until(lambda: ledger().acked == 10, 60)
+            await until(lambda: ledger().acked == 10)
             await until(lambda: "dead-letter table 'dead' timed out" in str(runtime.statistics()["billing"].degraded))
             assert backend.payloads() == [b"bad"] * 10
-        await until(lambda: ledger().dead_lettered == 10 and not runtime.health().degraded, 60)
+        await until(lambda: ledger().dead_lettered == 10 and not runtime.health().degraded)
     assert (backend.rows(), backend.payloads("dead"), len(calls)) == ([], [b"bad"] * 10, 20)
 
 

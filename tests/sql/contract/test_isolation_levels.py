@@ -10,6 +10,7 @@ from links.sql import Inbox, SqlBroker, transaction
 from settlement import Policy, RetryAfter
 from tests.support.inbox_fixtures import SEEN, Shop, every_database
 from tests.support.sql_variants import backends
+from tests.support.waiting import PATIENCE
 
 pytestmark = pytest.mark.slow
 
@@ -39,7 +40,7 @@ async def test_serializable_handlers_cannot_overdraw_an_account(shop: Shop, sour
     queue = broker.queue(backend.table()) if source == "table" else shop.memory.queue("jobs")
     policy = Policy(failures={backend.driver.OperationalError: RetryAfter(0.05)})
     async with open_runtime(Subscription(queue, handler, policy=policy, concurrency=concurrency)) as runtime:
-        await runtime.wait_for("jobs", acked=2, within=30)
+        await runtime.wait_for("jobs", acked=2, within=PATIENCE)
     assert (backend.run("SELECT sum(cents) FROM entries"), shop.records()) == ([(0,)], ["a", "b"])
 
 

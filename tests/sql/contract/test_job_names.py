@@ -9,6 +9,7 @@ from links.errors import LinkRefused, PublishNotAccepted
 from links.sql import cancel, insert, insert_many, insert_statement, replace
 from tests.support.outbox_fixtures import BOTH, made
 from tests.support.programs import python
+from tests.support.waiting import PATIENCE
 
 pytestmark = pytest.mark.slow
 
@@ -131,4 +132,4 @@ async def test_a_job_can_be_named_like_a_type(tables, name):
         connection.cursor().execute(*insert_statement(dialect, job, 4, style=style))
     async with app.open() as runtime:
         await app.publish(job, 5)
-        await runtime.wait_for(name, acked=5, within=60)
+        await runtime.wait_for(name, acked=5, within=PATIENCE)

@@ -9,6 +9,7 @@ from links.memory import MemoryBroker
 from links.sql import SqlBroker, Table, cancel, insert, insert_many, insert_statement, replace
 from settlement import DeadLetter, Policy
 from tests.support.outbox_fixtures import BOTH, made
+from tests.support.waiting import PATIENCE
 
 pytestmark = pytest.mark.slow
 
@@ -49,7 +50,7 @@ async def test_what_is_created_for_a_job_keeps_its_dead_letters(tables, options,
         await creation.run()
     async with open_runtime(subscription) as runtime:
         await queue.publisher.publish(job.encode(Email("ada")))
-        await runtime.wait_for("mail", dead_lettered=1, within=60)
+        await runtime.wait_for("mail", dead_lettered=1, within=PATIENCE)
     assert (queue.record_failure, tables.run(f"SELECT count(*) FROM {dead}")) == (recorded, [(1,)])  # noqa: S608
 
 
@@ -79,7 +80,7 @@ async def test_inserted_messages_reach_the_handler_of_the_job(tables, kind):
         connection.cursor().execute(*insert_statement(dialect, job, Email("e"), unique_key="e", style=style))
     source = broker.job_queue(job.name, job.source, **job.options).source
     async with open_runtime(Subscription(source, handle, name="mail", decode=job.decode)) as runtime:
-        await runtime.wait_for("mail", acked=5, within=60)
+        await runtime.wait_for("mail", acked=5, within=PATIENCE)
     assert (sorted(seen), tables.run(f"SELECT id FROM {table.name}")) == (["B", "a", "d", "e", "é"], [])  # noqa: S608
 
 
@@ -154,11 +155,11 @@ async def test_a_broker_takes_a_job_for_its_table(tables, table):
     async with open_runtime(Subscription(queue, handle, decode=job.decode)) as runtime:
         for publisher in publishers:
             await publisher.publish(job.encode(ADA))
-        await runtime.wait_for("mail", acked=2, within=60)
+        await runtime.wait_for("mail", acked=2, within=PATIENCE)
         with tables.connection() as connection:
             insert(connection, job, ADA, notify=False)
         broker.wake(job)
-        await runtime.wait_for("mail", acked=3, within=60)
+        await runtime.wait_for("mail", acked=3, within=PATIENCE)
 
 
 @pytest.mark.parametrize("roles", [{}, {"group": "queue"}, {"group": "queue", "dead_at": "died"}], ids=str)
@@ -180,7 +181,7 @@ async def test_purging_a_job_spares_its_waiting_messages(tables, roles):
     async with app.open() as runtime:
         await app.publish(job, "waiting", delay=3600)
         await app.publish_many(job, ["finished", "dead"])
-        await runtime.wait_for("mail", acked=1, dead_lettered=1, within=60)
+        await runtime.wait_for("mail", acked=1, dead_lettered=1, within=PATIENCE)
         if table.dead_at:
             with pytest.raises(ValueError, match="dead_since='died'"):
                 await broker.purge(job, older_than=0, dead_since="since")

@@ -22,7 +22,8 @@ from tests.support.sql_variants import (
     receive,
     settle,
 )
-from tests.support.sqlite_fixtures import now, until
+from tests.support.sqlite_fixtures import now
+from tests.support.waiting import until
 
 ACTIONS = [Finish(), PutBack(count=False), Delay(5.0, count=False), MoveToTable("dead")]
 
@@ -118,7 +119,7 @@ async def test_an_expired_lease_can_be_settled_until_the_row_is_claimed_again(ba
     backend.add(b"body")
     async with linked(queue_of(backend, 0.02)) as link:
         received = await receive(link)
-        await until(lambda: backend.to_seconds(backend.row()["locked_until"]) < now())
+        await until(lambda: backend.to_seconds(backend.row()["locked_until"]) < now(), within=30)
         assert await settle(link, received) == [None]
     assert backend.rows() == []
 
@@ -145,7 +146,7 @@ async def test_a_release_is_retried_while_another_transaction_locks_the_row(back
     original = backend.rows()[1]
     async with linked(queue_of(backend, 3600.0)) as link:
         assert await settle(link, await receive(link)) == [None]
-        await until(lambda: backend.row()["locked_until"])  # claimed ahead
+        await until(lambda: backend.row()["locked_until"], within=30)  # claimed ahead
         unseen = await receive(link) if reason == "forgotten" else []
         with backend.other_transaction() as execute:
             await trio.to_thread.run_sync(execute, "UPDATE jobs SET lane = NULL WHERE id = 2")

@@ -14,7 +14,7 @@ from tests.support.sql_consumer import message
 from tests.support.sql_databases import SERVERS, STRATEGIES, backends, sessions, terminate, url_of
 from tests.support.sql_load import CLAIMERS, Sent, asked, claimers, handled, overlaps, produce
 from tests.support.sql_variants import Backend
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 pytestmark = [
     pytest.mark.slow,
@@ -56,7 +56,7 @@ async def until_empty(backend: Backend) -> None:
         return backend.run("SELECT count(*) FROM jobs")[0][0]
 
     while remaining := count():
-        await until(lambda: count() < remaining, 60)
+        await until(lambda: count() < remaining)
         await trio.sleep(0.05)
 
 
@@ -80,7 +80,7 @@ async def test_eight_consumers_and_four_producers(
         return count_claimed(backend) >= CLAIMERS
 
     async with claimers(tmp_path, url_of(backend), claim_option(backend, 20.0)) as children:
-        await until(all_hold_a_row, 60)
+        await until(all_hold_a_row)
         async with trio.open_nursery() as nursery:
             for producer in range(4):
                 nursery.start_soon(produce, backend.tables, producer, seconds, sent)
@@ -130,8 +130,8 @@ async def test_no_message_is_lost_when_connections_are_terminated_under_load(
             for producer in range(4):
                 await nursery.start(partial(produce, backend.tables, producer, seconds, sent, enough=done.is_set))
             for condition in conditions * round(2 * seconds):
-                await until(partial(terminate_two, condition), 60)
-                await until(lambda least=len(sent.confirmed) + 10: len(sent.confirmed) >= least, 60)
+                await until(partial(terminate_two, condition))
+                await until(lambda least=len(sent.confirmed) + 10: len(sent.confirmed) >= least)
             done.set()
         await until_empty(backend)
         ledgers = [each for child in children for each in await child.ledgers()]

@@ -12,7 +12,7 @@ from links.sql.model.timing import TIMING
 from settlement import Ack, Policy, Retry, RetryAfter
 from tests.support.sql_databases import sessions, terminate
 from tests.support.sql_variants import backends, cases
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 LOCK, UNLOCK = "SELECT pg_try_advisory_lock(hashtext(:key))", "SELECT pg_advisory_unlock(hashtext(:key))"
 LOCK_ROW, REFER_TO_ROW = "SELECT 1 FROM jobs WHERE id = %s FOR UPDATE", "INSERT INTO parts VALUES (%s)"
@@ -45,7 +45,7 @@ async def test_stopping_during_a_slow_claim_uses_no_attempt(backend, how, first)
     backend.add(*[b"x"] * first, *[b"bad"] * 300)
     backend.create_trigger("BEFORE UPDATE", f"IF NEW.attempt > OLD.attempt THEN {sleep}; END IF")
     async with open_runtime(subscription(backend, acknowledge, 300), close_timeout=10) as runtime:
-        await until(lambda: backend.run("SELECT 1 FROM jobs WHERE payload = 'bad' AND attempt > 1"))
+        await until(lambda: backend.run("SELECT 1 FROM jobs WHERE payload = 'bad' AND attempt > 1"), within=30)
         if how == "pause":
             runtime.pause()
             await until(lambda: runtime.statistics()["jobs"].state == "paused", within=15)
@@ -83,7 +83,7 @@ async def test_locked_rows_at_the_head_do_not_stop_the_queue(backend, size, lock
         for row_id in (1, 2, 3):
             execute(lock, [row_id])
         async with open_runtime(BatchSubscription(backend.queue(), acknowledge, size=size, name="jobs")) as runtime:
-            await runtime.wait_for("jobs", acked=6, within=20)
+            await runtime.wait_for("jobs", acked=6, within=PATIENCE)
     assert (backend.payloads(), attempts(backend)) == ([b"locked"] * 3, {1})
 
 
@@ -105,7 +105,7 @@ async def test_rows_that_are_locked_during_the_handler_do_not_hold_up_their_batc
         async with open_runtime(BatchSubscription(backend.queue(), handler, size=40, name="jobs")) as runtime:
             await runtime.wait_for("jobs", acked=20, within=20)
             assert backend.payloads() == [b"locked"] * 20
-            await until(lambda: "locked the row" in str(runtime.health()))
+            await until(lambda: "locked the row" in str(runtime.health()), within=30)
             execute("COMMIT")
             await runtime.wait_for("jobs", acked=40, within=20)
     assert handled.count(b"x") == 20
@@ -129,9 +129,9 @@ async def test_waiting_for_a_lock_that_a_trigger_needs_uses_no_attempt(backend, 
         execute("UPDATE totals SET n = n")
         async with open_runtime(BatchSubscription(backend.queue(), handler, size=size, policy=policy)) as runtime:
             monkeypatch.setattr(TIMING, "statement", 1.0 if backend.postgres else 10.0)  # the others give up sooner
-            await until(lambda: [body for body, _ in handled].count(b"bad") > size, within=30)
+            await until(lambda: [body for body, _ in handled].count(b"bad") > size)
             execute("COMMIT")
-            await until(lambda: not backend.rows(), within=20)
+            await until(lambda: not backend.rows())
     assert set(handled) == {(b"bad", 1), (b"x", 1)}
     assert (backend.rows("dead"), backend.run("SELECT n FROM totals")) == ([], [(size,)])
     assert runtime.ledger("jobs").acked == size + 1
@@ -149,7 +149,7 @@ async def test_locked_rows_with_different_outcomes_do_not_keep_their_connection(
     backend.add(*[b"locked"] * 3, b"x")
     with backend.other_transaction() as execute:
         async with open_runtime(BatchSubscription(backend.queue(), handler, size=3, name="jobs")) as runtime:
-            await runtime.wait_for("jobs", superseded=2, retried=1, acked=1, within=20)
+            await runtime.wait_for("jobs", superseded=2, retried=1, acked=1, within=PATIENCE)
     assert backend.payloads() == [b"locked"] * 3
 
 
@@ -193,7 +193,7 @@ async def test_single_settlements_that_wait_for_the_connection_share_a_commit(ba
     policy = Policy(on_error=RetryAfter(600))
     jobs = BatchSubscription(backend.queue(), handler, size=50, concurrency=2, isolate_failures=True, policy=policy)
     async with open_runtime(jobs) as runtime:
-        await runtime.wait_for("jobs", acked=49, delayed=1, within=60)
+        await runtime.wait_for("jobs", acked=49, delayed=1, within=PATIENCE)
     assert backend.payloads() == [b"bad"]
     assert len(commits) <= 2
 
@@ -207,6 +207,6 @@ async def test_the_loss_of_a_batch_is_logged_once(backend, caplog) -> None:
 
     backend.add(*[b"x"] * 50)
     async with open_runtime(BatchSubscription(backend.queue(), handler, size=50)) as runtime:
-        await runtime.wait_for("jobs", acked=50, within=60)
+        await runtime.wait_for("jobs", acked=50, within=PATIENCE)
     (line,) = [each for each in caplog.messages if "lost the lock" in each]
     assert "delivery 1 and 49 more" in line

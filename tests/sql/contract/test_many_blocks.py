@@ -7,6 +7,7 @@ import pytest
 from actors import App, Job
 from links.sql import transaction
 from tests.support.own_tables import everywhere
+from tests.support.waiting import PATIENCE
 
 IMPORTS = Job("imports", int)
 LOCKS = "SELECT count(*) FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid'"
@@ -51,7 +52,7 @@ async def test_ended_blocks_hold_no_locks_and_are_still_undone_with_their_call(s
 
     async with app.open(create=True) as runtime:
         await app.publish(IMPORTS, 1)
-        await runtime.wait_for("imports", acked=1, within=60)
+        await runtime.wait_for("imports", acked=1, within=PATIENCE)
     kept = [(number,) for number in range(80) if number % 7 != 3 and number not in undone]
     assert sorted(site.run("SELECT number FROM imported")) == kept
     assert max(locks) <= 5  # the transaction, its first block, one for each call, and the open block

@@ -16,7 +16,7 @@ from links.sql.model.timing import TIMING
 from settlement import Ack, DeadLetter, Drop, Retry, RetryAfter
 from tests.support.sql_databases import application_connection, blocked, holding, url_of
 from tests.support.sql_variants import backends
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 # ruff: noqa: S608 -- the names are constants
 
@@ -79,7 +79,7 @@ async def test_publishes_and_settlements_of_every_outcome_share_a_transaction(ba
             assert most_tables(runs, "Settle") > 1
             runs.clear()
         for job in JOBS:
-            await runtime.wait_for(job.name, acked=2, dropped=1, dead_lettered=1, within=60)
+            await runtime.wait_for(job.name, acked=2, dropped=1, dead_lettered=1, within=PATIENCE)
     for job in JOBS:
         assert [calls[job.name, number] for number in range(1, 6)] == [1, 1, 1, 1, 2]
         assert backend.run(f"SELECT count(*), (SELECT count(*) FROM dead_{job.name}) FROM {job.name}") == [(1, 1)]
@@ -113,8 +113,8 @@ async def test_the_fault_of_one_busy_table_fails_and_repeats_no_work(backend, fa
                 nursery.start_soon(app.publish, job, 20)
             nursery.start_soon(publish_to_faulty)
             for job in healthy:
-                await runtime.wait_for(job.name, acked=21, within=60)
-        await runtime.wait_for(faulty.name, acked=20 + (fault == "lock"), within=60)
+                await runtime.wait_for(job.name, acked=21, within=PATIENCE)
+        await runtime.wait_for(faulty.name, acked=20 + (fault == "lock"), within=PATIENCE)
     assert {(attempt, count) for (*_, attempt), count in calls.items()} == {(1, 1)}
     assert all(backend.run(f"SELECT count(*) FROM {job.name}") == [(0,)] for job in JOBS)
 
@@ -166,7 +166,7 @@ async def test_giving_up_on_a_locked_table_is_not_reported_as_a_recovery(backend
             assert "gave up after waiting" in caplog.text
             assert "' is over" not in caplog.text
         await app.publish(job, 1)
-        await runtime.wait_for(job.name, acked=1, within=60)
+        await runtime.wait_for(job.name, acked=1, within=PATIENCE)
         await until(lambda: not runtime.statistics()[job.name].degraded)
 
 
@@ -188,12 +188,12 @@ async def test_held_keys_delay_only_their_own_calls_and_are_reported(backend, mo
                     insert(connection, KEYED, 0, unique_key=key)
                 for key in (*keys, "a-free"):
                     nursery.start_soon(publish, key)
-                await until(lambda: "a-free" in results and "lock on table 'keyed'" in report(), 60)
+                await until(lambda: "a-free" in results and "lock on table 'keyed'" in report())
                 assert "secret" not in report()
                 await until(lambda: len(blocked(backend)) <= 2)
                 await app.publish(KEYED, 2)
                 assert await app.broker.publisher(KEYED).cancel("a-first")
-                await runtime.wait_for("keyed", acked=1, within=60)
+                await runtime.wait_for("keyed", acked=1, within=PATIENCE)
                 assert results.keys() == {"a-first", "a-free"}
         assert "lock on table" not in report()
     assert results == dict.fromkeys((*keys, "a-first", "a-free"), True)

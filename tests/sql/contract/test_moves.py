@@ -30,7 +30,8 @@ from tests.support.sql_variants import (
     settle,
     shorten_retry_delays,
 )
-from tests.support.sqlite_fixtures import settlement_for, until
+from tests.support.sqlite_fixtures import settlement_for
+from tests.support.waiting import PATIENCE, until
 
 # ruff: noqa: S608 -- the SQL is built from test constants
 
@@ -58,7 +59,7 @@ async def test_an_id_can_die_repeatedly_and_is_restored_by_a_replay(variant, id_
     async with open_runtime(subscription) as runtime:
         for number in range(1, 4):
             assert await queue.broker.publisher(jobs).publish_once(row_id, b"bad %d" % number, {"n": b"\0"}, key="k")
-            await runtime.wait_for("jobs", dead_lettered=number, within=60)
+            await runtime.wait_for("jobs", dead_lettered=number, within=PATIENCE)
     letters = DeadLetters(subscription)
     assert [each.body for each in await letters.list()] == [b"bad 1", b"bad 2", b"bad 3"]
     for number in range(1, 4):
@@ -116,10 +117,10 @@ async def test_a_row_that_the_dead_letter_table_refuses_stops_no_other(backend, 
 
     async with serving(backend, handle, POLICY) as (runtime, ledger):
         assert "dead-letter table 'dead': it is unique by (lane)" in caplog.text
-        await until(lambda: (ledger().acked, ledger().dead_lettered) == (2, 1), 60)
+        await until(lambda: (ledger().acked, ledger().dead_lettered) == (2, 1))
         await until(lambda: runtime.health().degraded)
         await backend.alter("UPDATE jobs SET lane = NULL")
-        await until(lambda: ledger().dead_lettered == 5 and not runtime.health().degraded, 60)
+        await until(lambda: ledger().dead_lettered == 5 and not runtime.health().degraded)
     assert (backend.rows(), len(backend.rows("dead"))) == ([], 6)
     assert {attempt for _, attempt in calls} == {1}
     assert not [record for record in caplog.records if record.name == "psycopg"]
@@ -133,11 +134,11 @@ async def test_a_pause_or_a_drain_releases_a_refused_dead_letter_without_countin
     backend.run("INSERT INTO jobs (payload, lane) VALUES (?, 'taken')", b"bad")
     subscription = Subscription(backend.queue(), reject_bad, policy=POLICY, concurrency=4)
     async with open_runtime(subscription, grace=3600, close_timeout=30) as runtime:
-        await until(lambda: runtime.health().degraded)
+        await until(lambda: runtime.health().degraded, within=30)
         runtime.pause()
-        await until(lambda: backend.row()["locked_until"] is None)
+        await until(lambda: backend.row()["locked_until"] is None, within=30)
         runtime.resume()
-        await until(lambda: runtime.ledger("jobs").received == 2 and runtime.health().degraded)
+        await until(lambda: runtime.ledger("jobs").received == 2 and runtime.health().degraded, within=30)
     assert (runtime.ledger("jobs").unsettled, backend.row()["attempt"], backend.row()["locked_until"]) == (2, 1, None)
 
 

@@ -21,7 +21,7 @@ from settlement.sql import Delay, PutBack
 from tests.support.own_tables import everywhere, on_servers
 from tests.support.sql_databases import run_script, variants
 from tests.support.sql_variants import cases, linked, receive, record_calls, settle, shorten_retry_delays
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 WORK = Table.standard("work", ordered=True)
 KEPT = attrs.evolve(WORK, group="queue", processed_at="done", dead_at="dead_at")
@@ -120,7 +120,7 @@ async def test_three_consumers_keep_each_keys_order_through_every_outcome(site, 
                 alone = mode == "transaction" and site.backend.sqlite
                 subscription = Subscription(queue, handle, concurrency=1 if alone else 4, policy=policy)
             await stack.enter_async_context(open_runtime(subscription))
-        with trio.fail_after(60):
+        with trio.fail_after(PATIENCE):
             await done.wait()
     assert not overlaps
     assert sorted(ended.pop(None)) == [*range(depth)]
@@ -206,7 +206,7 @@ async def test_two_claims_that_see_different_heads_do_not_both_succeed(site):
         with site.backend.other_transaction() as execute:
             execute("UPDATE gate SET n = 1")
             nursery.start_soon(claim)
-            with trio.fail_after(30):
+            with trio.fail_after(PATIENCE):
                 while not site.run(waiting):  # noqa: ASYNC110 -- another process
                     await trio.sleep(0.01)
             site.run("INSERT INTO work (id, partition_key, body) VALUES (1, 'a', ?)", b"a/0")
@@ -253,9 +253,9 @@ async def test_many_waiting_keys_are_not_searched_for_each_message(site, monkeyp
     broker = site.broker()
     queue = broker.queue(WORK, poll_interval=NEVER)
     async with open_runtime(Subscription(queue, handle, concurrency=4, policy=POLICY)) as runtime:
-        await runtime.wait_for("work", acked=20, within=30)
+        await runtime.wait_for("work", acked=20, within=PATIENCE)
         await broker.publisher(WORK).send(keyed("new/0"))
-        await runtime.wait_for("work", acked=21, within=30)
+        await runtime.wait_for("work", acked=21, within=PATIENCE)
     assert seen == [*(f"k30x/{n}" for n in range(20)), "new/0", "new/0"]
     assert laps(pages) == 1
 
@@ -351,10 +351,10 @@ async def test_a_locked_head_is_reported_while_other_keys_go_on(site, monkeypatc
     with site.backend.other_transaction() as execute:
         execute("SELECT 1 FROM work WHERE id = 1 FOR UPDATE")
         async with open_runtime(Subscription(queue, handle, policy=POLICY)) as runtime:
-            await runtime.wait_for("work", acked=1, within=30)
+            await runtime.wait_for("work", acked=1, within=PATIENCE)
             await until(lambda: "row 1 of table 'work' is due, but another transaction" in str(runtime.health()))
             execute("COMMIT")
-            await runtime.wait_for("work", acked=3, within=30)
+            await runtime.wait_for("work", acked=3, within=PATIENCE)
             await until(lambda: not runtime.health().degraded)
 
 
@@ -371,10 +371,10 @@ async def test_a_row_that_cannot_be_leased_holds_up_its_key_and_is_reported(site
 
     queue = site.broker().queue(table, poll_interval=0.02)
     async with open_runtime(Subscription(queue, handle, concurrency=4, policy=POLICY)) as runtime:
-        await runtime.wait_for("work", acked=2, within=30)
+        await runtime.wait_for("work", acked=2, within=PATIENCE)
         assert "row 1 skipped" in str(runtime.health())
         site.run("DELETE FROM refusing")
-        await runtime.wait_for("work", acked=4, within=30)
+        await runtime.wait_for("work", acked=4, within=PATIENCE)
     assert seen == [b"b/0", b"b/1", b"bad", b"a/1"]
 
 
@@ -394,10 +394,10 @@ async def test_a_row_whose_trigger_waits_for_a_lock_holds_up_only_its_key(site, 
     with site.backend.other_transaction() as execute:
         execute("SELECT 1 FROM gates FOR UPDATE")
         async with open_runtime(Subscription(queue, handle, concurrency=4, policy=POLICY)) as runtime:
-            await runtime.wait_for("work", acked=2, within=30)
+            await runtime.wait_for("work", acked=2, within=PATIENCE)
             assert "row 1 skipped" in str(runtime.health())
             execute("COMMIT")
-            await runtime.wait_for("work", acked=4, within=30)
+            await runtime.wait_for("work", acked=4, within=PATIENCE)
     assert seen == [(b"b/0", 1), (b"b/1", 1), (b"bad", 1), (b"a/1", 1)]
 
 
@@ -414,7 +414,7 @@ async def test_a_message_that_a_handler_inserts_follows_the_others_of_its_key(si
 
     queue = site.broker().queue(WORK, poll_interval=NEVER)
     async with open_runtime(Subscription(queue, handle, policy=POLICY)) as runtime:
-        await runtime.wait_for("work", acked=3, within=30)
+        await runtime.wait_for("work", acked=3, within=PATIENCE)
     assert seen == [b"a/0", b"a/1", b"a/2"]
 
 

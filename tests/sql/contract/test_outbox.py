@@ -31,7 +31,7 @@ from tests.support.outbox_fixtures import (
     make_delivery,
 )
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 
 @pytest.fixture(params=BOTH)

@@ -10,6 +10,7 @@ import trio
 
 from settlement import Ack
 from tests.support.outbox_fixtures import BOTH, FakePublisher, RecordTables, answering, made, make_delivery
+from tests.support.waiting import PATIENCE
 
 SQLITE, *SERVERS = BOTH
 
@@ -62,7 +63,7 @@ async def test_another_instance_can_republish_after_cancellation_at_any_step(
     last = 0
     for at in count(1):
         to = FakePublisher()
-        with trio.fail_after(60):
+        with trio.fail_after(PATIENCE):
             if not await run_scenario(tables, to, at):
                 break
             outbox = tables.outbox(min_age=0)

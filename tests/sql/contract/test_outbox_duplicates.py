@@ -28,7 +28,7 @@ from tests.support.outbox_fixtures import (
     made,
     make_delivery,
 )
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -112,7 +112,7 @@ async def test_amqp_links_are_separate_consumers_on_a_topic_only(tables: RecordT
             async with open_runtime(Subscription(source, outbox.tracked(handler, name="orders"))) as runtime:
                 await amqp.publisher(to).send(message)
                 await amqp.publisher(to).send(message)
-                await until(lambda: runtime.ledger("t").acked == 2, 30)
+                await until(lambda: runtime.ledger("t").acked == 2)
     assert len(handler.calls) == calls
 
 
@@ -122,13 +122,13 @@ async def test_a_replayed_dead_letter_is_handled(tables: RecordTables) -> None:
     service = Subscription(memory.queue("orders"), outbox.tracked(handler), policy=Policy(dead_letter="dead"))
     async with outbox.broker.connect(), open_runtime(service, observers=[outbox.observe]) as runtime:
         await orders.publish(b"a")
-        await until(lambda: runtime.ledger("orders").dead_lettered == 1, 30)
+        await until(lambda: runtime.ledger("orders").dead_lettered == 1)
         await outbox.mark_observed()
         assert await outbox.republish(min_age=0) == 0
         (dead,) = memory.store("dead").ready()
         for _ in range(2):
             await memory.publisher("orders").publish(dead.body, dead.headers)
-        await until(lambda: runtime.ledger("orders").acked == 2, 30)
+        await until(lambda: runtime.ledger("orders").acked == 2)
     assert len(handler.calls) == 2
 
 
@@ -140,7 +140,7 @@ async def test_a_message_of_another_outbox_neither_marks_nor_is_skipped(tables: 
     service = Subscription(memory.queue("orders"), outbox.tracked(handler, name="orders"))
     async with outbox.broker.connect(), open_runtime(service, observers=[outbox.observe]) as runtime:
         await memory.publisher("orders").send(theirs)
-        await until(lambda: runtime.ledger("orders").acked == 1, 30)
+        await until(lambda: runtime.ledger("orders").acked == 1)
         await outbox.mark_observed()
     assert tables.rows() == [(1, "orders", b"a", False)]
     assert await handled(tables, delivered(ours), delivered(theirs)) == 2

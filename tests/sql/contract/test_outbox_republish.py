@@ -22,7 +22,7 @@ from settlement import Ack
 from settlement.delivery import OutgoingMessage
 from tests.faults.schedule import sized
 from tests.support.outbox_fixtures import BOTH, FINGERPRINT, FakePublisher, RecordTables, answering, made, make_delivery
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 ROOT = Path(__file__).parents[3]
 
@@ -258,7 +258,7 @@ async def test_two_processes_send_each_record_once(tables: RecordTables, tmp_pat
         )
         counts.append(int(done.stdout))
 
-    with trio.fail_after(60):
+    with trio.fail_after(PATIENCE):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(instance)
             nursery.start_soon(instance)
@@ -325,7 +325,7 @@ async def test_a_statement_is_retried_after_its_connection_is_terminated(databas
             )
 
         to.fail = terminate_connections
-        with trio.fail_after(20):
+        with trio.fail_after(PATIENCE):
             assert await outbox.republish() == 2
             assert await outbox.tracked(answering(Ack()))(make_delivery(1)) == Ack()
     assert to.bodies == [b"a", b"b"]

@@ -11,7 +11,7 @@ from links.sql import Table, forward, transaction
 from links.sql.outbox.republish_backoff import RepublishBackoff
 from settlement import Ack, Policy, Retry, RetryAfter
 from tests.support.outbox_fixtures import BOTH, RECORDS, FakePublisher, answering, made, make_delivery
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +43,7 @@ async def test_a_record_is_not_republished_before_its_retry(tables, how):
     service = Subscription(outbox.broker.queue(ORDERS), outbox.tracked(handler), policy=policy)
     async with open_runtime(service, observers=[outbox.observe]) as runtime:
         await orders.publish(b"a")
-        await until(lambda: runtime.ledger("orders").delayed, 60)
+        await until(lambda: runtime.ledger("orders").delayed)
         await outbox.mark_observed()
         await outbox.tracked(answering(Retry()))(make_delivery(1))  # a shorter delay changes nothing
         assert await outbox.republish() == 0
@@ -116,7 +116,7 @@ async def test_a_backlog_of_copies_is_handled_once(tables, transactional):
         for key in [1, 2] * 4:
             await outbox.send(key)
         async with open_runtime(service) as runtime:
-            await until(lambda: runtime.ledger("orders").acked == 8, 60)
+            await until(lambda: runtime.ledger("orders").acked == 8)
     assert sorted(calls) == [b"0", b"1"]
 
 
@@ -170,7 +170,7 @@ async def test_a_relay_keeps_its_destination_open_after_the_program_has_left_it(
     async with open_runtime(relay) as runtime:
         async with connected(memory):
             await broker.publisher(ORDERS).publish(b"a")
-            await until(lambda: runtime.ledger("orders").acked == 1, 60)
+            await until(lambda: runtime.ledger("orders").acked == 1)
         await broker.publisher(ORDERS).publish_many([b"b", b"c"])
-        await until(lambda: runtime.ledger("orders").acked == 3, 60)
+        await until(lambda: runtime.ledger("orders").acked == 3)
     assert (len(memory.ready("out")), memory.connection_count, memory.is_open) == (3, 1, False)

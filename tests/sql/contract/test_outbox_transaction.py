@@ -14,7 +14,8 @@ from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
 from tests.support.outbox_fixtures import RECORDS, RecordTables
 from tests.support.sql_databases import sessions
 from tests.support.sql_variants import BACKENDS, ON_POSTGRES, Backend, serving
-from tests.support.sqlite_fixtures import Database, until
+from tests.support.sqlite_fixtures import Database
+from tests.support.waiting import until
 
 
 class Shop:
@@ -61,7 +62,7 @@ async def test_only_a_commit_marks_and_the_duplicate_is_skipped(shop: Shop) -> N
         return Retry() if len(states) == 1 else outcome
 
     async with serving(shop.backend, overrules_the_first_ack, queue=shop.queue) as (_, ledger):
-        await until(lambda: ledger().acked == 2, 30)
+        await until(lambda: ledger().acked == 2)
     assert states == [(0, False), (0, False), (1, True)]
     assert shop.state() == (1, True)
 
@@ -96,7 +97,7 @@ async def test_a_failed_commit_leaves_the_record_open(shop: Shop) -> None:
         await runtime.finished()
     assert (ledger().acked, shop.state()) == (0, (0, False))
     async with serving(backend, shop.outbox.tracked(handler), queue=shop.queue) as (_, ledger):
-        await until(lambda: ledger().acked == 1, 30)
+        await until(lambda: ledger().acked == 1)
     assert shop.state() == (1, True)
 
 
@@ -108,7 +109,7 @@ async def test_a_drop_marks_after_the_rollback(shop: Shop) -> None:
         return Drop()
 
     async with serving(shop.backend, shop.outbox.tracked(handler), queue=shop.queue) as (_, ledger):
-        await until(lambda: ledger().dropped == 1, 30)
+        await until(lambda: ledger().dropped == 1)
     assert shop.state() == (0, True)
 
 
@@ -145,7 +146,7 @@ async def test_a_duplicate_waits_for_as_long_as_the_commit_runs(shop: Shop, monk
     with backend.other_transaction() as execute:
         execute("SELECT pg_advisory_lock(7)")
         async with serving(backend, shop.outbox.tracked(ship), queue=shop.queue, concurrency=2) as (_, ledger):
-            await until(lambda: sessions(backend, "wait_event = 'advisory' AND now() - query_start > '3 s'"), 30)
+            await until(lambda: sessions(backend, "wait_event = 'advisory' AND now() - query_start > '3 s'"))
             execute("SELECT pg_advisory_unlock(7)")
-            await until(lambda: ledger().acked == 2, 30)
+            await until(lambda: ledger().acked == 2)
     assert shop.state() == (1, True)

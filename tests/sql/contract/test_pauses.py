@@ -21,7 +21,7 @@ from links.sql.model.timing import TIMING
 from tests.app.conftest import run_asyncio
 from tests.support.sql_databases import dialect_of, holding, run_script, uncommitted, url_of
 from tests.support.sql_variants import backends, record_calls
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 EMAILS = Job("emails", int)
 ORDERS = Job("orders", int)
@@ -59,14 +59,14 @@ def is_degraded(runtime):
 async def handles_only_orders(app, runtime):
     await app.publish(EMAILS, 1)
     await app.publish(ORDERS, 1)
-    await runtime.wait_for("orders", acked=1, within=30)
+    await runtime.wait_for("orders", acked=1, within=PATIENCE)
     assert runtime.statistics()["emails"].paused
     assert runtime.ledger("emails").received == 0
 
 
 async def follows_again(pauses, runtime):
     await pauses.resume(EMAILS)
-    await runtime.wait_for("emails", acked=1, within=30)
+    await runtime.wait_for("emails", acked=1, within=PATIENCE)
     await until(lambda: not runtime.health().degraded)
 
 

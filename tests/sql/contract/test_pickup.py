@@ -15,7 +15,7 @@ from links.sql.leases.claims import Claim
 from settlement import Ack, RetryAfter
 from tests.support.sql_databases import application_connection, blocked, holding, url_of
 from tests.support.sql_variants import backends, record_calls, serving
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 each_database = backends("lease")
 NEVER = 600.0
@@ -52,7 +52,7 @@ async def test_delayed_rows_start_when_they_are_due(backend):
         await publisher.publish(b"later", delay=3600)
         for number in range(40):
             await publisher.publish(b"%d" % number, delay=0.5 + number / 100)
-        await until(lambda: len(handled) == 40)
+        await until(lambda: len(handled) == 40, within=30)
     assert backend.payloads() == [b"later"]
 
 
@@ -81,7 +81,7 @@ async def test_due_times_are_found_in_every_kind_of_table(site, options):
         for group in groups:
             await insert(connection, table, b"soon", key="other", group=group, delay=2.0)
     async with open_runtime(*(Subscription(broker.queue(table, group=group), handled) for group in groups)):
-        await until(lambda: len(handled) == len(groups))
+        await until(lambda: len(handled) == len(groups), within=30)
     assert set(handled) == {b"soon"}
 
 
@@ -174,12 +174,12 @@ async def test_a_claim_that_waits_out_its_lease_costs_no_attempt(backend, caplog
     queue = backend.broker().queue(backend.table(), claim=Lease(2.0))
     async with serving(backend, handle, queue=queue) as (runtime, _):
         await queue.broker.publisher(backend.table()).publish(b"first")
-        await runtime.wait_for("billing", acked=1, within=30)
+        await runtime.wait_for("billing", acked=1, within=PATIENCE)
         await queue.broker.publisher(backend.table()).publish(b"second", delay=1.0)
         with await trio.to_thread.run_sync(holding, backend, "jobs"):
             await until(lambda: blocked(backend))
             await trio.sleep(2.5)
-        await runtime.wait_for("billing", acked=2, within=30)
+        await runtime.wait_for("billing", acked=2, within=PATIENCE)
     assert attempts == [1, 1]
     assert "event loop" not in caplog.text
 

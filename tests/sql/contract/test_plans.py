@@ -23,7 +23,7 @@ from tests.support.sql_variants import (
     set_schema_check_interval,
     settle,
 )
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -19,7 +19,7 @@ from actors.testing import make_delivery
 from links.sql import OutboxTable, SqlBroker, Table
 from settlement import Delivery, OutgoingMessage
 from tests.support.sql_variants import BACKENDS, Backend, serving
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 JOBS = Table("jobs", id="id", payload="payload", locked_until="locked_until")
 RECORDS = OutboxTable("records", id="id", name="name", payload="payload", sent_at="sent_at", processed_at="done")
@@ -111,7 +111,7 @@ async def test_log_records_name_the_subscription(
     database = Backend.of(variant, 1, request).create()
     database.run("INSERT INTO jobs (payload, headers) VALUES (?, ?)", b"body", "[1]")
     async with serving(database, acknowledge):
-        await until(lambda: "cannot be claimed" in caplog.text, 30)
+        await until(lambda: "cannot be claimed" in caplog.text)
     record = next(each for each in caplog.records if "cannot be claimed" in each.message)
     assert record.message.startswith(f"{vars(record)['subscription']}: row 1 ")
 
@@ -150,7 +150,7 @@ async def test_outbox_durations_accept_timedelta(sqlite: Backend) -> None:
         await publisher.publish(b"a")
         assert await outbox.republish(min_age=timedelta(hours=1)) == 0
         await nursery.start(partial(outbox.run, every=timedelta(milliseconds=10)))
-        await until(lambda: len(sqlite.payloads()) >= 3, 30)
+        await until(lambda: len(sqlite.payloads()) >= 3)
         nursery.cancel_scope.cancel()
 
 

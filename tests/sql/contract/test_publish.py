@@ -26,7 +26,8 @@ from tests.support.sql_databases import (
     variants,
 )
 from tests.support.sql_variants import Backend
-from tests.support.sqlite_fixtures import bodies, open_link, since, until
+from tests.support.sqlite_fixtures import bodies, open_link, since
+from tests.support.waiting import until
 
 each_database = backends("lease")
 each_dialect = backends("lease", long=("mysql",))

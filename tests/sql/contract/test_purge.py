@@ -21,7 +21,8 @@ from tests.servers.mysql import KINDS
 from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import TIMES, Database, Gate, now, open_link, settlement_for, stored, until
+from tests.support.sqlite_fixtures import TIMES, Database, Gate, now, open_link, settlement_for, stored
+from tests.support.waiting import PATIENCE, until
 
 DAY = 86400.0
 POSTGRES = [pytest.mark.postgres, pytest.mark.servers]
@@ -324,7 +325,7 @@ class TestPostgres:
         async with opened(backend) as broker:
             with psycopg.connect(database) as connection:
                 connection.execute("SELECT FROM jobs WHERE payload = 'a' FOR UPDATE")
-                with trio.fail_after(30):
+                with trio.fail_after(PATIENCE):
                     assert await broker.purge(backend.tables.table(), older_than=1.0) == 1
             assert payloads(backend) == [b"a"]
             assert await broker.purge(backend.tables.table(), older_than=1.0) == 1
@@ -394,7 +395,7 @@ class TestMysql:
         async with opened(backend) as broker:
             with connect(mysql_database, autocommit=False) as other, other.cursor() as cursor:
                 cursor.execute("SELECT * FROM jobs WHERE id = 1 FOR UPDATE")
-                with trio.fail_after(30):
+                with trio.fail_after(PATIENCE):
                     assert await broker.purge(backend.tables.table(), older_than=1.0) == 1
                 assert payloads(backend) == [b"a"]
                 other.rollback()

@@ -24,7 +24,7 @@ from tests.support.sql_variants import (
     receive,
     settle,
 )
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 
 async def queue_a_rival(backend: Backend, nursery: trio.Nursery, change: str) -> None:
@@ -119,7 +119,7 @@ async def test_a_claim_is_handled_as_one_batch(backend: Backend, limit: int, sho
         with backend.other_transaction() as execute:  # all at once
             for _ in range(8):
                 execute("INSERT INTO jobs (payload) VALUES ('x')")
-        await runtime.wait_for("jobs", acked=8, within=60)
+        await runtime.wait_for("jobs", acked=8, within=PATIENCE)
         finish.set()
     assert [len(each) for each in batches[len(short) :]] == [2] * 4
 

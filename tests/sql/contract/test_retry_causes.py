@@ -14,6 +14,7 @@ from links.sql.model.codec import load_headers, retry_failure
 from settlement import Policy, Retry, RetryAfter
 from tests.support.sql_databases import dialect_of, run_script, url_of
 from tests.support.sql_variants import backends, cases
+from tests.support.waiting import PATIENCE
 
 # ruff: noqa: S608 -- the names are constants
 
@@ -66,7 +67,7 @@ class Mail:
         """Make all rows due, and run the app until its ledger has these counts."""
         self.backend.run("UPDATE mail SET due = ?", 0 if self.backend.sqlite else "2000-01-01")
         async with self.app.open() as runtime:
-            await runtime.wait_for("mail", within=30, **counts)
+            await runtime.wait_for("mail", within=PATIENCE, **counts)
 
 
 async def fail(delivery):

@@ -14,7 +14,8 @@ from links.sql import SqlBroker, Table
 from settlement import Ack, Delivery, Drop, Outcome, Policy
 from tests.support.postgres_tables import PostgresTables
 from tests.support.row_classes import Attrs, Data, amounts
-from tests.support.sqlite_fixtures import open_link, until
+from tests.support.sqlite_fixtures import open_link
+from tests.support.waiting import until
 
 
 class OrdersTable:
@@ -66,8 +67,8 @@ async def test_invalid_values_are_a_decode_failure_of_that_row_only(orders: Orde
     queue = SqlBroker(orders.url, poll_interval=0.05).queue(Table("orders", id="id", locked_until="lock", row=Attrs))
     subscription = Subscription(queue, handler, policy=Policy(on_undecodable=Drop()))
     async with open_runtime(subscription) as runtime:
-        await until(lambda: runtime.ledger("orders").acked == 2, 10)
-        await until(lambda: runtime.ledger("orders").dropped == 2, 10)
+        await until(lambda: runtime.ledger("orders").acked == 2)
+        await until(lambda: runtime.ledger("orders").dropped == 2)
     assert seen == [Attrs(1, 1.0), Attrs(4, 4.0)]
 
 

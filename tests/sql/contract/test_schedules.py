@@ -13,6 +13,7 @@ from links.errors import LinkRefused
 from links.sql import Table
 from settlement import Backoff, OutgoingMessage, Policy
 from tests.support.own_tables import everywhere
+from tests.support.waiting import PATIENCE, until
 
 WORK = Table.standard("work", unique_key=True)
 
@@ -53,12 +54,6 @@ async def test_an_unsuitable_table_is_reported_by_start_up_and_by_check(site, ta
     (finding,) = await check(schedule)
     assert (finding.subscription, finding.level, cause in finding.text) == ("tick", "error", True)
     assert site.bodies() == []
-
-
-async def until(condition):
-    with trio.fail_after(30):
-        while not condition():  # noqa: ASYNC110 -- the server's state
-            await trio.sleep(0.02)
 
 
 KINDS = {
@@ -132,7 +127,7 @@ async def test_a_rate_leaves_later_rows_to_be_cancelled_or_overtaken(site):
     async with open_runtime(
         Subscription(broker.queue(table), handle, policy=policy, concurrency=16, rate=0.01)
     ) as runtime:
-        await runtime.wait_for("work", acked=1, received=2, within=30)
+        await runtime.wait_for("work", acked=1, received=2, within=PATIENCE)
         assert [await jobs.cancel(key) for key in "123"] == [False, True, True]
 
 

@@ -30,7 +30,8 @@ from tests.support.sql_variants import (
     settle,
     shorten_retry_delays,
 )
-from tests.support.sqlite_fixtures import now, since, until
+from tests.support.sqlite_fixtures import now, since
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.slow
 
@@ -184,7 +185,7 @@ async def test_dead_lettering_recovers_from_a_stale_column_list(
     async with serving(backend, handler, POLICY) as (_, ledger):
         await trio.to_thread.run_sync(migrate)
         backend.add(b"a", b"b", b"c")
-        await until(lambda: ledger().dead_lettered == 3, 20)
+        await until(lambda: ledger().dead_lettered == 3)
     assert (backend.rows(), backend.payloads("dead")) == ([], [b"a", b"b", b"c"])
     assert {row.get("remark") for row in backend.rows("dead")} == {"jobs" if "RENAME" in change else None}
 
@@ -333,7 +334,7 @@ async def test_row_mode_follows_schema_changes(backend: Backend, monkeypatch: py
         assert await delivers_the_whole_row()
         await backend.alter("ALTER TABLE jobs ADD COLUMN note varchar(9) DEFAULT 'more'")
         set_schema_check_interval(monkeypatch, 0.2)
-        with trio.fail_after(30):
+        with trio.fail_after(PATIENCE):
             while not await delivers_the_whole_row():
                 assert not backend.sqlite
 

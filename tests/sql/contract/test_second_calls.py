@@ -8,8 +8,9 @@ from actors import BatchSubscription, Subscription, open_runtime
 from actors.events import Degraded, Recovered
 from links.sql import transaction
 from settlement import Breaker, Policy, Retry
-from tests.support.inbox_fixtures import PATIENCE, every_database
+from tests.support.inbox_fixtures import every_database
 from tests.support.sql_variants import Backend, backends
+from tests.support.waiting import PATIENCE
 
 POLICY = Policy(max_attempts=1, dead_letter="dead")
 

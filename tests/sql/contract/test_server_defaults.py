@@ -25,7 +25,7 @@ from tests.servers.pgbouncer import pgbouncer
 from tests.servers.postgres import running_server
 from tests.support.availability import skip_if_unavailable
 from tests.support.mysql_fixtures import a_database, connect, own_server, run
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow]
 
@@ -197,7 +197,7 @@ async def check_all(
 ) -> None:
     for chosen, claim in trials(settings, size):
         try:
-            with trio.fail_after(30), with_defaults(() if in_handler else chosen) as database:
+            with trio.fail_after(PATIENCE), with_defaults(() if in_handler else chosen) as database:
                 await check_the_life_of_messages(database, claim, chosen if in_handler else ())
         except Exception as error:
             error.add_note(f"with {claim} and {chosen}")
@@ -289,7 +289,7 @@ async def consume_one(broker: SqlBroker, handler: Any) -> None:
     await broker.create(JOBS)
     async with open_runtime(Subscription(broker.queue(JOBS), handler, policy=STRICT)) as runtime:
         await broker.publisher(JOBS).publish(b"a")
-        await until(lambda: runtime.ledger("jöbs").acked == 1, 30)
+        await until(lambda: runtime.ledger("jöbs").acked == 1)
 
 
 @pytest.mark.postgres
@@ -310,7 +310,7 @@ async def test_a_pooler_whose_defaults_matter_to_some_tables_is_accepted_with_on
     with skip_if_unavailable("PgBouncer"), pgbouncer(database) as url:
         queue = SqlBroker(url).queue(Table("spans", id="id"), claim=RowLock())
         async with open_runtime(Subscription(queue, handler, policy=STRICT)) as runtime:
-            await until(lambda: runtime.ledger("spans").acked == 1, 30)
+            await until(lambda: runtime.ledger("spans").acked == 1)
     assert seen == ["P1D"]
     assert [caplog.text.count(f"ALTER ROLE … SET {name} = ") for name in ("array_nulls", "IntervalStyle")] == [1, 1]
 

@@ -15,7 +15,7 @@ from links.sql.mysql.session import MysqlSession
 from settlement import Delivery
 from tests.support.sql_databases import sessions
 from tests.support.sql_variants import Backend, backends, cases, serving
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 UNLISTED = 9999
 

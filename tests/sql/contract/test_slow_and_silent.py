@@ -31,7 +31,7 @@ from settlement.sql import Finish, PutBack
 from tests.support.faulty_network import FaultyNetwork, faulty_network
 from tests.support.sql_databases import sessions, uncommitted, url_of
 from tests.support.sql_variants import Backend, backends, linked, receive, record_calls, serving, settle
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.slow
 each_server = backends("postgres", "mariadb", "mysql")
@@ -138,7 +138,7 @@ async def test_rows_that_wait_for_a_slow_settlement_are_renewed(backend: Backend
             await until(lambda: expiries and last_expiry() != expiries[0])
             assert runtime.ledger("jobs").acked == 0
             closed.close()
-            await runtime.wait_for("jobs", acked=300, within=60)
+            await runtime.wait_for("jobs", acked=300, within=PATIENCE)
     assert runtime.ledger("jobs").received == 300
 
 
@@ -165,7 +165,7 @@ async def test_a_long_settlement_reports_and_renews_the_rows_that_failed(backend
     monkeypatch.setattr(LeaseSettler, "_take_turn", renewing_first)
     subscription = BatchSubscription(backend.broker().queue(backend.table(), claim=Lease(3000)), accept, size=4)
     async with open_runtime(subscription) as runtime:
-        await runtime.wait_for("jobs", acked=4, within=60)
+        await runtime.wait_for("jobs", acked=4, within=PATIENCE)
         await until(lambda: not runtime.health().degraded)
     assert (events, [len(call[2]) for call in renewed]) == ([4], [4])
 
@@ -260,13 +260,13 @@ async def test_a_settlement_that_times_out_is_unknown_and_its_row_comes_back(bac
 
     backend.add(b"a")
     async with serving(backend, handler) as (_, ledger):
-        await until(lambda: ledger().received)
+        await until(lambda: ledger().received, within=30)
         with uncommitted(backend, "LOCK TABLE jobs"), monkeypatch.context() as patch:
             set_timing(patch, statement=0.3)
             locked.set()
-            await until(lambda: ledger().unknown)
+            await until(lambda: ledger().unknown, within=30)
         backend.run("UPDATE jobs SET locked_until = NULL")  # if its release has timed out too
-        await until(lambda: ledger().acked)
+        await until(lambda: ledger().acked, within=30)
 
 
 @backends("postgres")
@@ -282,10 +282,10 @@ async def test_a_slow_commit_is_reported_and_delays_no_other_delivery(backend: B
     async with serving(backend, handler, concurrency=2) as (runtime, ledger):
         with uncommitted(backend, "INSERT INTO entries VALUES ('slow')"):
             backend.add(b"slow")
-            await until(lambda: runtime.health().degraded)
+            await until(lambda: runtime.health().degraded, within=30)
             backend.add(b"quick", b"plain")
-            await until(lambda: ledger().acked == 2)
-        await until(lambda: ledger().acked == 3 and not runtime.health().degraded)
+            await until(lambda: ledger().acked == 2, within=30)
+        await until(lambda: ledger().acked == 3 and not runtime.health().degraded, within=30)
     assert ledger().received == 3
 
 
@@ -306,7 +306,7 @@ async def test_a_long_statement_of_a_handler_is_not_taken_for_silence(
 
         backend.add(b"a")
         async with open_runtime(subscribe(backend, url, handler)) as runtime:
-            await until(lambda: runtime.ledger("jobs").acked)
+            await until(lambda: runtime.ledger("jobs").acked, within=30)
     assert runtime.ledger("jobs").received == 1
 
 
@@ -330,7 +330,7 @@ async def test_a_large_statement_in_the_buffer_of_a_proxy_is_not_taken_for_silen
 
         backend.add(b"a")
         async with open_runtime(subscribe(backend, url, handler, listen_notify=False)) as runtime:
-            await until(lambda: runtime.ledger("jobs").acked)
+            await until(lambda: runtime.ledger("jobs").acked, within=30)
     assert runtime.ledger("jobs").received == 1
 
 
@@ -393,10 +393,10 @@ async def test_work_resumes_after_a_failover(backend: Backend, moment: str) -> N
         bodies = [b"%02d" % number for number in range(16)]
         async with open_runtime(subscribe(backend, url, handler, concurrency=8)) as runtime:
             backend.add(*bodies[:8])
-            await until(lambda: runtime.ledger("jobs").acked == 8)
+            await until(lambda: runtime.ledger("jobs").acked == 8, within=30)
             fail_over("idle")
             backend.add(b"chosen")
-            await until(lambda: old)
+            await until(lambda: old, within=30)
             backend.add(*bodies[8:])
             await until(lambda: not backend.rows() and not runtime.health().degraded, 90)
     assert sorted(backend.payloads("dead")) == [*bodies, b"chosen"]
@@ -476,7 +476,7 @@ async def test_heartbeats_disturb_nothing(backend: Backend, monkeypatch, caplog)
     bodies = [b"%03d" % number for number in range(60)]
     backend.add(*bodies)
     async with serving(backend, handler, concurrency=4) as (_, ledger):
-        await until(lambda: ledger().acked == len(bodies))
+        await until(lambda: ledger().acked == len(bodies), within=30)
     assert (ledger().received, sorted(backend.payloads("dead"))) == (len(bodies), sorted(bodies * 3))
     assert "connection" not in caplog.text
 
@@ -622,7 +622,7 @@ async def test_a_connection_that_is_being_opened_in_a_failover_is_replaced(backe
         connected(broker := SqlBroker(with_option(url, "connect_timeout=600"))),
     ):
         before, network.to_server.on_data = len(network.open), fail_over_once_connecting
-        with trio.fail_after(90):
+        with trio.fail_after(PATIENCE):
             async with broker.transaction() as connection:
                 assert await connection.fetch("SELECT 1") == [(1,)]
 

@@ -20,7 +20,7 @@ from settlement import Ack, Policy, Retry
 from settlement.sql import Delay, postpone
 from tests.support.sql_databases import application_connection, dialect_of, run_script
 from tests.support.sql_variants import Backend, backends, cases, linked, receive, serving, settle
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 JOBS = Table("jobs", id="id", payload="body", attempt="tries", retry_after="due", locked_until="lease")

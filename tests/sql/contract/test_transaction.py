@@ -28,7 +28,8 @@ from tests.support.sql_variants import (
     serving,
     settle,
 )
-from tests.support.sqlite_fixtures import broker_of, until
+from tests.support.sqlite_fixtures import broker_of
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -165,7 +166,7 @@ async def test_cancellation_interrupts_the_statement_rolls_back_and_releases_the
 
     with trio.fail_after(60), trio.CancelScope() as scope:
         async with open_runtime(Subscription(backend.queue(), handler), grace=0.1, close_timeout=30.0) as runtime:
-            await until(started.is_set if backend.sqlite else running)
+            await until(started.is_set if backend.sqlite else running, within=30)
             if backend.mysql:  # the others are cancelled by the end of the grace period
                 scope.cancel()
     if not backend.sqlite:
@@ -262,10 +263,10 @@ async def test_a_killed_connection_rolls_back_the_writes_and_the_row_is_redelive
             if calls == 1:
                 ((session,),) = await backend.execute(connection, identify)
                 backend.run(kill, session)
-                await until(lambda: not backend.run(find, session))
+                await until(lambda: not backend.run(find, session), within=30)
 
     async with serving(backend, handler) as (_, ledger):
-        await until(lambda: ledger().acked)
+        await until(lambda: ledger().acked, within=30)
     assert (ledger().delayed if backend.leased else ledger().superseded + ledger().unsettled) == 1
     assert (notes(backend), backend.rows()) == (["call 2"], [])
 

@@ -24,9 +24,9 @@ from settlement import Ack, Delivery, Drop, Policy
 from settlement.ledger import Ended
 from tests.faults.schedule import chosen, seeded_rng, sized
 from tests.support import transaction_law as law
-from tests.support.inbox_fixtures import PATIENCE, Shop, every_database
+from tests.support.inbox_fixtures import Shop, every_database
 from tests.support.sql_variants import backends
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.every_case]
 

@@ -20,6 +20,7 @@ from settlement import DeadLetter, Policy
 from tests.support.own_tables import everywhere, on_servers
 from tests.support.sql_databases import run_script, sessions, variants
 from tests.support.sql_variants import linked, receive, settle
+from tests.support.waiting import PATIENCE
 
 WORK = Table.standard("work", priority=True, unique_key=True)
 DIALECTS = {"postgresql": "postgresql+psycopg", "mysql": "mysql+pymysql", "mariadb": "mysql+pymysql"}
@@ -170,7 +171,7 @@ async def test_racing_consumers_lose_no_replacement_and_handle_nothing_that_was_
             for key in "abc":
                 work = (write_through, brokers[0].publisher(WORK)) if way == "publisher" else (write_directly,)
                 nursery.start_soon(trio.to_thread.run_sync, *work, key)
-        with trio.fail_after(30):
+        with trio.fail_after(PATIENCE):
             while site.bodies():  # noqa: ASYNC110 -- the server's state
                 await trio.sleep(0.01)
     assert len(last) == 3
@@ -260,7 +261,7 @@ async def test_dead_letters_free_their_key_and_never_collide(site, grouped, capl
     async with open_runtime(subscription) as runtime:
         for count in (1, 2):
             assert await broker.publisher(table, group=group).publish_unique("k", b"%d" % count)
-            await runtime.wait_for("work", dead_lettered=count, within=30)
+            await runtime.wait_for("work", dead_lettered=count, within=PATIENCE)
     assert not [each.message for each in caplog.records if "unique" in each.message]
     if not grouped:
         for dry_run in (True, False):

@@ -13,7 +13,7 @@ from links.sql.model import codec
 from links.sql.model.timing import TIMING
 from settlement import Ack, Delivery, Drop, Outcome, Policy
 from tests.support.sql_variants import BACKENDS, ON_POSTGRES, Backend, serving
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.slow
 
@@ -67,7 +67,7 @@ async def test_the_row_stays_unchanged_and_the_queue_goes_on(
         backend.table(retry_after="retry_after" if backend.mysql else None), claim=backend.claim
     )
     async with serving(backend, ack, queue=queue) as (runtime, ledger):
-        await until(lambda: ledger().acked == 3, 30)
+        await until(lambda: ledger().acked == 3)
         assert "row 1 and 3 more skipped: its headers cannot be parsed" in repr(runtime.statistics())
     assert backend.rows() == before
     assert reads.count(BAD) == 4
@@ -87,9 +87,9 @@ async def test_a_repaired_row_is_delivered(
         attempts.append(delivery.attempt)
 
     async with serving(backend, handler, concurrency=2) as (runtime, ledger):
-        await until(lambda: len(reads) > 1, 30)
+        await until(lambda: len(reads) > 1)
         await backend.alter("UPDATE jobs SET headers = NULL")
-        await until(lambda: ledger().acked == 1, 30)
+        await until(lambda: ledger().acked == 1)
         assert "skipped" not in repr(runtime.statistics())
     assert attempts == [1]
 
@@ -107,7 +107,7 @@ async def test_the_policy_decides(
         "publisher": Policy(max_attempts=1, dead_letter=MemoryBroker().publisher("dead")),
     }[choice]
     async with serving(backend, ack, policy) as (_, ledger):
-        await until(lambda: ledger().acked == 1, 30)
+        await until(lambda: ledger().acked == 1)
     assert [row["headers"] for row in backend.rows()] == ["{broken"] * left
     assert [row["headers"] for row in backend.rows("dead")] == ["{broken"] * dead
 
@@ -126,7 +126,7 @@ async def test_with_custom_claim_and_fetch(variant: str, request: pytest.Fixture
         backend.table(), custom={"claim": claim, "fetch": "SELECT * FROM jobs WHERE id = :id"}
     )
     async with serving(backend, ack, queue=queue) as (_, ledger):
-        await until(lambda: ledger().acked == 2, 20)
+        await until(lambda: ledger().acked == 2)
     assert [row["id"] for row in backend.rows()] == [1]
 
 
@@ -137,8 +137,8 @@ async def test_more_rows_than_can_be_tracked_do_not_spin(
     skip_with(monkeypatch, first=600, most=1)
     backend = filled(variant, request, BAD, BAD)
     async with serving(backend, ack, queue=backend.tables.broker(600).queue(backend.table(), claim=backend.claim)):
-        await until(lambda: len(reads) >= 2, 30)
-        with trio.fail_after(20):
+        await until(lambda: len(reads) >= 2)
+        with trio.fail_after(PATIENCE):
             await trio.testing.wait_all_tasks_blocked(0.03)
     assert len(reads) == len(backend.rows()) == 2
 
@@ -156,7 +156,7 @@ async def test_a_fifo_group_keeps_its_order(
         handled.append(delivery.id)
 
     async with serving(backend, handler, queue=backend.queue(backend.table(fifo=True), "g")) as (_, ledger):
-        await until(lambda: len(reads) > 1, 30)
+        await until(lambda: len(reads) > 1)
         await backend.alter("UPDATE jobs SET headers = NULL WHERE id = 1")
-        await until(lambda: ledger().acked == 2, 30)
+        await until(lambda: ledger().acked == 2)
     assert handled == ["1", "2"]

@@ -15,7 +15,7 @@ from settlement import Ack, Delivery, Outcome, Policy, Retry, RetryAfter
 from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
 from tests.support.sql_variants import ON_MYSQL, Backend, serving, set_schema_check_interval, shorten_retry_delays
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
@@ -67,7 +67,7 @@ async def test_retry_limit_applies_if_a_trigger_reverts_the_delay(variant: str, 
     backend.add(b"late", b"good")
     handler = Handler(late=RetryAfter(3600.0))
     async with serving(backend, handler, Policy(max_attempts=4, dead_letter="dead")) as (_, ledger):
-        await until(lambda: ledger().dead_lettered == ledger().acked == 1, 30)
+        await until(lambda: ledger().dead_lettered == ledger().acked == 1)
     assert handler.calls.count((b"good", 1)) == 1
     assert [attempt for body, attempt in handler.calls if body == b"late"] == [1, 2, 3, 4]
     assert (ledger().delayed, ledger().received) == (3, 5)
@@ -86,12 +86,10 @@ async def test_row_is_skipped_while_a_trigger_reverts_its_attempt_count(
     before = backend.rows()
     handler = Handler(bad=Retry())
     async with serving(backend, handler, Policy(max_attempts=3, dead_letter="dead")) as (runtime, ledger):
-        await until(
-            lambda: "row 1 skipped: the attempt column could not be incremented" in str(runtime.statistics()), 20
-        )
+        await until(lambda: "row 1 skipped: the attempt column could not be incremented" in str(runtime.statistics()))
         assert (handler.calls, backend.rows()) == ([], before)
         await backend.alter("DROP TRIGGER changing")
-        await until(lambda: ledger().dead_lettered == 1, 40)
+        await until(lambda: ledger().dead_lettered == 1)
     assert handler.calls == [(b"bad", 1), (b"bad", 2), (b"bad", 3)]
 
 
@@ -137,7 +135,7 @@ async def test_temporary_table_lock_loses_nothing_and_does_not_block_the_event_l
                 resume.set()
             await until(lambda: backend.run(waiting))  # the event loop runs while the library waits
             await trio.sleep(seconds)
-        await until(lambda: ledger().acked + ledger().unknown >= 20 and not backend.rows(), 30)
+        await until(lambda: ledger().acked + ledger().unknown >= 20 and not backend.rows())
     assert ledger().balanced
     assert ledger().unknown <= (seconds > 10)  # a settlement blocked for 10 s is recorded as unknown
     assert {*handler.calls} >= {(body, 1) for body in bodies}
@@ -166,7 +164,7 @@ async def test_runtime_shuts_down_while_the_table_is_locked(
             await entered.wait()
             if "row lock" in variant:  # the claim's transaction would block LOCK TABLES
                 gate.set()
-                await until(lambda: not backend.rows(), 20)
+                await until(lambda: not backend.rows())
             await trio.to_thread.run_sync(stack.enter_context, locked(backend))
             gate.set()
         first = runtime.ledger("billing")
@@ -174,7 +172,7 @@ async def test_runtime_shuts_down_while_the_table_is_locked(
         await backend.alter("UPDATE jobs SET locked_until = NULL")
     handler = Handler()
     async with serving(backend, handler) as (_, ledger):
-        await until(lambda: not backend.rows(), 60)
+        await until(lambda: not backend.rows())
     assert ledger().acked + first.acked + first.unknown >= 3
     assert first.balanced
 
@@ -190,16 +188,16 @@ async def test_dropped_index_is_reported_and_claims_resume_once_it_is_recreated(
     backend.add(b"before")
     handler = Handler()
     async with serving(backend, handler) as (runtime, ledger):
-        await until(lambda: ledger().acked == 1, 20)
+        await until(lambda: ledger().acked == 1)
         await backend.alter("DROP INDEX due ON jobs")
         backend.add(b"after")
-        await until(lambda: "no index matches the claim order (retry_after, id)" in str(runtime.statistics()), 20)
+        await until(lambda: "no index matches the claim order (retry_after, id)" in str(runtime.statistics()))
         ((reason,),) = [statistics.degraded for statistics in runtime.statistics().values()]
         create = reason.partition("create it: ")[2].partition(";")[0]
         assert ledger().received <= 2
         await backend.alter(create)
-        await until(lambda: ledger().acked == 2, 40)
-        await until(lambda: not runtime.statistics()["billing"].degraded, 20)
+        await until(lambda: ledger().acked == 2)
+        await until(lambda: not runtime.statistics()["billing"].degraded)
     assert handler.calls == [(b"before", 1), (b"after", 1)]
     assert ledger().balanced
 
@@ -225,16 +223,16 @@ async def test_consuming_continues_after_a_column_change(
     do, undo = CHANGES[change]
     handler = Handler(bad=Retry(), worse=Retry())
     async with serving(backend, handler, Policy(max_attempts=1, dead_letter="dead")) as (runtime, ledger):
-        await until(lambda: ledger().acked == ledger().dead_lettered == 1, 20)
+        await until(lambda: ledger().acked == ledger().dead_lettered == 1)
         for name in ("dead", "jobs"):
             await backend.alter(f"ALTER TABLE {name} {do}")
         if undo:
             column = "payload" if change == "renamed" else "retry_after"
-            await until(lambda: f"'{column}'" in str(runtime.statistics()), 20)
+            await until(lambda: f"'{column}'" in str(runtime.statistics()))
             for name in ("dead", "jobs"):
                 await backend.alter(f"ALTER TABLE {name} {undo}")
         backend.add(b"after", b"worse")
-        await until(lambda: ledger().acked == ledger().dead_lettered == 2, 40)
+        await until(lambda: ledger().acked == ledger().dead_lettered == 2)
     once = [(b"after", 1), (b"bad", 1), (b"before", 1), (b"worse", 1)]
     # A move that fails because of a schema change ends an advisory claim, so the row may be redelivered.
     assert sorted(handler.calls) in ([once] if "advisory" not in variant else [once, [*once, (b"worse", 2)]])
@@ -256,11 +254,11 @@ async def test_ack_blocked_by_a_foreign_key_is_retried(variant: str, request: py
     backend.run("INSERT INTO child VALUES (1, 1)")
     handler = Handler()
     async with serving(backend, handler, concurrency=2) as (_, ledger):
-        await until(lambda: ledger().acked == 2 and backend.payloads() == [b"needed"], 20)
-        await until(lambda: (b"needed", 1) in handler.calls, 20)
+        await until(lambda: ledger().acked == 2 and backend.payloads() == [b"needed"])
+        await until(lambda: (b"needed", 1) in handler.calls)
         assert ledger().acked == 2
         await backend.alter("DELETE FROM child")
-        await until(lambda: ledger().acked == 3, 40)
+        await until(lambda: ledger().acked == 3)
     assert backend.rows() == []
     assert ledger().balanced
     assert handler.calls.count((b"good", 1)) == handler.calls.count((b"fine", 1)) == 1
@@ -281,11 +279,11 @@ async def test_row_waits_while_a_check_constraint_rejects_its_next_attempt(
         runtime,
         ledger,
     ):
-        await until(lambda: (b"bad", 3 if "row lock" in variant else 2) in handler.calls and ledger().acked == 1, 20)
-        await until(lambda: runtime.statistics()["billing"].degraded or "row lock" in variant, 20)
+        await until(lambda: (b"bad", 3 if "row lock" in variant else 2) in handler.calls and ledger().acked == 1)
+        await until(lambda: runtime.statistics()["billing"].degraded or "row lock" in variant)
         assert [(row["payload"], row["attempt"]) for row in backend.rows()] == [(b"bad", 3)]
         await backend.alter("ALTER TABLE jobs DROP CONSTRAINT few")
-        await until(lambda: ledger().dead_lettered == 1, 60)
+        await until(lambda: ledger().dead_lettered == 1)
     attempts = [attempt for body, attempt in handler.calls if body == b"bad"]
     if "row lock" in variant:  # the row is unlocked between settlement retries, so the other worker may claim it
         assert (attempts[:3], attempts[-1]) == ([1, 2, 3], 5)

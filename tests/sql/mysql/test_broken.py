@@ -27,7 +27,8 @@ from settlement import Delivery, Outcome, Policy, Retry
 from settlement.sql import ClaimStrategy, Finish
 from tests.support.mysql_fixtures import Mysqls, connect
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sqlite_fixtures import open_link, settlement_for, until
+from tests.support.sqlite_fixtures import open_link, settlement_for
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
@@ -68,7 +69,7 @@ async def test_row_locked_by_another_transaction_is_handled_after_its_release(
         cursor.execute("SELECT * FROM jobs WHERE id = 1 FOR UPDATE")
         async with open_runtime(Subscription(queue, handler, concurrency=2, name="jobs")) as runtime:
             if not isinstance(claim, AdvisoryLock):  # an advisory claim waits for the row to increment its attempt
-                await until(lambda: runtime.ledger("jobs").acked == 5)
+                await until(lambda: runtime.ledger("jobs").acked == 5, within=30)
                 assert b"locked" not in seen
             other.rollback()
             await until(lambda: runtime.ledger("jobs").acked == 6, 20)
@@ -124,7 +125,7 @@ async def test_failed_advisory_claim_releases_its_lock(mysql_database: str, capl
 
     queue = tables.broker().queue(tables.table(), claim=AdvisoryLock("job-{id}"))
     async with open_runtime(Subscription(queue, handler, name="jobs")):
-        await until(lambda: "not today" in caplog.text)
+        await until(lambda: "not today" in caplog.text, within=30)
         tables.run("DELETE FROM refusing")
         with trio.fail_after(30):
             await done.wait()
@@ -146,7 +147,7 @@ async def test_dead_letter_move_includes_a_column_added_after_inspection(
     policy = Policy(max_attempts=1, dead_letter="dead")
     queue = tables.broker().queue(tables.table(), claim=claim)
     async with open_runtime(Subscription(queue, handler, name="jobs", policy=policy)) as runtime:
-        await until(lambda: runtime.ledger("jobs").dead_lettered == 1, 20)
+        await until(lambda: runtime.ledger("jobs").dead_lettered == 1)
     assert tables.rows() == []
     row = tables.row("dead")
     assert (row["payload"], row["late"]) == (b"a", "here")
@@ -184,11 +185,11 @@ async def test_advisory_keys_that_are_not_valid_lock_names_are_still_exclusive(m
 
     queue = tables.broker().queue(tables.table(), claim=AdvisoryLock("{lane}"))
     async with open_runtime(Subscription(queue, handler, concurrency=8, name="jobs")) as runtime:
-        await until(lambda: len(seen) >= 5, 20)
+        await until(lambda: len(seen) >= 5)
         await trio.sleep(0.15)  # several polls
         assert sorted(seen) == sorted(key.encode() for key in keys)
         gate.set()
-        await until(lambda: runtime.ledger("jobs").acked == 10, 20)
+        await until(lambda: runtime.ledger("jobs").acked == 10)
 
 
 def test_interrupt_before_the_tls_handshake_leaks_no_socket(mysqls: Mysqls, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -271,9 +272,9 @@ async def test_row_claimed_for_a_slot_that_stays_occupied_is_released_uncounted(
     queue = tables.broker().queue(tables.table())
     with connect(mysql_database, autocommit=False) as other, other.cursor() as cursor:
         async with open_runtime(Subscription(queue, handler, name="jobs")) as runtime:
-            await until(lambda: len(missed) == 5)
+            await until(lambda: len(missed) == 5, within=30)
             row = "SELECT attempt, locked_until FROM jobs WHERE id = 2"
-            await until(lambda: tables.run(row) == [(1, None)])
+            await until(lambda: tables.run(row) == [(1, None)], within=30)
             other.rollback()
             await until(lambda: runtime.ledger("jobs").acked == 2, 20)
     assert seen == [(b"a", 1), (b"b", 1)]

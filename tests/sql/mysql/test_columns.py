@@ -18,7 +18,7 @@ from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
 from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
 from tests.support.sql_variants import ON_MYSQL, Backend
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
@@ -93,7 +93,7 @@ async def test_row_mode_preserves_every_column_type(variant: str, request: pytes
     table: Table[Any] = Table("jobs", id="id", attempt="attempt", locked_until=lease_column(backend))
     policy = Policy(max_attempts=1, dead_letter="dead")
     async with open_runtime(Subscription(backend.queue(table), handler, policy=policy, name="billing")) as runtime:
-        await until(lambda: runtime.ledger("billing").dead_lettered == 1, 20)
+        await until(lambda: runtime.ledger("billing").dead_lettered == 1)
     assert seen == [before]
     (after,) = backend.rows("dead")
     assert {**after, "hidden": 7} == {**before, "attempt": after["attempt"]}
@@ -133,7 +133,7 @@ async def test_row_class_is_filled_by_column_name(variant: str, request: pytest.
         backend.queue(table), handler, policy=Policy(on_undecodable=Drop()), name="billing", concurrency=3
     )
     async with open_runtime(subscription) as runtime:
-        await until(lambda: runtime.ledger("billing").acked == 2 and runtime.ledger("billing").dropped == 1, 20)
+        await until(lambda: runtime.ledger("billing").acked == 2 and runtime.ledger("billing").dropped == 1)
     one, three = sorted(seen, key=lambda order: order.id)
     min_time = -dt.timedelta(hours=838, minutes=59, seconds=59)
     assert attrs.astuple(one)[:-3] == (1, Decimal("1.5"), min_time, '{"a": [1]}', 7, 510, None)
@@ -174,7 +174,7 @@ async def test_attempts_are_counted_in_any_integer_column(
         backend.queue(), handler, policy=Policy(max_attempts=3, dead_letter="dead"), name="billing"
     )
     async with open_runtime(subscription) as runtime:
-        await until(lambda: runtime.ledger("billing").acked == runtime.ledger("billing").dead_lettered == 1, 20)
+        await until(lambda: runtime.ledger("billing").acked == runtime.ledger("billing").dead_lettered == 1)
     assert sorted(handler.calls) == [(b"bad", 1), (b"bad", 2), (b"bad", 3), (b"good", 1), (b"good", 2)]
     assert backend.rows() == []
 
@@ -231,7 +231,7 @@ async def test_retry_ack_and_dead_letter_work_with_each_table_layout(
     async with open_runtime(
         Subscription(backend.queue(table), handler, policy=policy, name="billing", concurrency=2)
     ) as runtime:
-        await until(lambda: runtime.ledger("billing").acked == 2 and runtime.ledger("billing").dead_lettered == 1, 20)
+        await until(lambda: runtime.ledger("billing").acked == 2 and runtime.ledger("billing").dead_lettered == 1)
     assert sorted(handler.calls) == [(body, attempt) for body in (b"bad", b"fine", b"good") for attempt in (1, 2)]
     assert backend.run("SELECT COUNT(*) FROM jobs") == [(0,)]
     assert backend.run("SELECT tries FROM dead") == [(2 if "row lock" in variant else 3,)]

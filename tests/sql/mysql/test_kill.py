@@ -16,7 +16,7 @@ from links.abc import in_background
 from links.sql import SqlBroker, Table
 from links.sql.model.timing import TIMING
 from tests.support.mysql_fixtures import connect, own_server, run
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 SLOW = "SELECT 1 FROM (SELECT 1 UNION SELECT 2) AS two WHERE SLEEP(600) = 0"

@@ -14,7 +14,7 @@ from tests.support.mysql_fixtures import a_database, own_server
 from tests.support.mysql_tables import MysqlTables
 from tests.support.sql_databases import sessions
 from tests.support.sql_variants import Backend, backends, linked, receive, serving, settle
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 LEASES = backends("mariadb lease", "mysql lease", long=())
 
@@ -83,7 +83,7 @@ async def test_the_server_counts_no_deadlock_among_busy_consumers(variant: str) 
             for _ in range(6):
                 policy = Policy(max_attempts=5, dead_letter="dead")
                 await stack.enter_async_context(serving(backend, handler, policy, concurrency=5))
-            await until(lambda: not backend.run("SELECT 1 FROM jobs LIMIT 1"), 120)
+            await until(lambda: not backend.run("SELECT 1 FROM jobs LIMIT 1"))
         assert len(backend.payloads("dead")) == 50
         assert backend.run("SELECT count FROM information_schema.innodb_metrics WHERE name = 'lock_deadlocks'") == [
             (0,)

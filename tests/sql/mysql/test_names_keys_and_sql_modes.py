@@ -19,7 +19,8 @@ from settlement import Ack, Delivery, Outcome, Policy, Retry, RetryAfter
 from settlement.sql import ClaimStrategy
 from tests.support.mysql_fixtures import run
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sqlite_fixtures import broker_of, nothing_lost, order, until
+from tests.support.sqlite_fixtures import broker_of, nothing_lost, order
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
@@ -49,9 +50,9 @@ async def check_round_trip(queue: SqlQueue[Any], table: Table[Any], dead: str | 
         await publisher.publish(b"good", headers={"a": b"b"})
         if dead:
             await publisher.publish_many([b"bad"])
-        await until(lambda: runtime.ledger("billing").acked == 1, 20)
+        await until(lambda: runtime.ledger("billing").acked == 1)
         if dead:
-            await until(lambda: runtime.ledger("billing").dead_lettered == 1, 20)
+            await until(lambda: runtime.ledger("billing").dead_lettered == 1)
     expected = [(b"good", 1), (b"good", 2), *([(b"bad", 1), (b"bad", 2)] if dead else [])]
     assert sorted(handler.calls) == sorted(expected)
 
@@ -212,7 +213,7 @@ async def check_sql_mode(claim: ClaimStrategy, url: str) -> None:
         publisher = broker_of(queue).publisher(table, group="g\\'\"`%s")
         await publisher.publish(b"", key="")
         await publisher.publish_many([b"\\'\"%s", b"\xff\0"])
-        await until(lambda: runtime.ledger("billing").acked == 3, 20)
+        await until(lambda: runtime.ledger("billing").acked == 3)
     assert sorted(seen, key=str) == sorted(
         [
             (body, key, attempt)
@@ -257,5 +258,5 @@ async def test_rows_with_the_same_advisory_key_are_never_handled_concurrently(
     ):
         await until(lambda: len(in_flight) >= 1)
         gate.set()
-        await until(lambda: one.ledger("a").acked + two.ledger("b").acked == 3, 20)
+        await until(lambda: one.ledger("a").acked + two.ledger("b").acked == 3)
     assert tables.rows() == []

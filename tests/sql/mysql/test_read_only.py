@@ -17,7 +17,7 @@ from links.sql.mysql.session import MysqlSession
 from tests.support.faulty_network import faulty_network
 from tests.support.mysql_fixtures import a_database, own_server, run
 from tests.support.sql_variants import record_calls
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
@@ -141,7 +141,7 @@ async def test_a_running_worker_commits_nothing_until_the_server_is_writable(url
         assert orders(url) == [0, 1, 2]
         assert run(url, "SELECT * FROM shipped") == []
         run(url, "SET GLOBAL read_only = OFF")
-        await runtime.wait_for("orders", acked=3, within=60)
+        await runtime.wait_for("orders", acked=3, within=PATIENCE)
     assert sorted(run(url, "SELECT * FROM shipped")) == [(1,), (2,)]
 
 
@@ -254,13 +254,13 @@ async def test_a_switchover_under_load_loses_no_confirmed_publish_and_doubles_no
                     numbers = iter(range(50_000))
                     for _ in range(4):
                         nursery.start_soon(keep_publishing, numbers)
-                    await until(lambda: runtime.ledger("orders").acked >= 50, 60)
+                    await until(lambda: runtime.ledger("orders").acked >= 50)
                     await trio.to_thread.run_sync(switch_over, old, new)
                     network.server = ("127.0.0.1", urlsplit(new.url).port)  # the open connections stay where they are
                     enough = len(confirmed) + 100
-                    await until(lambda: len(confirmed) >= enough, 60)
+                    await until(lambda: len(confirmed) >= enough)
                     nursery.cancel_scope.cancel()
-                await until(lambda: not orders(f"{new.url}shop"), 120)
+                await until(lambda: not orders(f"{new.url}shop"))
         shipped = Counter(number for (number,) in run(new.url, "SELECT number FROM shop.shipped"))
     assert confirmed - shipped.keys() == set()
     assert set(shipped.values()) == {1}

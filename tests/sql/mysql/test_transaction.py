@@ -19,7 +19,7 @@ from settlement.sql import ClaimStrategy, MoveToTable
 from tests.support.mysql_fixtures import a_database, connect, own_server
 from tests.support.mysql_tables import MysqlTables
 from tests.support.sql_variants import linked, receive, settle
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 
@@ -49,10 +49,10 @@ def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 async def until_settled(tables: MysqlTables, runtime: Runtime) -> None:
     """Wait until the row is acked or delayed. If its first delivery is lost, end that lease instead of waiting."""
     ledger = partial(runtime.ledger, "billing")
-    await until(lambda: ledger().received > ledger().in_flight, 40)
+    await until(lambda: ledger().received > ledger().in_flight)
     if tables.leased:
         await trio.to_thread.run_sync(tables.run, "UPDATE jobs SET locked_until = NULL WHERE attempt = 2")
-    await until(lambda: ledger().acked + ledger().delayed == 1, 40)
+    await until(lambda: ledger().acked + ledger().delayed == 1)
 
 
 @pytest.mark.parametrize("claim", CLAIMS[1:], ids=["row lock", "advisory"])
@@ -78,10 +78,10 @@ async def test_delivery_is_acked_if_the_connection_is_killed_after_commit(
 
     monkeypatch.setattr(MysqlSession, "send", kill_after_commit)
     async with serving(tables, claim, handler) as runtime:
-        await until(lambda: tables.rows() == [], 20)
-        await until(lambda: runtime.ledger("billing").in_flight == 0, 20)
+        await until(lambda: tables.rows() == [])
+        await until(lambda: runtime.ledger("billing").in_flight == 0)
         tables.add(b"b")  # the link continues on a new connection
-        await until(lambda: tables.rows() == [], 20)
+        await until(lambda: tables.rows() == [])
     assert killed
     assert tables.run("SELECT * FROM notes") == [("written", 1)] * 2
     assert runtime.ledger("billing").acked == 2
@@ -167,10 +167,10 @@ async def test_handler_gets_default_session_settings_and_its_changes_do_not_leak
             await connection.execute("INSERT INTO notes VALUES ('n', 1)")
 
     async with serving(tables, claim, handler) as runtime:
-        await until(lambda: runtime.ledger("billing").acked == 1, 20)
+        await until(lambda: runtime.ledger("billing").acked == 1)
         tables.run("INSERT INTO jobs (payload, retry_after) VALUES ('b', UTC_TIMESTAMP(6) + INTERVAL 1 HOUR)")
         tables.add(b"c")
-        await until(lambda: runtime.ledger("billing").acked == 2, 20)
+        await until(lambda: runtime.ledger("billing").acked == 2)
     assert seen == [defaults, defaults]
     assert [row["payload"] for row in tables.rows()] == [b"b"]  # would be due if the +05:00 time zone had leaked
 
@@ -191,9 +191,9 @@ async def test_settlement_uses_the_queues_database_after_the_handler_runs_use(
                 await connection.execute("SET sql_select_limit = 0, foreign_key_checks = 0")
 
         async with serving(tables, claim, handler) as runtime:
-            await until(lambda: runtime.ledger("billing").acked == 1, 20)
+            await until(lambda: runtime.ledger("billing").acked == 1)
             tables.add(b"b")
-            await until(lambda: runtime.ledger("billing").acked == 2, 20)
+            await until(lambda: runtime.ledger("billing").acked == 2)
         assert [row["payload"] for row in other.rows()] == [b"not ours"]
     assert tables.rows() == []
     assert len(tables.run("SELECT * FROM notes")) == 2
@@ -220,7 +220,7 @@ async def test_a_rejected_delay_is_retried_without_the_handlers_writes(
         return RetryAfter(3600.0)
 
     async with serving(tables, claim, handler) as runtime:
-        await until(lambda: "not today" in str(runtime.statistics()) or len(calls) > 1, 20)
+        await until(lambda: "not today" in str(runtime.statistics()) or len(calls) > 1)
         before = tables.run("SELECT count(*) FROM refusals")
         await until(
             lambda: tables.run("SELECT count(*) FROM refusals") > before or runtime.ledger("billing").superseded
@@ -244,7 +244,7 @@ async def test_table_lock_of_a_handler_ends_with_its_delivery(claim: ClaimStrate
         async with transaction(received.delivery) as connection:
             await connection.execute("LOCK TABLES notes WRITE")
         assert [type(verdict) for verdict in await settle(link, [received])] == [TransactionEnded]
-        await until(lambda: not tables.run("SHOW OPEN TABLES WHERE `Database` = DATABASE() AND In_use"), 10)
+        await until(lambda: not tables.run("SHOW OPEN TABLES WHERE `Database` = DATABASE() AND In_use"))
 
 
 @pytest.mark.parametrize("kind", ["mariadb", pytest.param("mysql", marks=pytest.mark.long)])

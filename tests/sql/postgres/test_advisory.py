@@ -18,7 +18,8 @@ from tests.sql.postgres.internals import record_advisory_statements
 from tests.support.fifo_tables import Losses
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sql_links import open_limited_link, receive_exactly, receives_nothing
-from tests.support.sqlite_fixtures import bodies, order, until
+from tests.support.sqlite_fixtures import bodies, order
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -85,7 +86,7 @@ async def test_connection_loss_found_while_releasing_part_of_a_batch(database: s
             "WHERE pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory')"
         )
         link.forget(first)
-        await until(lambda: losses.reported == [(b"2", FinalStatus.UNSETTLED)])
+        await until(lambda: losses.reported == [(b"2", FinalStatus.UNSETTLED)], within=30)
         assert sorted(bodies(await receive_exactly(link, 2))) == [b"1", b"2"]
 
 
@@ -120,7 +121,7 @@ async def test_handler_writes_commit_only_on_ack(database: str, outcome: Outcome
         return outcome if delivery.attempt == 1 else Drop()
 
     subscription = Subscription(queue_of(tables), handle, policy=Policy(on_error=Drop()))
-    with trio.fail_after(20):
+    with trio.fail_after(PATIENCE):
         async with open_runtime(subscription) as runtime:
             await until(lambda: runtime.ledger("jobs").received > runtime.ledger("jobs").in_flight)
     assert tables.run("SELECT * FROM written") == ([(b"1",)] if outcome == Ack() else [])

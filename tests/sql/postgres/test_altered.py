@@ -17,7 +17,8 @@ from links.sql import SqlQueue, Table
 from settlement import Ack, Delivery, Outcome, Policy
 from settlement.sql import Finish
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, open_link, settlement_for, until
+from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, open_link, settlement_for
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -147,5 +148,5 @@ async def test_each_row_is_handled_once_while_column_types_change(database: str)
             def all_are_done(expected: int = 50 * (number + 1)) -> bool:
                 return runtime.ledger("billing").acked == expected
 
-            await until(all_are_done, within=15)
+            await until(all_are_done)
     assert sorted(calls) == sorted(f"{number} {n}".encode() for number in range(4) for n in range(1, 51))

@@ -17,7 +17,8 @@ from settlement import Ack, Delivery, Drop, Policy, Retry, RetryAfter
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Outcome
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import order, until
+from tests.support.sqlite_fixtures import order
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -229,9 +230,9 @@ async def test_the_runtime_settles_batches_with_mixed_outcomes(database: str, si
     subscription = BatchSubscription(
         queue_of(tables), handle, size=size, decode=decode, policy=policy, concurrency=concurrency
     )
-    with trio.fail_after(30):
+    with trio.fail_after(PATIENCE):
         async with open_runtime(subscription) as runtime:
-            await until(lambda: runtime.ledger("jobs").acked + runtime.ledger("jobs").dead_lettered == 100, 25)
+            await until(lambda: runtime.ledger("jobs").acked + runtime.ledger("jobs").dead_lettered == 100)
     ledger = runtime.ledger("jobs")
     assert (ledger.acked, ledger.dead_lettered, ledger.retried) == (80, 20, 10)
     assert ledger.unsettled == 0, "rows claimed together should be settled together"

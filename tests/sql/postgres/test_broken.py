@@ -22,7 +22,8 @@ from links.sql.postgres.session import PostgresSession
 from settlement import Delivery, Policy, Retry
 from settlement.groups import leaves
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import attached, bodies, broker_of, open_link, order, until
+from tests.support.sqlite_fixtures import attached, bodies, broker_of, open_link, order
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -64,7 +65,7 @@ async def test_leased_deliveries_survive_repeated_connection_loss(database: str)
     queue = tables.broker().queue(tables.table())
     async with open_runtime(Subscription(queue, handler, concurrency=4)) as runtime:
         ended = 0
-        with trio.fail_after(30):
+        with trio.fail_after(PATIENCE):
             while tables.rows():
                 ended += terminate_all(tables)
                 await trio.sleep(0.5)
@@ -89,7 +90,7 @@ async def test_connection_loss_while_attaching_an_advisory_queue(
     subscription = Subscription(broker.queue(tables.table(), claim=AdvisoryLock("job-{id}")), handler, name="jobs")
     async with broker.connect():
         async with breaking(monkeypatch, "SELECT pg_backend_pid()"):
-            with trio.fail_after(10):
+            with trio.fail_after(PATIENCE):
                 async with open_runtime(subscription) as runtime:
                     await until(lambda: runtime.ledger("jobs").acked == 1)
         assert broker.lives == 1
@@ -123,7 +124,7 @@ async def test_broker_restart_while_resolving_the_dead_letter_table(
     monkeypatch.setattr(
         PostgresDialect, "is_same_database", lambda *_: trio.from_thread.run(stop_and_fail_to_reconnect)
     )
-    with trio.fail_after(20), queue.broker.opened():
+    with trio.fail_after(PATIENCE), queue.broker.opened():
         async with trio.open_nursery() as nursery:
             await nursery.start(run_broker)
 

@@ -16,7 +16,8 @@ from links.sql import Lease, SqlQueue
 from settlement import RetryAfter
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sql_consumer import FAKETIME, Child, consumer_process, message
-from tests.support.sqlite_fixtures import bodies, finish, nothing_lost, open_link, order, until
+from tests.support.sqlite_fixtures import bodies, finish, nothing_lost, open_link, order
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -45,7 +46,7 @@ async def test_a_clock_ten_minutes_ahead_claims_nothing_early(
         tables.run(later, message("later"))
         tables.add(message("now"), message("delayed", outcomes=("after",)))
         await child.until("ended", "later")
-        await until(lambda: child.events_of("ended", "now") and len(child.events_of("ended", "delayed")) == 2, 20)
+        await until(lambda: child.events_of("ended", "now") and len(child.events_of("ended", "delayed")) == 2)
         *_, at = child.events_of("began", "later")[0]
         assert at - began >= 0.5
         assert len(child.events_of("ended", "now")) == 1
@@ -84,7 +85,7 @@ async def test_a_consumer_with_a_clock_ahead_keeps_its_lease(
         await assert_clock_ahead(child, report_measurement)
         await child.until("began", "theirs")
         first = tables.row()["locked_until"]
-        await until(lambda: tables.row()["locked_until"] != first, 30)
+        await until(lambda: tables.row()["locked_until"] != first)
         ((ahead,),) = tables.run("SELECT extract(epoch FROM locked_until - clock_timestamp())::float8 FROM jobs")
         assert 0 < ahead <= 6.0
         assert (tables.row()["attempt"], child.events_of("cancelled")) == (2, [])

@@ -28,6 +28,7 @@ from links.sql.postgres.session import temporary_session
 from links.sql.postgres.trio_connection import TrioConnection, flush
 from links.sql.postgres.url import parse
 from tests.faults.schedule import sized
+from tests.support.waiting import PATIENCE
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -277,7 +278,7 @@ async def test_a_cancelled_pipeline_stops_on_the_server(database: str) -> None:
             await connection.execute(b"SELECT pg_sleep(600)")
 
     async def until_running(count: int) -> None:
-        with trio.fail_after(20):
+        with trio.fail_after(PATIENCE):
             while await fetch_value(other, running) != count:  # noqa: ASYNC110 -- the server cannot tell
                 await trio.sleep(0.01)
 
@@ -376,7 +377,7 @@ async def test_termination_is_detected_while_the_socket_stays_open(database: str
             pid = await backend(victim)
             assert not victim.was_ended()
             await other.execute(b"SELECT pg_terminate_backend(%s)", [pid])
-            with trio.fail_after(10):
+            with trio.fail_after(PATIENCE):
                 assert "terminating connection" in await victim.until_ended()
             assert victim.closed
         nursery.cancel_scope.cancel()

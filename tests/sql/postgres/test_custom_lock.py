@@ -19,7 +19,8 @@ from links.sql import AdvisoryLock, SqlQueue, Table
 from settlement import Ack, Delivery, Retry
 from settlement.ledger import FinalStatus
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import bodies, order, until
+from tests.support.sqlite_fixtures import bodies, order
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -133,9 +134,9 @@ async def test_only_one_row_per_key_is_in_flight(shop: Shop) -> None:
         await trio.lowlevel.checkpoint()
         working.remove(delivery.key)
 
-    with trio.fail_after(20):
+    with trio.fail_after(PATIENCE):
         async with open_runtime(Subscription(shop.queue(), handle, name="s", concurrency=3)) as runtime:
-            await until(lambda: runtime.ledger("s").acked == 20, within=15)
+            await until(lambda: runtime.ledger("s").acked == 20)
 
     shop.add("Ada", "Ada", "Grace", "Grace")
     batches: list[list[str]] = []
@@ -143,9 +144,9 @@ async def test_only_one_row_per_key_is_in_flight(shop: Shop) -> None:
     async def handle_all(deliveries: list[Delivery[bytes]]) -> None:
         batches.append(sorted(str(each.key) for each in deliveries))
 
-    with trio.fail_after(20):
+    with trio.fail_after(PATIENCE):
         async with open_runtime(BatchSubscription(shop.queue(), handle_all, name="b", size=4, wait=0.1)) as runtime:
-            await until(lambda: runtime.ledger("b").acked == 4, within=15)
+            await until(lambda: runtime.ledger("b").acked == 4)
     assert batches == [["Ada", "Grace"], ["Ada", "Grace"]]
     assert not shop.locked
 
@@ -220,7 +221,7 @@ async def test_a_failed_lock_releases_the_earlier_locks_of_its_batch(shop: Shop)
     lock = "SELECT pg_try_advisory_lock(hashtext(:key)) AND 1 / (length(:key) - 8) < 9"
     async with shop.linked(shop.queue({"lock": lock}), limit=3, size=3) as link:
         await until_reported(shop, link, "the custom 'lock' statement failed: division by zero")
-        await until(lambda: not shop.locked)
+        await until(lambda: not shop.locked, within=30)
 
 
 @pytest.mark.parametrize(
@@ -280,7 +281,9 @@ async def test_rows_are_claimed_again_if_an_unlock_fails_during_the_claim(shop: 
         received = await receive_one(link)
         assert (received.delivery.key, received.delivery.attempt) == ("Ada", 2)
         ada = shop.tables.run("SELECT ARRAY[hashtext('of-Ada')::oid]")
-        await until(lambda: shop.tables.run(KEYS) == ada)  # An exiting backend releases its locks one by one.
+        await until(
+            lambda: shop.tables.run(KEYS) == ada, within=30
+        )  # An exiting backend releases its locks one by one.
     assert any(
         "the custom 'unlock' statement did not release a key, so the connection was closed" in line
         for line in shop.reports

@@ -23,7 +23,8 @@ from settlement.sql import Delay, Lease, RowLock
 from tests.faults.schedule import sized
 from tests.sql.postgres.internals import open_store
 from tests.support.fifo_tables import FifoTable, Losses, linked, nothing, some
-from tests.support.sqlite_fixtures import order, until
+from tests.support.sqlite_fixtures import order
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -114,7 +115,7 @@ async def test_a_busy_guard_during_settlement_is_retried_without_a_poll(
         async with trio.open_nursery() as nursery, connection.atomic():
             assert await try_guard(other, connection, "g")
             nursery.start_soon(link.settle, [order(queue, received, Ack())])
-            await until(lambda: fifo.left() == [b"b"])
+            await until(lambda: fifo.left() == [b"b"], within=30)
         assert (await some(link)).delivery.body == b"b"
 
 

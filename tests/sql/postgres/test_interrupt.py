@@ -5,6 +5,7 @@ import trio
 from actors import Subscription, open_runtime
 from links.sql.postgres.session import PostgresSession
 from tests.support.sql_variants import Backend, backends
+from tests.support.waiting import PATIENCE
 
 
 @backends("postgres lease")
@@ -21,5 +22,5 @@ async def test_claims_and_settlements_are_protected_from_keyboard_interrupt(vari
     async with open_runtime(Subscription(backend.queue(), handle, name="q")) as runtime:
         monkeypatch.setattr(PostgresSession, "batch", recording)
         backend.add(b"a", b"b", b"c")
-        await runtime.wait_for("q", acked=3, within=30)
+        await runtime.wait_for("q", acked=3, within=PATIENCE)
     assert protected == {True}

@@ -14,7 +14,7 @@ from links.sql import Lease, SqlBroker, Table
 from links.sql.consuming.look_ahead import LookAhead
 from settlement import Ack, Retry
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -54,7 +54,7 @@ async def backlog(database, handler, *, concurrency=2, lease=600, groups=(), **o
     async def other_table_works():
         acked = runtime.ledger("other").acked
         await broker.publisher(OTHER).publish(b"a")
-        await runtime.wait_for("other", acked=acked + 1, within=30)
+        await runtime.wait_for("other", acked=acked + 1, within=PATIENCE)
 
     with psycopg.connect(database, autocommit=True) as gate:
         gate.execute("SELECT pg_advisory_lock(1)")
@@ -83,7 +83,7 @@ async def test_a_second_connection_is_used_only_if_the_server_is_known_to_have_r
         await it.other_table_works()
         assert len(it.settling()) == connections
         it.open()
-        await it.runtime.wait_for("large", acked=ROWS, within=60)
+        await it.runtime.wait_for("large", acked=ROWS, within=PATIENCE)
 
 
 @pytest.mark.parametrize("event", ["nothing", "pause", "one connection lost", "both lost"])
@@ -104,14 +104,14 @@ async def test_each_row_is_handled_once_for_each_attempt(database, event):
         if event == "pause":
             await until(lambda: it.run("SELECT count(*), count(locked_until) FROM jobs") == [(ROWS - 360, 0)])
             it.runtime.resume("large")
-        await it.runtime.wait_for("large", acked=ROWS, within=60)
+        await it.runtime.wait_for("large", acked=ROWS, within=PATIENCE)
         assert it.run("SELECT count(*) FROM jobs") == [(0,)]
     assert calls == {(b"%d" % n, attempt): 1 for n in range(ROWS) for attempt in ([1] if n % 10 else [1, 2])}
 
 
 async def test_a_drain_releases_what_both_settlements_have_claimed(database):
     async with backlog(database, accept) as it:
-        await until(lambda: len(it.settling()) == 2)
+        await until(lambda: len(it.settling()) == 2, within=30)
         it.runtime.drain()
     assert it.runtime.ledger("large").acked == 2 * SIZE
     assert it.run("SELECT count(*), locked_until, attempt FROM jobs GROUP BY 2, 3") == [(ROWS - 2 * SIZE, None, 1)]
@@ -131,7 +131,7 @@ async def test_leases_are_renewed_while_both_settlements_wait(database):
         assert len(it.settling()) == 2
         finish.set()
         it.open()
-        await it.runtime.wait_for("large", acked=ROWS, within=60)
+        await it.runtime.wait_for("large", acked=ROWS, within=PATIENCE)
 
 
 async def test_a_settlement_does_not_overtake_another_group(database):
@@ -150,7 +150,7 @@ async def test_a_settlement_does_not_overtake_another_group(database):
         await it.other_table_works()
         assert len(it.settling()) == 1
         it.open()
-        await it.runtime.wait_for("small", acked=1, within=30)
+        await it.runtime.wait_for("small", acked=1, within=PATIENCE)
 
 
 async def test_a_release_does_not_wait_behind_a_slow_settlement(database):
@@ -163,7 +163,7 @@ async def test_a_release_does_not_wait_behind_a_slow_settlement(database):
         async with broker.connect():
             await broker.publisher(JOBS, group="a").publish_many([b"a"] * 3)
         async with open_runtime(Subscription(broker.queue(JOBS, group="a", limit=3), accept), grace=600) as runtime:
-            await until(lambda: run(SESSIONS + "wait_event = 'advisory'"))
+            await until(lambda: run(SESSIONS + "wait_event = 'advisory'"), within=30)
             runtime.drain()
-            await until(lambda: run("SELECT count(*) FROM jobs WHERE attempt = 1") == [(2,)])
+            await until(lambda: run("SELECT count(*) FROM jobs WHERE attempt = 1") == [(2,)], within=30)
             gate.close()

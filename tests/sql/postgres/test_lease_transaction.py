@@ -21,7 +21,8 @@ from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
 from tests.faults.schedule import sized
 from tests.support.faulty_network import faulty_network
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import finish, open_link, until
+from tests.support.sqlite_fixtures import finish, open_link
+from tests.support.waiting import PATIENCE, UNTIL_FULL, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -65,7 +66,7 @@ async def test_the_lease_is_renewed_during_the_transaction(tables: PostgresTable
     async def handler(delivery: Delivery[bytes]) -> None:
         async with transaction(delivery) as connection:
             await connection.execute(NOTE, [delivery.body])
-            with trio.fail_after(30):
+            with trio.fail_after(PATIENCE):
                 while len(expiries) < 2:
                     if (found := tables.row()["locked_until"]) not in expiries:
                         expiries.append(found)
@@ -74,7 +75,7 @@ async def test_the_lease_is_renewed_during_the_transaction(tables: PostgresTable
 
     queue = tables.broker().queue(tables.table(), claim=Lease(6.0))
     async with open_runtime(Subscription(queue, handler), grace=0.3) as runtime:
-        await until(lambda: runtime.ledger("jobs").acked, 15)
+        await until(lambda: runtime.ledger("jobs").acked)
     assert expiries == sorted(expiries)
     assert (notes(tables), tables.rows()) == ([b"a", b"b"], [])
 
@@ -94,7 +95,7 @@ async def test_a_lost_lease_cancels_the_handler_and_nothing_is_written(tables: P
 
     queue = tables.broker().queue(tables.table(), claim=Lease(3.0))
     async with open_runtime(Subscription(queue, handler), grace=0.3) as runtime:
-        await until(lambda: runtime.ledger("jobs").superseded, 15)
+        await until(lambda: runtime.ledger("jobs").superseded)
         await until(lambda: not backends(tables, "state = 'idle in transaction'"))
     assert cancelled == [False], "the handler should be cancelled before its connection closes"
     assert (notes(tables), tables.row()["attempt"]) == ([], 9)
@@ -171,7 +172,7 @@ async def test_connection_loss_inside_the_block_raises_in_the_handler(tables: Po
 
     queue = tables.broker().queue(tables.table())
     async with open_runtime(Subscription(queue, handler, policy=Policy(on_error=Drop())), grace=0.3) as runtime:
-        await until(lambda: runtime.ledger("jobs").dropped, 15)
+        await until(lambda: runtime.ledger("jobs").dropped)
     assert (notes(tables), tables.rows()) == ([], [])
 
 
@@ -200,7 +201,7 @@ async def test_a_commit_with_a_lost_reply_is_unknown(tables: PostgresTables, *, 
                 await write(received.delivery)
 
                 async def disturb() -> None:
-                    await until(lambda: backends(tables, "state = 'active' AND query ~ '; COMMIT;'"))
+                    await until(lambda: backends(tables, "state = 'active' AND query ~ '; COMMIT;'"), within=30)
                     if cut:
                         network.cut()
                     else:
@@ -210,7 +211,7 @@ async def test_a_commit_with_a_lost_reply_is_unknown(tables: PostgresTables, *, 
                 (verdict,) = await link.settle(finish([received]))
                 assert isinstance(verdict, SettlementUnknown)
                 gate.close()
-                await until(lambda: not backends(tables, "query ~ '; COMMIT;'"))
+                await until(lambda: not backends(tables, "query ~ '; COMMIT;'"), within=30)
                 committed = [b"a"] if cut else []
                 assert (notes(tables), len(tables.rows())) == (committed, 1 - len(committed))
 
@@ -225,7 +226,7 @@ async def test_a_commit_that_exceeds_the_close_timeout_is_unknown(tables: Postgr
         with trio.fail_after(10):
             (verdict,) = await link.settle(finish([received]))
         assert isinstance(verdict, SettlementUnknown)
-        await until(lambda: not backends(tables, "query ~ '; COMMIT;'"))
+        await until(lambda: not backends(tables, "query ~ '; COMMIT;'"), within=30)
         assert (notes(tables), len(tables.rows())) == ([], 1)
 
 
@@ -264,7 +265,7 @@ async def test_concurrent_deliveries_use_separate_connections(tables: PostgresTa
         return Ack() if delivery.body == b"a" else Drop()
 
     async with open_runtime(Subscription(tables.broker().queue(tables.table()), handler, concurrency=2)) as runtime:
-        await until(lambda: runtime.ledger("jobs").acked and runtime.ledger("jobs").dropped, 15)
+        await until(lambda: runtime.ledger("jobs").acked and runtime.ledger("jobs").dropped)
     assert len(set(pids)) == 2
     assert notes(tables) == [b"a"]
 
@@ -278,8 +279,8 @@ async def test_each_delivery_of_a_batch_has_its_own_transaction(tables: Postgres
         return [Drop() if delivery.body == b"b" else Ack() for delivery in batch]
 
     queue = tables.broker().queue(tables.table())
-    async with open_runtime(BatchSubscription(queue, handler, size=3, wait=0.5)) as runtime:
-        await until(lambda: not tables.rows(), 15)
+    async with open_runtime(BatchSubscription(queue, handler, size=3, wait=UNTIL_FULL)) as runtime:
+        await until(lambda: not tables.rows())
         assert runtime.ledger("jobs").received == 3
     assert notes(tables) == [b"a", b"c"]
 
@@ -310,7 +311,7 @@ async def test_a_connection_is_reset_before_reuse(tables: PostgresTables) -> Non
         return Retry() if delivery.body == b"b" and delivery.attempt == 1 else Ack()
 
     async with open_runtime(Subscription(tables.broker().queue(tables.table()), handler)) as runtime:
-        await until(lambda: runtime.ledger("jobs").acked == 3, 15)
+        await until(lambda: runtime.ledger("jobs").acked == 3)
     assert len(set(pids)) == 1
     assert set(fresh) == {("ISO, DMY", "0", "read committed", None, 0, 0)} or set(fresh) == {
         ("ISO, MDY", "0", "read committed", None, 0, 0)
@@ -352,7 +353,7 @@ async def test_reaching_the_connection_limit_raises_in_the_handler(
     policy = Policy(max_attempts=1, dead_letter="dead", on_error=Retry())
     with caplog.at_level(logging.ERROR):
         async with open_runtime(Subscription(queue, handler, policy=policy), grace=0.3) as runtime:
-            await until(lambda: runtime.ledger("jobs").acked, 15)
+            await until(lambda: runtime.ledger("jobs").acked)
             assert runtime.ledger("jobs").delayed == 1
     assert "cannot begin the handler transaction" in str(errors[0])
     assert "too many connections for role" in str(errors[0])
@@ -437,7 +438,7 @@ async def test_each_row_is_written_exactly_once_under_random_faults(tables: Post
         queue = tables.broker().queue(tables.table(), claim=Lease(0.8))
         subscription = Subscription(queue, handler, policy=Policy(on_error=Retry()), concurrency=4)
         broken = 0
-        with trio.fail_after(60), trio.CancelScope() as scope:
+        with trio.fail_after(PATIENCE), trio.CancelScope() as scope:
             async with open_runtime(subscription, close_timeout=2.0):
                 while True:
                     await trio.sleep(rng.uniform(0.02, 0.2))
@@ -449,7 +450,7 @@ async def test_each_row_is_written_exactly_once_under_random_faults(tables: Post
         assert [body for (body,) in both] == bodies
     queue = tables.broker().queue(tables.table(), claim=Lease(0.8))
     async with open_runtime(Subscription(queue, handler, policy=Policy(on_error=Retry()), concurrency=4)):
-        await until(lambda: not tables.rows(), 30)
+        await until(lambda: not tables.rows())
     assert notes(tables) == bodies
 
 

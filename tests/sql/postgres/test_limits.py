@@ -13,7 +13,8 @@ from links.sql import Lease, SqlQueue
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 from tests.faults.schedule import sized
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import broker_of, until
+from tests.support.sqlite_fixtures import broker_of
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -46,10 +47,10 @@ async def test_a_claim_is_retried_after_a_statement_timeout(
             # Use a thread, because LOCK TABLE waits for any claim in progress.
             await trio.to_thread.run_sync(other.execute, b"LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
             other.execute(b"INSERT INTO jobs (payload) VALUES ('a')")
-            await until(lambda: "due to statement timeout" in caplog.text, 15)
+            await until(lambda: "due to statement timeout" in caplog.text)
             assert "billing" in caplog.text
             other.commit()
-        await until(lambda: runtime.ledger("billing").acked == 1, 40)
+        await until(lambda: runtime.ledger("billing").acked == 1)
     assert calls == [1]
     assert tables.rows() == []
 
@@ -134,19 +135,19 @@ async def test_a_locked_row_does_not_block_the_renewal_of_other_leases(lock: str
         return Ack()
 
     async with open_runtime(Subscription(queue_of(tables, 6.0), handler, concurrency=2)) as runtime:
-        await until(lambda: len(began) == 2, 30)
+        await until(lambda: len(began) == 2)
         first = {row["payload"]: row["locked_until"] for row in tables.rows()}
 
         def renewed() -> set[bytes]:
             return {row["payload"] for row in tables.rows() if row["locked_until"] != first[row["payload"]]}
 
-        await until(lambda: b"other" in renewed(), 30)
+        await until(lambda: b"other" in renewed())
         if lock == "SELECT FOR UPDATE":
-            await until(lambda: runtime.ledger("jobs").superseded, 30)
+            await until(lambda: runtime.ledger("jobs").superseded)
         else:
-            await until(lambda: b"locked" in renewed(), 30)
+            await until(lambda: b"locked" in renewed())
         finished.set()
-        await until(lambda: b"other" not in [row["payload"] for row in tables.rows()], 15)
+        await until(lambda: b"other" not in [row["payload"] for row in tables.rows()])
         assert runtime.ledger("jobs").superseded == (lock == "SELECT FOR UPDATE")
     assert began.count(b"other") == 1
     assert began.count(b"locked") == 1 or lock == "SELECT FOR UPDATE"

@@ -23,7 +23,8 @@ from settlement import RetryAfter
 from tests.servers.pgbouncer import pgbouncer
 from tests.support.faulty_network import faulty_network
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, open_link, order, until
+from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, open_link, order
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -48,7 +49,7 @@ async def assert_receives(link: Any, *expected: bytes) -> None:
 
 async def listening(tables: PostgresTables, count: int = 1) -> None:
     """Wait until `count` sessions are listening."""
-    await until(lambda: tables.run(f"SELECT count(*) {LISTENERS}") == [(count,)], within=10)
+    await until(lambda: tables.run(f"SELECT count(*) {LISTENERS}") == [(count,)])
 
 
 async def assert_idle(link: Any) -> None:
@@ -263,7 +264,7 @@ async def test_the_listener_backs_off_after_repeated_terminations(
                 ended.update(row[0] for row in rows)
                 return len(ended)
 
-            await until(lambda: terminate_listener() >= 4, within=60)
+            await until(lambda: terminate_listener() >= 4)
             assert trio.current_time() - began >= 0.8 * (0.1 + 0.2 + 0.4)  # each pause has 20% of jitter
         tables.add(b"a")
         await assert_receives(link, b"a")
@@ -363,7 +364,7 @@ async def test_connections_close_on_exit_and_on_cancelled_startup(
     async with open_link(queue):
         await listening(tables)
         assert tables.run(f"SELECT count(*) {ours}") == [(3,)]
-    await until(lambda: tables.run(f"SELECT count(*) {ours}") == [(0,)])
+    await until(lambda: tables.run(f"SELECT count(*) {ours}") == [(0,)], within=30)
 
     monkeypatch.setattr(listener, "PROBE_TIMEOUT", 60.0)
     other = urlunsplit(urlsplit(database)._replace(path="/postgres"))
@@ -371,7 +372,7 @@ async def test_connections_close_on_exit_and_on_cancelled_startup(
         async with broker(tables, direct_url=other).connect():
             pass
     assert scope.cancelled_caught
-    await until(lambda: tables.run(f"SELECT count(*) {ours}") == [(0,)])
+    await until(lambda: tables.run(f"SELECT count(*) {ours}") == [(0,)], within=30)
 
 
 # --- start-up

@@ -27,7 +27,8 @@ from settlement.sql import ClaimStrategy
 from tests.faults.schedule import seeded_rng, sized
 from tests.sql.postgres.internals import record_advisory_statements
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import order, until
+from tests.support.sqlite_fixtures import order
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -199,7 +200,7 @@ HELD = """SELECT pid FROM pg_locks JOIN pg_database d ON d.oid = database
 
 async def until_unlocked(tables: PostgresTables) -> None:
     """Wait until no advisory lock or open transaction remains."""
-    with trio.fail_after(10):
+    with trio.fail_after(PATIENCE):
         while await trio.to_thread.run_sync(tables.run, HELD):
             await trio.sleep(0.01)
 
@@ -250,7 +251,7 @@ async def test_a_row_is_held_until_its_cancelled_handler_has_ended(database: str
                 held.append(bool(tables.run(HELD)))
 
     source = tables.broker().queue(tables.table(), claim=STRATEGIES[strategy])
-    with trio.fail_after(20):
+    with trio.fail_after(PATIENCE):
         async with trio.open_nursery() as nursery:
 
             async def run() -> None:
@@ -279,7 +280,7 @@ async def test_a_batch_is_retried_if_its_handler_times_out(database: str, strate
     subscription = BatchSubscription(source, handle, size=3, within=0.2, policy=Policy(on_error=Retry()))
     with trio.fail_after(20):
         async with open_runtime(subscription) as runtime:
-            await until(lambda: runtime.ledger("jobs").acked == 3)
+            await until(lambda: runtime.ledger("jobs").acked == 3, within=30)
     assert runtime.ledger("jobs").retried == 3
     assert calls[0] == 3
     assert tables.rows() == []
@@ -311,7 +312,7 @@ async def test_a_cancelled_batch_is_left_unsettled(database: str, strategy: str,
         tables.run("INSERT INTO others (payload) VALUES ('x')")
         subscriptions.append(Subscription(broker.queue(tables.table("others"), claim=others), fails))
     runtime: Runtime | None = None
-    with trio.fail_after(20), contextlib.suppress(ExceptionGroup):
+    with trio.fail_after(PATIENCE), contextlib.suppress(ExceptionGroup):
         async with open_runtime(*subscriptions, grace=0.1) as runtime:
             await begun.wait()
             if how == "fail_fast":
@@ -348,7 +349,7 @@ async def test_undecodable_rows_are_settled_with_their_batch(database: str, stra
     source = tables.broker().queue(tables.table(), claim=STRATEGIES[strategy])
     policy = Policy(on_undecodable=Drop())
     subscription = BatchSubscription(source, handle, size=4, decode=decode, policy=policy)
-    with trio.fail_after(20):
+    with trio.fail_after(PATIENCE):
         async with open_runtime(subscription, grace=0.2) as runtime:
             await started.wait()
             if cancelled:
@@ -384,7 +385,7 @@ async def test_one_row_of_a_batch_is_dead_lettered_to_another_broker(database: s
 
     policy = Policy(max_attempts=1, dead_letter=dead_letters)
     subscription = BatchSubscription(broker.queue(tables.table()), handle, size=3, policy=policy)
-    with trio.fail_after(20):
+    with trio.fail_after(PATIENCE):
         async with other.connect(), open_runtime(subscription) as runtime:
             await until(lambda: runtime.ledger("jobs").dead_lettered == 1 and runtime.ledger("jobs").acked == 2)
     assert tables.run("SELECT count(*), count(DISTINCT tx) FROM ends") == [(3, 2)]
@@ -405,10 +406,10 @@ async def test_a_failed_settlement_in_a_batch_is_retried_without_redelivery(data
     subscription = BatchSubscription(tables.broker().queue(tables.table()), handle, size=3)
     with trio.fail_after(20):
         async with open_runtime(subscription) as runtime:
-            await until(lambda: runtime.ledger("jobs").acked == 2)
+            await until(lambda: runtime.ledger("jobs").acked == 2, within=30)
             assert [row["payload"] for row in tables.rows()] == [b"1"]
             tables.run("DELETE FROM refers")
-            await until(lambda: runtime.ledger("jobs").acked == 3)
+            await until(lambda: runtime.ledger("jobs").acked == 3, within=30)
     assert (sorted(called), tables.rows()) == ([b"0", b"1", b"2"], [])
 
 

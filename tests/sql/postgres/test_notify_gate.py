@@ -16,7 +16,7 @@ from links.sql.postgres import notify_gate
 from tests.servers.pgbouncer import pgbouncer
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sql_variants import record_calls
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -94,7 +94,7 @@ async def test_long_transactions_silence_no_later_one_and_collect_no_locks(run, 
     locks = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"
     first, *_ = begin("aabc")
     [(started,)] = run("SELECT now()")
-    await until(lambda: run("SELECT now() - interval '1 second'")[0][0] > started)
+    await until(lambda: run("SELECT now() - interval '1 second'")[0][0] > started, within=30)
     insert(first, JOBS["a"], 1)
     assert first.execute(locks).fetchall() == [(2,)]
     assert commit(begin("a")) == ["a"]
@@ -126,13 +126,13 @@ async def test_a_worker_finds_a_row_that_was_not_announced(
     for name in "ae":
         app.handle(JOBS[name], concurrency=8)(lambda _: None)
     async with app.open() as runtime:
-        await until(lambda: len(listening) == 2 and looks)
+        await until(lambda: len(listening) == 2 and looks, within=30)
         notifying = begin(names[:-1])
         (silent,) = begin(names[-1], delay=delay)
         for connection in notifying:
             connection.commit()
         await runtime.wait_for("a", acked=names[:-1].count("a"), within=30)
-        await until(lambda: len(asked) == looking)
+        await until(lambda: len(asked) == looking, within=30)
         silent.commit()
         for schedule in asked:
             look_again(schedule)

@@ -13,7 +13,7 @@ from links.sql.postgres import old_snapshots
 from links.sql.postgres.old_snapshots import DeadRows
 from settlement import Ack, Retry
 from tests.support.sql_variants import Backend, backends, record_calls, serving
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 FINISHED = 20_000
 READ = (
@@ -67,7 +67,7 @@ async def test_most_claims_do_not_read_the_finished_rows(backend, report):
     backend.add(*[b"a"] * 300)
     before = backend.run(READ)[0][0]
     async with serving(backend, handle, queue=queue_of(backend)) as (runtime, _):
-        await runtime.wait_for("billing", acked=300, within=60)
+        await runtime.wait_for("billing", acked=300, within=PATIENCE)
     await until(lambda: not backend.run(OURS))  # sessions report their statistics as they end
     assert FINISHED < backend.run(READ)[0][0] - before < 300 * FINISHED / 4
 
@@ -82,7 +82,7 @@ async def test_rows_behind_the_start_are_found_without_a_regular_poll(backend, r
 
     queue = queue_of(backend)
     async with serving(backend, handle, queue=queue, concurrency=2) as (runtime, _):
-        await until(lambda: moves)
+        await until(lambda: moves, within=30)
         await queue.broker.publisher(backend.table()).publish_many([b"retried", b"a"])
         await runtime.wait_for("billing", acked=2, within=30)
         backend.run("INSERT INTO jobs (payload, retry_after) VALUES ('late', now() - interval '1 day')")
@@ -122,11 +122,11 @@ async def test_health_follows_the_transaction_while_a_queue_is_idle_beside_anoth
     scans = record_calls(monkeypatch, DeadRows, "_scan")
     async with open_runtime(billing, Subscription(broker.queue(other), handle)) as runtime:
         await broker.publisher(backend.table()).publish(b"before the finished rows")
-        await runtime.wait_for("billing", acked=1, within=30)
+        await runtime.wait_for("billing", acked=1, within=PATIENCE)
         await until(lambda: scans)
         report = request.getfixturevalue("report")
         await broker.publisher(backend.table()).publish(b"before the next scan is due")
-        await runtime.wait_for("billing", acked=2, within=30)
+        await runtime.wait_for("billing", acked=2, within=PATIENCE)
         await until(lambda: "old snapshot" in str(runtime.health().problems))
         report.commit()
         await until(lambda: not runtime.health().degraded)

@@ -16,7 +16,7 @@ from links.sql.postgres import listener
 from links.sql.postgres.notifier import pause_after
 from tests.servers.pgbouncer import pgbouncer
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -110,7 +110,7 @@ async def test_tables_whose_names_are_too_long_for_a_channel_are_woken_too(datab
     for table in tables:
         await broker.create(table)
     async with open_runtime(*(Subscription(broker.queue(table), accept) for table in tables)) as runtime:
-        await until(lambda: listeners(run))
+        await until(lambda: listeners(run), within=30)
         async with connected(producer := SqlBroker(database)):
             for table in tables:
                 await producer.publisher(table).publish(b"a")
@@ -125,7 +125,7 @@ async def test_behind_a_pooler_only_a_direct_url_listens(database, run, caplog, 
             await until(lambda: listeners(run) if direct else "points to a connection pooler" in caplog.text)
             async with connected(producer := SqlBroker(pooled)):
                 await producer.publisher(JOBS).publish(b"a")
-            await runtime.wait_for("jobs", acked=1, within=30)
+            await runtime.wait_for("jobs", acked=1, within=PATIENCE)
             assert (listeners(run), runtime.health().degraded, warnings(caplog)) == (direct, False, [])
 
 
@@ -134,7 +134,7 @@ async def test_a_tight_connection_limit_gets_no_listener(limited, run, caplog):
     async with open_runtime(Subscription(broker.queue(JOBS), accept)) as runtime:
         await until(lambda: "few connections to spare" in caplog.text)
         run("INSERT INTO jobs (body) VALUES ('a')")
-        await runtime.wait_for("jobs", acked=1, within=30)
+        await runtime.wait_for("jobs", acked=1, within=PATIENCE)
         assert (listeners(run), warnings(caplog)) == (0, [])
 
 
@@ -170,9 +170,9 @@ async def test_handlers_that_need_every_connection_get_those_of_all_listeners(
     busy = Subscription(broker.queue(unleased, claim=RowLock()), hold, concurrency=14)
     idle = [Subscription(SqlBroker(url).queue(JOBS.renamed("dead_jobs")), accept) for _ in range(workers - 1)]
     async with open_runtime(busy, *idle) as runtime:
-        await until(lambda: listeners(run) == workers)
+        await until(lambda: listeners(run) == workers, within=30)
         await broker.publisher(unleased).publish_many([b"a"] * 14)
-        await until(lambda: len(started) == 14)
+        await until(lambda: len(started) == 14, within=30)
         release.set()
         await runtime.wait_for("jobs", acked=14, within=30)
     assert "too many connections" not in caplog.text
@@ -187,9 +187,9 @@ async def test_rows_that_a_pause_releases_wake_another_worker(database, run):
     run("INSERT INTO jobs (body) VALUES ('a'), ('b')")
     first, second = (SqlBroker(database, poll_interval=600).queue(JOBS, limit=2) for _ in range(2))
     async with open_runtime(Subscription(first, hold)) as pausing:
-        await until(lambda: pausing.ledger("jobs").received == 2)
+        await until(lambda: pausing.ledger("jobs").received == 2, within=30)
         async with open_runtime(Subscription(second, accept)) as other:
-            await until(lambda: listeners(run) == 2)
+            await until(lambda: listeners(run) == 2, within=30)
             await trio.sleep(0.1)  # let the poll that follows LISTEN end
             pausing.pause("jobs")
             release.set()

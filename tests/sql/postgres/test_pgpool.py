@@ -15,7 +15,7 @@ from tests.servers.pgpool import pgpool
 from tests.servers.postgres import probe
 from tests.support.availability import skip_if_unavailable
 from tests.support.faulty_network import faulty_network
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers, pytest.mark.long]
 

@@ -27,7 +27,8 @@ from tests.support.faulty_network import faulty_network
 from tests.support.postgres_fixtures import a_database
 from tests.support.postgres_harness import SHAPES
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import bodies, broker_of, open_link, order, settlement_for, until
+from tests.support.sqlite_fixtures import bodies, broker_of, open_link, order, settlement_for
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -65,7 +66,7 @@ async def each_session(url: str, query: str, *before: str) -> dict[int, Any]:
     Keeping three transactions open forces the pooler to use three different sessions.
     """
     found: dict[int, Any] = {}
-    with trio.fail_after(30):
+    with trio.fail_after(PATIENCE):
         async with AsyncExitStack() as stack:
             for _ in range(3):
                 connection = await stack.enter_async_context(opened(url))
@@ -142,7 +143,7 @@ async def test_concurrent_handlers_publish_and_write(
                 await connection.execute(write, [delivery.body])
 
     async with open_runtime(Subscription(queue, handler, concurrency=8)) as runtime:
-        await until(lambda: runtime.ledger("jobs").acked == 80, within=30)
+        await until(lambda: runtime.ledger("jobs").acked == 80)
     assert tables.rows() == []
     done = tables.run("SELECT payload FROM done")
     assert sorted(int(payload) for (payload,) in done) == list(range(80))
@@ -162,7 +163,7 @@ async def test_leases_survive_the_termination_of_pooled_sessions(database: str, 
                 " AND datname = current_database()"
             )
             ended += [pid for pid, _ in found]
-            with trio.fail_after(10):
+            with trio.fail_after(PATIENCE):
                 assert list(await link.extend([received])) == []
         assert list(await link.settle([order(queue, received, Ack())])) == [None]
         # Wait for the backends to exit, because an interrupted publish is not retried.

@@ -11,6 +11,7 @@ from links.sql import Table
 from settlement import OutgoingMessage
 from tests.faults.schedule import sized
 from tests.support.postgres_tables import PostgresTables
+from tests.support.waiting import PATIENCE
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -196,7 +197,7 @@ async def test_publish_many_accepts_messages_larger_than_the_batch_size(database
     large = bytes(range(256)) * (sized(fast=16, full=16, long=50) * 4096)
     broker = tables.broker()
     async with broker.connect():
-        with trio.fail_after(120):
+        with trio.fail_after(PATIENCE):
             await broker.publisher(tables.table()).publish_many([b"a", large, large, b"b", b"c", large])
     assert tables.run("SELECT length(payload), md5(payload) FROM jobs WHERE length(payload) > 1") == tables.run(
         "SELECT %s::int, md5(%s) FROM generate_series(1, 3)", len(large), large

@@ -19,7 +19,8 @@ from links.sql.model.timing import TIMING
 from settlement import Ack, Delivery, Policy, Retry, RetryAfter
 from settlement.ledger import FinalStatus
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import bodies, broker_of, order, until
+from tests.support.sqlite_fixtures import bodies, broker_of, order
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -144,7 +145,7 @@ async def test_two_claimers_never_have_the_same_row(database: str) -> None:
 
     first, second = (Subscription(queue_of(tables), handler, concurrency=4) for _ in range(2))
     async with open_runtime(first) as one, open_runtime(second) as other:
-        await until(lambda: len(seen) >= 200, 30)
+        await until(lambda: len(seen) >= 200)
         await until(lambda: one.ledger("jobs").acked + other.ledger("jobs").acked == 200)
     assert sorted(seen, key=int) == [b"%d" % number for number in range(200)]
     assert tables.rows() == []
@@ -180,9 +181,9 @@ async def test_a_table_can_be_fixed_between_settlement_retries(database: str, ac
 
     async with open_runtime(Subscription(queue_of(tables), handler, name="jobs")) as runtime:
         await until(lambda: runtime.ledger("jobs").in_flight == 1 and calls == 1)
-        with trio.fail_after(20):
+        with trio.fail_after(PATIENCE):
             await trio.to_thread.run_sync(tables.run, "DROP TRIGGER say ON jobs")
-        await until(lambda: runtime.ledger("jobs").acked == 1, 20)  # The retries back off.
+        await until(lambda: runtime.ledger("jobs").acked == 1)  # The retries back off.
     assert (calls, tables.rows()) == (1, [])
 
 
@@ -240,7 +241,7 @@ async def test_closing_releases_all_rows_and_connections(database: str) -> None:
         await receive_exactly(link, 1)
     assert tables.rows() == before
     assert len(tables.run("SELECT id FROM jobs FOR UPDATE SKIP LOCKED")) == 3
-    await until(lambda: tables.run(f"SELECT count(*) {LIBRARY_SESSIONS}") == [(0,)])
+    await until(lambda: tables.run(f"SELECT count(*) {LIBRARY_SESSIONS}") == [(0,)], within=30)
 
 
 async def test_a_settlement_that_exceeds_the_close_timeout_is_unknown(database: str) -> None:
@@ -253,7 +254,7 @@ async def test_a_settlement_that_exceeds_the_close_timeout_is_unknown(database: 
         (received,) = await receive_exactly(link, 1)
         with psycopg.connect(database) as other:
             other.execute(b"INSERT INTO notes SELECT id FROM jobs")
-            with trio.fail_after(10):
+            with trio.fail_after(PATIENCE):
                 (verdict,) = await link.settle([order(queue, received, Ack())])
         assert isinstance(verdict, SettlementUnknown)
     assert len(tables.rows()) == 1
@@ -336,10 +337,10 @@ async def test_a_claim_blocked_by_a_table_lock_times_out(database: str, monkeypa
         link.degraded = lambda _, why: reported.append(why)
         with psycopg.connect(database) as other:
             other.execute(b"LOCK TABLE jobs IN ACCESS EXCLUSIVE MODE")
-            await until(lambda: reported)
+            await until(lambda: reported, within=30)
         (received,) = await receive_exactly(link, 1)
         assert received.delivery.body == b"a"
-    await until(lambda: tables.run(f"SELECT count(*) {LIBRARY_SESSIONS}") == [(0,)])
+    await until(lambda: tables.run(f"SELECT count(*) {LIBRARY_SESSIONS}") == [(0,)], within=30)
 
 
 def test_read_uncommitted_is_rejected(database: str) -> None:
@@ -372,10 +373,10 @@ async def test_the_handler_runs_at_the_requested_isolation_level(database: str, 
             written[index].set()
             await written[1 - index].wait()  # Both write before either commits, so the failure is at COMMIT.
 
-    with trio.fail_after(20):
+    with trio.fail_after(PATIENCE):
         policy = Policy(failures={psycopg.errors.SerializationFailure: Retry()})
         async with open_runtime(Subscription(queue, handle, policy=policy, concurrency=2)) as runtime:
-            await until(lambda: runtime.ledger("jobs").acked == 2, 15.0)
+            await until(lambda: runtime.ledger("jobs").acked == 2)
             ledger = runtime.ledger("jobs")
     assert levels == {isolation}
     assert tables.rows() == []

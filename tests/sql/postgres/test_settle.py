@@ -18,7 +18,8 @@ from links.sql.postgres.claims import PostgresLeases
 from settlement import Delivery, Outcome, Policy, Retry
 from settlement.sql import Delay, Finish, MoveToTable, PutBack
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import attached, bodies, finish, open_link, settlement_for, until
+from tests.support.sqlite_fixtures import attached, bodies, finish, open_link, settlement_for
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -146,7 +147,7 @@ async def test_two_claimers_never_get_the_same_row(database: str) -> None:
                     await both.wait()
                     assert not any(await link.settle(finish(received)))
 
-    with trio.fail_after(20):
+    with trio.fail_after(PATIENCE):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(consume, 0)
             nursery.start_soon(consume, 1)
@@ -189,7 +190,7 @@ async def test_a_slow_handler_keeps_its_row(database: str) -> None:
         async with open_runtime(Subscription(queue_of(tables, lease), slow, name="jobs")):
             await until(lambda: calls)
             nursery.start_soon(link.receive, 1)
-            with trio.fail_after(30):
+            with trio.fail_after(PATIENCE):
                 while await trio.to_thread.run_sync(tables.rows):
                     await trio.sleep(0.1)  # noqa: ASYNC110 -- polls the database
         nursery.cancel_scope.cancel()

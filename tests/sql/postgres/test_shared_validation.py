@@ -12,6 +12,7 @@ from links.sql.model.timing import TIMING
 from links.sql.postgres.catalog import PostgresCatalog
 from settlement import DeadLetter, Policy
 from tests.support.postgres_tables import PostgresTables
+from tests.support.waiting import PATIENCE
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -119,7 +120,7 @@ async def test_jobs_that_share_a_validation_use_their_own_tables(database, monke
     async with app.open() as runtime:
         for number, job in enumerate(jobs):
             await app.publish(job, number, key="key")
-            await runtime.wait_for(job.name, dead_lettered=1, within=60)
+            await runtime.wait_for(job.name, dead_lettered=1, within=PATIENCE)
     assert len(validated) <= len(names) / 2
     for number, name in enumerate(names):
         dead = psycopg.sql.Identifier(f"dead_{name.removeprefix('public.')}").as_string()

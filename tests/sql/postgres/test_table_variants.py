@@ -17,7 +17,7 @@ from links.sql import AdvisoryLock, Lease, RowLock, SqlBroker, SqlQueue, Table
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 from settlement.sql import ClaimStrategy
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -88,7 +88,7 @@ async def test_retry_and_ack_work_with_each_table_layout(shape: str, leased: boo
     handler = RetryOnce()
     queue = tables.broker(0.05).queue(table(leased=leased))
     async with serving(queue, handler) as runtime:
-        await until(lambda: runtime.ledger("billing").acked == 4, 30)
+        await until(lambda: runtime.ledger("billing").acked == 4)
     assert sorted(handler.calls) == [(b"b%d" % number, attempt) for number in range(1, 5) for attempt in (1, 2)]
     assert tables.run("SELECT count(*) FROM jobs") == [(0,)]
 
@@ -110,10 +110,10 @@ async def test_ack_rejected_by_a_deferred_trigger_is_retried(leased: bool, datab
 
     queue = tables.broker(0.05).queue(tables.table())
     async with serving(queue, handler, concurrency=2) as runtime:
-        await until(lambda: runtime.ledger("billing").acked == 1 and b"bad" in seen, 20)
+        await until(lambda: runtime.ledger("billing").acked == 1 and b"bad" in seen)
         assert [row["payload"] for row in tables.rows()] == [b"bad"]
         await trio.to_thread.run_sync(tables.run, "DROP TRIGGER no ON jobs")
-        await until(lambda: runtime.ledger("billing").acked == 2, 30)
+        await until(lambda: runtime.ledger("billing").acked == 2)
     assert tables.rows() == []
     assert runtime.ledger("billing").balanced
     assert seen.count(b"bad") == 1 or not leased
@@ -144,7 +144,7 @@ async def test_dead_letters_include_a_column_added_while_rows_are_in_flight(leas
                 await until(lambda: tables.run("SELECT count(*) FROM pg_locks WHERE NOT granted") == [(1,)])
             gate.set()
         tables.add_to("jobs", payload=b"after", region="south")
-        await until(lambda: runtime.ledger("billing").dead_lettered == 2, 30)
+        await until(lambda: runtime.ledger("billing").dead_lettered == 2)
     assert {(row["payload"], row["region"]) for row in tables.rows("dead")} == {
         (b"before", "north"),
         (b"after", "south"),
@@ -176,14 +176,14 @@ async def test_revoked_privilege_is_logged_and_consuming_resumes_once_it_is_gran
 
     async with serving(as_role.broker(0.05).queue(as_role.table()), handler) as runtime:
         tables.add(b"a")
-        await until(lambda: runtime.ledger("billing").acked == 1, 20)
+        await until(lambda: runtime.ledger("billing").acked == 1)
         await trio.to_thread.run_sync(tables.run, f"REVOKE {privilege} ON jobs FROM {role}")
         tables.add(b"b")
-        await until(lambda: "permission denied" in caplog.text, 20)
+        await until(lambda: "permission denied" in caplog.text)
         assert [row["payload"] for row in tables.rows()] == [b"b"]
         assert runtime.ledger("billing").acked == 1
         await trio.to_thread.run_sync(tables.run, f"GRANT {privilege} ON jobs TO {role}")
-        await until(lambda: runtime.ledger("billing").acked == 2, 40)
+        await until(lambda: runtime.ledger("billing").acked == 2)
     assert {*seen} == {b"a", b"b"}
     assert tables.rows() == []
     assert runtime.ledger("billing").balanced
@@ -199,12 +199,12 @@ async def test_renamed_table_is_reported_and_consuming_resumes_once_it_is_back(l
         seen.append(delivery.body)
 
     async with serving(tables.broker(0.05).queue(tables.table()), handler) as runtime:
-        await until(lambda: runtime.ledger("billing").acked == 1, 20)
+        await until(lambda: runtime.ledger("billing").acked == 1)
         await trio.to_thread.run_sync(tables.run, "ALTER TABLE jobs RENAME TO other")
         tables.run("INSERT INTO other (payload) VALUES ('b')")
-        await until(lambda: "there is no such table" in str(runtime.statistics()["billing"]), 20)
+        await until(lambda: "there is no such table" in str(runtime.statistics()["billing"]))
         await trio.to_thread.run_sync(tables.run, "ALTER TABLE other RENAME TO jobs")
-        await until(lambda: runtime.ledger("billing").acked == 2, 40)
+        await until(lambda: runtime.ledger("billing").acked == 2)
     assert seen == [b"a", b"b"]
     assert tables.rows() == []
 
@@ -223,7 +223,7 @@ async def test_session_settings_changed_by_a_handler_do_not_break_settlement(
             await connection.execute(how.format(role=role).encode())
 
     async with serving(tables.broker(0.05).queue(tables.table()), handler) as runtime:
-        await until(lambda: runtime.ledger("billing").acked == 2, 20)
+        await until(lambda: runtime.ledger("billing").acked == 2)
     assert tables.rows() == []
 
 
@@ -264,7 +264,7 @@ async def test_brokers_with_different_column_roles_respect_each_others_leases(da
         Table("jobs", id="id", payload="payload", locked_until="locked_until")
     )
     async with serving(counting, handler) as one, serving(plain, handler) as other:
-        await until(lambda: one.ledger("billing").acked + other.ledger("billing").acked == 30, 30)
+        await until(lambda: one.ledger("billing").acked + other.ledger("billing").acked == 30)
     assert sorted(seen, key=int) == [b"%d" % number for number in range(30)]
     assert tables.rows() == []
 

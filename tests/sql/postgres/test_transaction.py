@@ -16,7 +16,7 @@ from links.errors import TransactionUsageError
 from links.sql import transaction
 from settlement import Ack, Delivery, Ledger, Outcome, Policy, Retry, RetryAfter
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -37,7 +37,7 @@ async def handle_one(tables: PostgresTables, handler: Handler, policy: Policy = 
     runtime: Runtime
     source = tables.broker().queue(tables.table())
     async with open_runtime(Subscription(source, handler, policy=policy, **options), grace=0.3) as runtime:
-        with trio.fail_after(15):
+        with trio.fail_after(PATIENCE):
             while (ledger := runtime.ledger("jobs")).received - ledger.in_flight < 1:  # noqa: ASYNC110
                 await trio.sleep(0.01)
     return runtime.ledger("jobs")
@@ -119,7 +119,7 @@ async def test_lost_connection_is_detected_inside_and_after_the_block(tables: Po
             await trio.sleep_forever()
 
     async with open_runtime(Subscription(tables.broker().queue(tables.table()), handler)) as runtime:
-        await until(lambda: runtime.ledger("jobs").acked, 20)
+        await until(lambda: runtime.ledger("jobs").acked)
         assert (phases, runtime.ledger("jobs").unsettled) == (["inside", "after"], 2)
 
 
@@ -147,5 +147,5 @@ async def test_earlier_delivery_of_the_same_row_cannot_open_the_transaction(tabl
         return Ack()
 
     async with open_runtime(Subscription(tables.broker().queue(tables.table()), handler)) as runtime:
-        await until(lambda: runtime.ledger("jobs").acked, 15)
+        await until(lambda: runtime.ledger("jobs").acked)
     assert notes(tables) == [b"a"]

@@ -17,7 +17,8 @@ from settlement.delivery import OutgoingMessage
 from settlement.sql import MoveToTable
 from tests.faults.schedule import sized
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import bodies, broker_of, finish, open_link, settlement_for, until
+from tests.support.sqlite_fixtures import bodies, broker_of, finish, open_link, settlement_for
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -157,7 +158,7 @@ async def test_row_updated_by_another_transaction_is_settled_after_its_commit(da
             await trio.testing.wait_all_tasks_blocked(0.2)
             assert runtime.ledger("billing").acked == 0
             connection.commit()
-            await until(lambda: runtime.ledger("billing").acked == 1, within=10)
+            await until(lambda: runtime.ledger("billing").acked == 1)
     assert (calls, tables.rows()) == ([1], [])
 
 
@@ -280,5 +281,5 @@ async def test_table_with_only_id_payload_and_lease_columns_works(database: str)
         return Ack() if len(calls) > 1 else Retry()
 
     async with open_runtime(Subscription(queue, handler, policy=Policy(), name="billing")) as runtime:
-        await until(lambda: runtime.ledger("billing").acked == 1, within=10)
+        await until(lambda: runtime.ledger("billing").acked == 1)
     assert tables.rows() == []

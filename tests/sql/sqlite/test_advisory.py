@@ -20,8 +20,9 @@ from links.sql.consuming.link import SqlLink
 from links.sql.sqlite.files import HeldKeys
 from settlement import Ack, Policy, Retry
 from tests.support.sql_links import open_limited_link, receive_exactly, receives_nothing
-from tests.support.sqlite_fixtures import KEY, Gate, Unleased, bodies, nothing_lost, order, until
+from tests.support.sqlite_fixtures import KEY, Gate, Unleased, bodies, nothing_lost, order
 from tests.support.virtual_clock import VirtualClock
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
@@ -341,13 +342,13 @@ async def test_a_cancelled_claim_releases_its_keys(database: Unleased, monkeypat
     queue = database.queue()
     async with queue.broker.connect():
         async with trio.open_nursery() as nursery, queue.attach("test", nothing_lost, 5.0, limit=1) as link:
-            await until(lambda: gate.entered > 1)
+            await until(lambda: gate.entered > 1, within=30)
             gate.shut()
-            await until(lambda: gate.entered > 0)
+            await until(lambda: gate.entered > 0, within=30)
             database.put("a", b"1")
             nursery.start_soon(trio.to_thread.run_sync, partial(open_after_delay, gate))
             link.stop()
-        await until(lambda: database.row()["attempt"] == 1)
+        await until(lambda: database.row()["attempt"] == 1, within=30)
         assert not is_held(database, b"order-a")
 
 

@@ -8,8 +8,9 @@ import trio
 
 from actors import Subscription, open_runtime
 from settlement import Ack, Delivery
-from tests.support.sqlite_fixtures import Database, Gate, until
+from tests.support.sqlite_fixtures import Database, Gate
 from tests.support.virtual_clock import VirtualClock
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.sqlite
 

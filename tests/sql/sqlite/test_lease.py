@@ -25,9 +25,9 @@ from tests.support.sqlite_fixtures import (
     now,
     open_link,
     since,
-    until,
 )
 from tests.support.virtual_clock import VirtualClock
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 

@@ -23,9 +23,9 @@ from tests.support.sqlite_fixtures import (
     settlement_for,
     since,
     stored,
-    until,
 )
 from tests.support.virtual_clock import VirtualClock
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.sqlite
 
@@ -121,7 +121,7 @@ async def test_two_brokers_never_get_the_same_row(tmp_path: Path) -> None:
                 if len(seen[0]) + len(seen[1]) >= 200:
                     nursery.cancel_scope.cancel()
 
-    with trio.fail_after(20):
+    with trio.fail_after(PATIENCE):
         async with trio.open_nursery() as nursery:
             for found in seen:
                 nursery.start_soon(consume, found, nursery)
@@ -253,7 +253,7 @@ async def test_stop_releases_prefetched_rows_and_restores_their_attempt(tmp_path
         await link.settle(finish(received))
         assert [row["attempt"] for row in database.rows()] == [2, 2]
         link.stop()
-        await until(lambda: all(row["locked_until"] is None for row in database.rows()))
+        await until(lambda: all(row["locked_until"] is None for row in database.rows()), within=30)
         assert [row["attempt"] for row in database.rows()] == [1, 1]
 
 

@@ -8,7 +8,8 @@ import trio
 
 from links.errors import NotApplied, OperationFailed, PublishNotAccepted
 from settlement.sql import Delay, MoveToTable, PutBack
-from tests.support.sqlite_fixtures import Database, attached, bodies, finish, open_link, settlement_for, until
+from tests.support.sqlite_fixtures import Database, attached, bodies, finish, open_link, settlement_for
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
@@ -43,7 +44,7 @@ async def test_a_failed_release_does_not_affect_other_rows(tmp_path: Path, caplo
         ignore(database, "UPDATE", when="OLD.id = 1")
         with pytest.raises(OperationFailed, match=r"releasing rows for 'test', row 1: .*a trigger suppressed"):
             await link.give_back(received[:2])
-        await until(lambda: database.rows()[1]["locked_until"] is None)
+        await until(lambda: database.rows()[1]["locked_until"] is None, within=30)
     assert [row["locked_until"] is None for row in database.rows()] == [False, True, True]
     assert "could not release 1 row(s)" in caplog.text
 

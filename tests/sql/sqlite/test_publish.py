@@ -27,9 +27,9 @@ from tests.support.sqlite_fixtures import (
     seconds,
     settlement_for,
     since,
-    until,
 )
 from tests.support.virtual_clock import VirtualClock
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.sqlite
 

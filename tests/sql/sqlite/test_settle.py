@@ -18,6 +18,7 @@ from tests.support.sqlite_fixtures import (
     open_link,
     settlement_for,
 )
+from tests.support.waiting import PATIENCE
 
 pytestmark = pytest.mark.sqlite
 
@@ -155,7 +156,7 @@ async def test_two_queues_of_one_broker_settle_concurrently(tmp_path: Path) -> N
                 assert not any(await link.settle([settlement_for(each, Finish()) for each in received]))
 
     async with broker.connect():
-        with trio.fail_after(20):
+        with trio.fail_after(PATIENCE):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(consume, "a")
                 nursery.start_soon(consume, "b")

@@ -20,18 +20,9 @@ from links.sql.sqlite.session import SqliteHandlerHost, SqliteSession
 from settlement import Ack, Delivery, Ledger, Outcome, Policy, Retry, RetryAfter
 from settlement.sql import ClaimStrategy
 from tests.faults.schedule import sized
-from tests.support.sqlite_fixtures import (
-    KEY,
-    Database,
-    Gate,
-    Unleased,
-    WriteLockHolder,
-    broker_of,
-    finish,
-    open_link,
-    until,
-)
+from tests.support.sqlite_fixtures import KEY, Database, Gate, Unleased, WriteLockHolder, broker_of, finish, open_link
 from tests.support.virtual_clock import VirtualClock
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.slow
 
@@ -98,7 +89,7 @@ async def test_a_transaction_rolled_back_by_an_error_is_not_acked(database: Data
 
     policy = Policy(failures={sqlite3.IntegrityError: RetryAfter(3600.0)})
     async with open_runtime(Subscription(database.queue(), handler, policy=policy)) as runtime:
-        await runtime.wait_for("jobs", delayed=1, within=15)
+        await runtime.wait_for("jobs", delayed=1, within=PATIENCE)
     assert (notes(database), len(database.rows())) == ([], 1)
 
 
@@ -197,7 +188,7 @@ async def test_a_transaction_requires_a_single_delivery_in_flight(
 
     queue = database.queue(limit=limit)
     async with open_runtime(Subscription(queue, handler, concurrency=concurrency)) as runtime:
-        await until(lambda: runtime.ledger("jobs").acked, 15)
+        await until(lambda: runtime.ledger("jobs").acked)
     assert "this subscription allows 2; use concurrency=1" in str(errors[0])
 
 
@@ -212,7 +203,7 @@ async def test_each_transaction_gets_a_fresh_connection(database: Database) -> N
             await connection.execute(NOTE, [delivery.body])
 
     async with open_runtime(Subscription(database.queue(), handler)) as runtime:
-        await until(lambda: runtime.ledger("jobs").acked == 3, 15)
+        await until(lambda: runtime.ledger("jobs").acked == 3)
     assert (notes(database), found) == ([b"a", b"b", b"c"], [(0,)] * 3)
 
 
@@ -300,7 +291,7 @@ async def test_forgetting_a_delivery_during_begin_leaves_the_file_unlocked(
         (received,) = await link.receive(1)
         monkeypatch.setattr(SqliteSession, "open", opening)
         link.stop()
-        with trio.fail_after(15):
+        with trio.fail_after(PATIENCE):
             async with trio.open_nursery() as nursery:
                 with WriteLockHolder(database):
                     nursery.start_soon(refused, received.delivery)
@@ -331,7 +322,7 @@ async def test_no_connection_outlives_its_delivery(database: Database, monkeypat
 
     database.add(b"b")
     async with open_runtime(Subscription(database.queue(), handler), grace=0.1):
-        await until(lambda: calls == 3, 15)
+        await until(lambda: calls == 3)
     assert len(opened) == 3
     await until(lambda: all(each.closed for each in opened))
     assert len(database.rows()) == 1

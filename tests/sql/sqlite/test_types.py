@@ -25,8 +25,8 @@ from tests.support.sqlite_fixtures import (
     open_link,
     order,
     settlement_for,
-    until,
 )
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 

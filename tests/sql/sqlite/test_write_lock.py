@@ -10,7 +10,7 @@ from actors import App, Job
 from links.sql import AdvisoryLock, SqlBroker, Table
 from links.sql.sqlite.session import SqliteSession
 from tests.support.sql_variants import record_calls
-from tests.support.sqlite_fixtures import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.sqlite
 
@@ -53,7 +53,7 @@ async def test_an_idle_worker_takes_no_write_lock(tmp_path, monkeypatch, kind):
 
     async with app.open(create=True) as runtime:
         await app.publish(job, 1)
-        await runtime.wait_for("orders", acked=1, within=30)
+        await runtime.wait_for("orders", acked=1, within=PATIENCE)
         await app.publish(job, 2, delay=3600)
         monkeypatch.setattr(SqliteSession, "run_combined", with_another_writer)
         await until(lambda: len(attempts) >= 5)
@@ -77,7 +77,7 @@ async def test_a_claim_reads_again_if_another_writer_commits_before_its_first_wr
         await app.publish_many(ORDERS, [1, 2])
     monkeypatch.setattr(SqliteSession, "write_many", overtaken)
     async with app.open() as runtime:
-        await runtime.wait_for("orders", acked=1, within=30)
+        await runtime.wait_for("orders", acked=1, within=PATIENCE)
     assert handled == [(2, 1)]
 
 
