@@ -8,8 +8,8 @@ from links.memory import MemoryBroker
 from links.sql import SqlBroker, Table, cancel, insert, replace
 from settlement import Ack, OutgoingMessage, Policy, Retry, RetryAfter
 from tests.support.sql_databases import MARKS, url_of
+from tests.support.sql_links import order
 from tests.support.sql_variants import Backend, linked, receive
-from tests.support.sqlite_fixtures import order
 
 WORK = Table.standard("work", priority=True, unique_key=True)
 NEVER = 3600

@@ -17,8 +17,8 @@ from links.sql import SqlBroker
 from settlement import Backoff, Policy, Stored
 from tests.support.dead_letter_app import ack, on, subscribe
 from tests.support.pubsub_fixtures import create_subscription, full_name
-from tests.support.sql_databases import backends, run_script, url_of
-from tests.support.sql_variants import Backend
+from tests.support.sql_databases import run_script, url_of
+from tests.support.sql_variants import Backend, backends
 
 # --- logging
 
@@ -130,8 +130,8 @@ async def test_what_the_runtime_would_create_on_pubsub_is_no_error(pubsub):
 
 
 @pytest.fixture
-def backend(request):
-    return Backend.of(request.param, 1, request).create()
+def backend(variant, request):
+    return Backend.of(variant, 1, request).create()
 
 
 @pytest.fixture
@@ -148,7 +148,7 @@ async def errors(subscription):
 
 
 @pytest.mark.amqp
-@backends("lease", on=("postgres",))
+@backends("postgres lease", long=())
 async def test_stored_delays_need_the_privilege_to_insert(backend, worker):
     role, url = worker
     async with EmbeddedBroker().serve() as amqp_url:
@@ -162,7 +162,7 @@ async def test_stored_delays_need_the_privilege_to_insert(backend, worker):
     assert backend.rows() == []
 
 
-@backends("lease", on=("postgres",))
+@backends("postgres lease", long=())
 async def test_a_dead_letter_table_that_is_named_needs_the_privilege_to_insert(backend, worker):
     role, url = worker
     backend.run(f"GRANT SELECT ON dead TO {role}")

@@ -12,20 +12,20 @@ from actors.admin import Filter
 from links.sql import Table, transaction
 from links.sql.admin.jobs import TableJobs
 from settlement.sql import Lease
-from tests.support.sql_databases import SERVERS, backends, uncommitted
-from tests.support.sql_variants import Backend
+from tests.support.sql_databases import uncommitted
+from tests.support.sql_variants import Backend, backends
 
 
 @pytest.fixture
-def backend(request):
-    return Backend.of(request.param, 1, request)
+def backend(variant, request):
+    return Backend.of(variant, 1, request)
 
 
 def jobs_of(queue):
     return App(queue.broker).jobs(Job("jobs", bytes, source=queue))
 
 
-@backends("lease")
+@backends("lease", long=())
 async def test_only_the_unfinished_rows_of_the_group_count_and_a_marked_table_keeps_them(backend):
     roles = {role: role for role in ("payload", "attempt", "locked_until", "processed_at", "dead_at", "unique_key")}
     table = Table("shared", id="id", group="queue", retry_after="due", **roles)
@@ -50,7 +50,7 @@ async def test_only_the_unfinished_rows_of_the_group_count_and_a_marked_table_ke
             await app.jobs(mail).delete(Filter(key="ada"))
 
 
-@backends("lease")
+@backends("lease", long=())
 @pytest.mark.parametrize("id_type", ["text", "uuid"])
 async def test_ids_that_the_application_chooses(backend, id_type, monkeypatch):
     monkeypatch.setattr("links.sql.admin.jobs._STRETCH", 2)
@@ -66,7 +66,7 @@ async def test_ids_that_the_application_chooses(backend, id_type, monkeypatch):
         assert [each.id for each in await app.jobs(job).list()] == ids[1:]
 
 
-@backends("lease")
+@backends("lease", long=())
 @pytest.mark.parametrize("select", [Filter(contains=b"junk"), Filter(where=lambda job: job.body == b"junk")])
 async def test_a_row_that_changes_after_it_was_selected_is_left_and_reported(backend, select, monkeypatch):
     backend.create().add(*[b"junk"] * 5)
@@ -86,7 +86,9 @@ async def test_a_row_that_changes_after_it_was_selected_is_left_and_reported(bac
     assert [row["id"] for row in backend.rows()] == [1, 2]
 
 
-@backends("lease", "row lock", on=SERVERS)
+@backends(
+    "postgres lease", "postgres row lock", "mariadb lease", "mariadb row lock", "mysql lease", "mysql row lock", long=()
+)
 async def test_a_locked_row_is_skipped_without_waiting(backend):
     backend.create().add(b"a", b"b", b"c")
     jobs = jobs_of(backend.queue())
@@ -99,7 +101,7 @@ async def test_a_locked_row_is_skipped_without_waiting(backend):
     assert (report.incomplete is None) == backend.leased
 
 
-@backends("lease")
+@backends("lease", long=())
 async def test_a_row_that_a_trigger_keeps_does_not_stop_the_others(backend):
     backend.create().add(b"a", b"bad", b"c")
     backend.create_trigger("BEFORE DELETE", "raise" if backend.mysql else "ignore")
@@ -107,7 +109,7 @@ async def test_a_row_that_a_trigger_keeps_does_not_stop_the_others(backend):
     assert (report.done, report.failed, backend.payloads()) == (2, 1, [b"bad"])
 
 
-@backends("advisory", on=("sqlite",))
+@backends("sqlite advisory", long=())
 async def test_tables_whose_running_rows_cannot_be_told_are_refused(backend):
     backend.create().add(b"a")
     custom = backend.broker().queue(
@@ -119,7 +121,7 @@ async def test_tables_whose_running_rows_cannot_be_told_are_refused(backend):
     assert (await jobs_of(backend.queue()).delete(Filter(), running=True)).done == 1
 
 
-@backends("lease", on=SERVERS)
+@backends("postgres lease", "mariadb lease", "mysql lease", long=())
 @pytest.mark.slow
 async def test_deleting_a_running_job_cancels_its_handler_and_its_writes(backend):
     backend.run("CREATE TABLE shipments (id integer)")
@@ -144,7 +146,7 @@ async def test_deleting_a_running_job_cancels_its_handler_and_its_writes(backend
     assert backend.rows("shipments") == []
 
 
-@backends("lease", on=("sqlite",))
+@backends("sqlite lease", long=())
 async def test_the_work_of_a_search_grows_in_proportion_to_the_group(backend, monkeypatch):
     steps = []
     connect = sqlite3.connect

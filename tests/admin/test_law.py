@@ -83,7 +83,7 @@ def two_tables(backend, layout, id_type):
 def database_cases():
     """Yield each database and claim strategy with each layout and kind of id. Each long case has its own seed."""
     shapes = product(LAYOUTS, ("integer", "text", "uuid"), ("generated", "chosen"))
-    for seed, (variant, shape) in enumerate(product(variants(*STRATEGIES), shapes), 2):
+    for seed, (variant, shape) in enumerate(product(variants(*STRATEGIES, long=()), shapes), 2):
         case = (*variant.values, *shape)
         if case in SAMPLE:
             yield pytest.param(*case, 1, marks=variant.marks)
@@ -210,7 +210,7 @@ async def test_from_another_transport_to_a_table(site, kind, backend):
 
 def table_cases():
     """Yield each database with a payload and in row mode, and each lock strategy with a payload."""
-    for variant in variants(*STRATEGIES):
+    for variant in variants(*STRATEGIES, long=()):
         (name,) = variant.values
         for layout in ("table", "rows") if name.endswith("lease") else ("table",):
             long = [] if (name, layout) == ("sqlite lease", "rows") else [pytest.mark.long]

@@ -15,7 +15,7 @@ from links.amqp.engine.binding import ffi, lib
 from links.amqp.engine.events import State
 from links.errors import LinkBroken
 from settlement import DeadLetter, Drop, Policy, Retry
-from tests.support.amqp_fixtures import Backend, Embedded, Handler, Reads, backends, put, raw_of, take
+from tests.support.amqp_fixtures import Backend, Embedded, Handler, Reads, on_brokers, put, raw_of, take
 from tests.support.amqp_trace import TRANSFER, ReceiverTrace
 from tests.support.waiting import until
 
@@ -173,7 +173,7 @@ async def test_retry_of_an_undecodable_message_sends_modified(backend: Backend, 
     await backend.until_ready(name, 0)
 
 
-@backends("4.2-quorum", "4.0-quorum")
+@on_brokers("4.2-quorum", "4.0-quorum")
 async def test_malformed_message_reaches_the_retry_limit_if_the_broker_counts(
     backend: Backend, clock: Clock | None
 ) -> None:
@@ -192,7 +192,7 @@ async def test_malformed_message_reaches_the_retry_limit_if_the_broker_counts(
 # --- aborted transfers
 
 
-@backends("embedded", "embedded-tcp")
+@on_brokers("embedded", "embedded-tcp")
 async def test_aborted_transfer_is_not_delivered(backend: Backend, clock: Clock | None) -> None:
     """Its credit is restored, so the next message arrives with `credit=1`. RabbitMQ never aborts a transfer."""
     assert isinstance(backend, Embedded)

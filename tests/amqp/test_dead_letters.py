@@ -15,7 +15,7 @@ from links.amqp.engine.events import State
 from links.amqp.wire.sections import split
 from settlement import DeadLetter, Delivery, FailureRecord, Policy, Retry, RetryAfter
 from settlement.amqp import Settle
-from tests.support.amqp_fixtures import Backend, Handler, backends, put, rabbits, raw_of, take
+from tests.support.amqp_fixtures import Backend, Handler, on_brokers, put, rabbits, raw_of, take
 
 pytestmark = pytest.mark.amqp
 
@@ -46,7 +46,7 @@ async def test_a_dead_letter_outlives_the_ttl_of_its_original(backend: Backend, 
     assert found.body == b"x"
 
 
-@backends("embedded")
+@on_brokers("embedded")
 async def test_dead_letter_differs_from_the_original_only_in_its_ttl(backend: Backend, clock: Clock | None) -> None:
     name, dead, broker = await backend.queue(), await backend.queue(), backend.broker()
     policy = Policy(max_attempts=1, dead_letter=dead)
@@ -87,7 +87,7 @@ async def test_a_failure_record_is_added_and_later_replaced(
     assert (found.body, split(raw_of(found)).ttl, split(raw_of(found)).priority) == (b"x", None, 7)
 
 
-@backends("embedded")
+@on_brokers("embedded")
 async def test_a_malformed_message_is_dead_lettered_without_a_record(
     backend: Backend, clock: Clock | None, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -10,9 +10,9 @@ pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 from actors import connected
 from links.amqp import Metadata
 from links.sql import Table, insert
-from tests.support.amqp_fixtures import backends, take
+from tests.support.amqp_fixtures import on_brokers, take
 
-pytestmark = [pytest.mark.amqp, backends("embedded")]
+pytestmark = [pytest.mark.amqp, on_brokers("embedded")]
 
 
 async def round_trip(backend, headers, **options):

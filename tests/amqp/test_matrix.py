@@ -31,7 +31,7 @@ from links.amqp.engine.session import Session
 from links.amqp.wire.sections import Sections, split
 from links.amqp.wire.values import Timestamp
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
-from tests.support.amqp_fixtures import Backend, backends, never_lost
+from tests.support.amqp_fixtures import Backend, never_lost, on_brokers
 from tests.support.waiting import PATIENCE
 
 pytestmark = pytest.mark.amqp
@@ -189,7 +189,7 @@ DISPOSITIONS: Final[dict[str, Disposition | str]] = {
 }
 
 
-@backends(*SHAPES)
+@on_brokers(*SHAPES)
 async def test_disposition_table_matches_the_broker(backend: Backend, clock: Clock | None) -> None:
     compare(backend.shape, {row: await effect_of(backend, action) for row, action in DISPOSITIONS.items()})
 
@@ -328,6 +328,6 @@ DIFFERENCES: Final[dict[str, Callable[[Backend], Awaitable[str]]]] = {
 }
 
 
-@backends(*SHAPES)
+@on_brokers(*SHAPES)
 async def test_differences_table_matches_the_broker(backend: Backend, clock: Clock | None) -> None:
     compare(backend.shape, {row: await measure(backend) for row, measure in DIFFERENCES.items()})

@@ -18,7 +18,7 @@ from links.amqp.wire.values import Other
 from links.errors import PublishNotAccepted
 from settlement import Copies, Hold, Policy, Retry, RetryAfter
 from settlement.delivery import OutgoingMessage
-from tests.support.amqp_fixtures import Backend, Handler, OnRabbitMQ, backends, put, raw_of, take
+from tests.support.amqp_fixtures import Backend, Handler, OnRabbitMQ, on_brokers, put, raw_of, take
 
 pytestmark = pytest.mark.amqp
 
@@ -34,7 +34,7 @@ SENT = Metadata(
 )
 
 
-@backends("embedded", *RABBITS)
+@on_brokers("embedded", *RABBITS)
 @pytest.mark.parametrize("request_id", [uuid.UUID(int=5), 17, b"\xff", "text"], ids=repr)
 async def test_metadata_arrives_with_its_types(backend: Backend, clock: Clock, request_id: Any) -> None:
     name, broker, sent = (
@@ -56,7 +56,7 @@ async def test_metadata_arrives_with_its_types(backend: Backend, clock: Clock, r
     assert other.properties == sent.application_properties
 
 
-@backends("embedded")
+@on_brokers("embedded")
 async def test_annotations_of_another_client_are_read_and_copied(backend: Backend, clock: Clock) -> None:
     name, broker, handler = await backend.queue(), backend.broker(), Handler({b"m": [RetryAfter(1)]})
     annotations = {
@@ -103,7 +103,7 @@ async def bind(broker: AmqpBroker, queue: str, key: str) -> None:
         await management.bind(queue, "amq.topic", key)
 
 
-@backends(*RABBITS)
+@on_brokers(*RABBITS)
 async def test_routing_keys_share_one_link(backend: Backend) -> None:
     name, broker = await backend.queue(), backend.broker(durable=True)
     publisher, keys = broker.publisher(Topic("amq.topic")), [f"{name}.{end}" for end in ("a", "b/c", "ü %")]
@@ -118,7 +118,7 @@ async def test_routing_keys_share_one_link(backend: Backend) -> None:
         assert [each.headers["x-routing-key"].decode() for each in await take(broker, name, 3)] == keys
 
 
-@backends(*RABBITS)
+@on_brokers(*RABBITS)
 @pytest.mark.parametrize("key", [None, "key"])
 async def test_a_missing_exchange_is_refused(backend: Backend, key: str | None) -> None:
     broker = backend.broker()
@@ -127,7 +127,7 @@ async def test_a_missing_exchange_is_refused(backend: Backend, key: str | None) 
             await broker.publisher(Topic(uuid.uuid4().hex)).publish(b"m", routing_key=key)
 
 
-@backends(*RABBITS)
+@on_brokers(*RABBITS)
 @pytest.mark.parametrize(("address", "refusal"), [(Raw, "address_v1_not_permitted"), (Topic, "no exchange")])
 async def test_a_bare_queue_name_works_with_a_warning_before_4_3(
     backend: Backend, caplog: pytest.LogCaptureFixture, address: type[Raw | Topic], refusal: str
@@ -144,7 +144,7 @@ async def test_a_bare_queue_name_works_with_a_warning_before_4_3(
             assert f"treats {address.__name__}({name!r}) as a queue" in caplog.text
 
 
-@backends(*RABBITS)
+@on_brokers(*RABBITS)
 async def test_a_topic_prefers_the_exchange_to_a_queue_of_the_same_name(backend: OnRabbitMQ) -> None:
     name, bound, broker = await backend.queue(), await backend.queue(), backend.broker(durable=True)
     await backend.rabbit.put(f"exchanges/%2F/{name}", {"type": "fanout", "durable": True})
@@ -155,7 +155,7 @@ async def test_a_topic_prefers_the_exchange_to_a_queue_of_the_same_name(backend:
     assert await backend.ready(name) == 0
 
 
-@backends("embedded")
+@on_brokers("embedded")
 async def test_a_binary_annotation_is_readable_but_not_listed(backend: Backend, clock: Clock) -> None:
     name, broker = await backend.queue(), backend.broker()
     async with connected(broker):
@@ -166,7 +166,7 @@ async def test_a_binary_annotation_is_readable_but_not_listed(backend: Backend, 
     assert (dict(delivery.headers), len(delivery.headers)) == ({"x-text": "ü".encode(), "own": b"\xfe"}, 2)
 
 
-@backends(*RABBITS)
+@on_brokers(*RABBITS)
 async def test_copies_keep_priority_and_route_but_are_not_routed_again(backend: Backend) -> None:
     name, other, dead = await backend.queue(), await backend.queue(), await backend.queue()
     broker, handler = backend.broker(), Handler({b"m": [RetryAfter(0.01), RetryAfter(0.01), Retry()]})
@@ -181,7 +181,7 @@ async def test_copies_keep_priority_and_route_but_are_not_routed_again(backend: 
     assert await backend.ready(other) == 0
 
 
-@backends("4.3-classic")
+@on_brokers("4.3-classic")
 @pytest.mark.parametrize(
     ("options", "expected"),
     [({}, [1, 1, 1]), ({"delays": Copies()}, [0, 0, 1]), ({"delays": Hold(1)}, [0, 0, 0])],

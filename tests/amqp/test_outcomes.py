@@ -14,7 +14,7 @@ from links.errors import LinkRefused
 from settlement import Copies, DeadLetter, Delivery, Drop, Hold, Native, Outcome, Policy, Retry, RetryAfter
 from settlement.amqp import Delays
 from settlement.delivery import publishable
-from tests.support.amqp_fixtures import Backend, Handler, backends, raw_of, take
+from tests.support.amqp_fixtures import Backend, Handler, on_brokers, raw_of, take
 from tests.support.amqp_trace import DISPOSITION, TRANSFER
 
 pytestmark = pytest.mark.amqp
@@ -195,7 +195,7 @@ async def test_original_is_accepted_after_its_dead_letter_is_published(backend: 
     await backend.until_ready(name, 0)
 
 
-@backends("embedded", "embedded-tcp")
+@on_brokers("embedded", "embedded-tcp")
 async def test_message_without_a_header_section_is_retried_by_copy(backend: Backend, clock: Clock | None) -> None:
     """It has no delivery count, so under a retry limit a copy is published and confirmed before the accept."""
     name, broker, handler = await backend.queue(), backend.broker(), Handler({b"mine": [Retry()]})

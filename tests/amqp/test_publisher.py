@@ -18,7 +18,7 @@ from links.amqp.wire.sections import split
 from links.errors import LinkBroken, PublishNotAccepted
 from settlement import Policy, Retry
 from settlement.delivery import publishable
-from tests.support.amqp_fixtures import Backend, Handler, OnRabbitMQ, backends, put, rabbits, raw_of, take
+from tests.support.amqp_fixtures import Backend, Handler, OnRabbitMQ, on_brokers, put, rabbits, raw_of, take
 from tests.support.amqp_trace import ATTACH, TRANSFER, Seen
 from tests.support.waiting import until
 
@@ -153,7 +153,7 @@ async def test_unroutable_message_is_not_accepted(backend: Backend, clock: Clock
     await backend.until_ready(name, 3)
 
 
-@backends("embedded", "embedded-tcp")
+@on_brokers("embedded", "embedded-tcp")
 async def test_embedded_broker_creates_a_queue_on_first_use(backend: Backend, clock: Clock | None) -> None:
     broker = backend.broker()
     async with broker.connect():

@@ -98,7 +98,7 @@ def test_calls_that_are_ready_together_return_from_asyncio_together(monkeypatch)
     assert batches == [CONCURRENCY]
 
 
-@pytest.mark.parametrize("idle_timeout", [0, PATIENCE])
+@pytest.mark.parametrize("idle_timeout", [0, 60])
 async def test_a_cancellation_reaches_its_own_call_and_no_later_one(idle_timeout, monkeypatch):
     monkeypatch.setattr("actors.session.handler_threads._IDLE_TIMEOUT", idle_timeout)
     threads = HandlerThreads("test")

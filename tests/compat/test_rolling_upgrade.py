@@ -51,11 +51,7 @@ def pairs(databases: list[Any], releases: tuple[str, ...] = RELEASES) -> pytest.
     return pytest.mark.parametrize(("backend", "release"), cases, indirect=["backend"])
 
 
-def backends(*strategies: str, **where: tuple[str, ...]) -> pytest.MarkDecorator:
-    return pairs(variants(*strategies, **where))
-
-
-each_shared_backend = pairs([*variants("lease", "row lock"), *variants("advisory", on=SERVERS)])
+each_shared_backend = pairs([*variants("lease", "row lock", long=()), *variants("advisory", on=SERVERS, long=())])
 format_2 = pairs(variants("lease", long=SERVERS), RELEASES[1:])
 format_3 = pairs(variants("lease", long=SERVERS), RELEASES[2:])
 format_4 = pairs(variants("lease", long=("mariadb", "mysql")), RELEASES[3:])
@@ -175,7 +171,7 @@ async def test_claims_delays_and_attempts_carry_across_versions(backend: Backend
 
 
 @each_order
-@backends("advisory", on=SERVERS)
+@pairs(variants("advisory", on=SERVERS, long=()))
 def test_an_advisory_key_excludes_the_other_version(backend: Backend, workers: list[WorkerProcess]) -> None:
     """MySQL hashes a lock name that is long or has four-byte characters."""
     first, second = workers
@@ -195,7 +191,7 @@ def test_an_advisory_key_excludes_the_other_version(backend: Backend, workers: l
 
 
 @each_order
-@backends("advisory", on=("sqlite",))
+@pairs(variants("advisory", on=("sqlite",), long=()))
 def test_sqlite_advisory_locks_refuse_the_second_process(backend: Backend, workers: list[WorkerProcess]) -> None:
     first, second = workers
     backend.tables.add(b"a", group="g")
@@ -210,7 +206,7 @@ def test_sqlite_advisory_locks_refuse_the_second_process(backend: Backend, worke
 
 
 @each_order
-@backends("lease", "row lock")
+@pairs(variants("lease", "row lock", long=()))
 def test_a_fifo_group_excludes_the_other_version(backend: Backend, workers: list[WorkerProcess]) -> None:
     """The second row becomes the head of the group, so the claim on the first row does not itself block it."""
     first, second = workers
@@ -225,7 +221,7 @@ def test_a_fifo_group_excludes_the_other_version(backend: Backend, workers: list
     assert second.next() == ["head", 1]
 
 
-@backends("lease", on=SERVERS)
+@pairs(variants("lease", on=SERVERS, long=()))
 async def test_fifo_lease_claims_take_the_same_lock(backend: Backend, workers: list[WorkerProcess]) -> None:
     """A worker holds this lock only while it claims, so the test holds it instead."""
     lock = backend.choose(
@@ -242,7 +238,7 @@ async def test_fifo_lease_claims_take_the_same_lock(backend: Backend, workers: l
 
 
 @each_order
-@backends("lease")
+@pairs(variants("lease", long=()))
 def test_only_one_version_republishes_at_a_time(backend: Backend, workers: list[WorkerProcess]) -> None:
     first, second = workers
     tables = RecordTables(url_of(backend)).create()
@@ -412,7 +408,7 @@ async def test_an_edited_schedule_cancels_the_tick_of_the_older_version(
 
 
 @each_order
-@pairs(variants("lease", on=("sqlite",)), RELEASES[2:])
+@pairs(variants("lease", on=("sqlite",), long=()), RELEASES[2:])
 def test_both_versions_forward_a_row_and_its_copies_with_one_id(backend: Backend, workers: list[WorkerProcess]) -> None:
     first, second = workers
     url, headers, ids = url_of(backend), {"kind": "sale"}, []

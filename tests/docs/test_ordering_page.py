@@ -7,7 +7,7 @@ import pytest
 
 from links.sql import AdvisoryLock, SqlBroker
 from tests.support.manual_pages import Page
-from tests.support.sqlite_fixtures import attached
+from tests.support.sql_links import attached
 
 PAGE = Page("ordering")
 

@@ -6,7 +6,7 @@ import trio
 from links.sql import SqlBroker, Table
 from tests.support.manual_pages import Page, attach_with_dead_letter, statements
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import bodies, open_link
+from tests.support.sql_links import bodies, open_link
 
 PAGE, ORDERS = Page("postgresql"), Table.standard("orders")
 

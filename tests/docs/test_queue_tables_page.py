@@ -12,7 +12,7 @@ from settlement import Policy, Retry
 from settlement.sql import Finish, MoveToTable
 from tests.support.manual_pages import Page, statements
 from tests.support.outbox_fixtures import BOTH, answering, made
-from tests.support.sqlite_fixtures import attached, settlement_for
+from tests.support.sql_links import attached, settlement_for
 from tests.support.waiting import until
 
 FIRST_STEPS, PAGE = Page("queue-tables"), Page("queue-table-reference")

@@ -97,9 +97,9 @@ async def test_the_embedded_service_ends_the_stream_of_a_silent_client(embedded,
     """It would otherwise take the messages that the client's next stream waits for. gRPC's pings use real time."""
     embedded.faults.stream_lifetime = None
     async with proxy(address) as network, open_runtime(orders(f"127.0.0.1:{network.port}"), close_timeout=1):
-        await until(lambda: embedded.service.streams, within=25)
+        await until(lambda: embedded.service.streams)
         network.freeze()
-        await until(lambda: not embedded.service.streams)
+        await until(lambda: not embedded.service.streams, within=60)
         network.thaw()
 
 

@@ -4,7 +4,7 @@
         name = await backend.queue()
         broker = backend.broker()
 
-    @backends("embedded", "4.3-quorum")                             # only these
+    @on_brokers("embedded", "4.3-quorum")                           # only these
     async def test_that(backend: Backend, clock: Clock) -> None: ...
 
 `clock` is virtual if the broker is connected through memory streams. A test that omits it runs in real time.
@@ -310,7 +310,7 @@ async def dropped(*subscriptions: Subscription[Any]) -> AsyncGenerator[Runtime, 
 # --- for pytest
 
 
-def backends(*shapes: str) -> pytest.MarkDecorator:
+def on_brokers(*shapes: str) -> pytest.MarkDecorator:
     """Run a test only on the given keys of `SHAPES`."""
     return pytest.mark.parametrize("shape", [_param(shape) for shape in shapes], indirect=True)
 
@@ -320,7 +320,7 @@ def _param(shape: str) -> Any:
     return pytest.param(shape, marks=[pytest.mark.servers, *long] if shape in _RABBITS else [])
 
 
-rabbits = backends(*_RABBITS)
+rabbits = on_brokers(*_RABBITS)
 """Run a test only on RabbitMQ."""
 
 

@@ -16,8 +16,8 @@ from links.abc import Link, Received
 from links.sql import Lease, SqlBroker, SqlQueue, Table
 from settlement.ledger import FinalStatus
 from tests.support import mysql_fixtures
-from tests.support.sqlite_fixtures import bodies
-from tests.support.waiting import PATIENCE, until
+from tests.support.sql_links import bodies
+from tests.support.waiting import until
 
 __all__ = ["VARIANTS", "FifoTable", "Losses", "linked", "nothing", "receive_from_any", "some"]
 
@@ -141,7 +141,7 @@ async def receive_from_any(*links: Link[Any]) -> tuple[Link[Any], Received[Any]]
         found.append((link, received))
         nursery.cancel_scope.cancel()
 
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(10):
         async with trio.open_nursery() as nursery:
             for link in links:
                 nursery.start_soon(receive, link)

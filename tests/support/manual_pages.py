@@ -7,7 +7,7 @@ from typing import Any
 from links.sql import SqlBroker, Table
 from settlement import Policy
 from tests.support.programs import ROOT, python
-from tests.support.sqlite_fixtures import attached
+from tests.support.sql_links import attached
 
 
 class Page:

@@ -5,14 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 import attrs
-import pytest
 
 from links.sql import SqlBroker, Table
-from tests.support.sql_databases import application_connection, url_of, variants
-from tests.support.sql_variants import Backend
+from tests.support.sql_databases import application_connection, url_of
+from tests.support.sql_variants import Backend, backends
 
-everywhere = pytest.mark.parametrize("variant", variants("lease"))
-on_servers = pytest.mark.parametrize("variant", variants("lease", on=("postgres", "mariadb", "mysql")))
+everywhere = backends("lease", long=())
+on_servers = backends("postgres lease", "mariadb lease", "mysql lease", long=())
 
 
 @attrs.frozen

@@ -12,8 +12,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import httpx  # noqa: ASYNC127 -- the client that the tests lock
 
-from tests.docs.processes import wait_until
 from tests.support.manual_pages import Page
+from tests.support.waiting import block_until
 
 PAGE = Page("recipes")
 INSTALL, INIT, REVISION, UPGRADE, WEB, WORKER = map(shlex.split, "".join(PAGE.blocks("sh")).splitlines())
@@ -100,7 +100,7 @@ class Store:
 
         connection.execute("INSERT INTO ship (body) SELECT body FROM ship")
         with self.running(*WORKER) as worker:
-            wait_until(lambda: count(connection, "ship") == 0, worker)
+            block_until(lambda: count(connection, "ship") == 0, worker)
             worker.send_signal(signal.SIGTERM)
             assert worker.wait(60) == 0
         assert connection.execute("SELECT order_id, tracking FROM parcels").fetchall() == [(1, "/parcels/1")]

@@ -30,19 +30,17 @@ SERVERS = ("postgres", "mariadb", "mysql")
 STRATEGIES = ("lease", "row lock", "advisory")
 
 
-def variants(*strategies: str, on: tuple[str, ...] = DATABASES, long: tuple[str, ...] = ()) -> list[Any]:
-    """Return a `Backend` name for each supported combination. The databases in `long` run only under `--long`."""
+def variants(*strategies: str, on: tuple[str, ...] = DATABASES, long: tuple[str, ...]) -> list[Any]:
+    """Return `Backend` names as parameters, for a test that builds its own cases. Other tests use `backends`.
+
+    The databases in `long` run only under `--long`.
+    """
     return [
         pytest.param(f"{database} {strategy}", marks=[*MARKS[database], *[pytest.mark.long] * (database in long)])
         for database in on
         for strategy in strategies
         if (database, strategy) != ("sqlite", "row lock")
     ]
-
-
-def backends(*strategies: str, **where: tuple[str, ...]) -> pytest.MarkDecorator:
-    """Parametrize the module's `backend` fixture with `variants`."""
-    return pytest.mark.parametrize("backend", variants(*strategies, **where), indirect=True)
 
 
 def url_of(backend: Backend) -> str:

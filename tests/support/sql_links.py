@@ -1,16 +1,64 @@
-"""Open a link with several slots, and receive from it."""
+"""Use a link on any SQL database without a runtime: open it, receive from it, and build its settlements."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
 import trio
 
-from links.abc import Link, Lost, Received
-from links.sql import SqlQueue
-from tests.support.sqlite_fixtures import nothing_lost
+from links.abc import Link, Lost, Received, Settlement
+from links.sql import SqlBroker, SqlQueue
+from settlement import Policy
+from settlement.ledger import FinalStatus
+from settlement.plans import Plan
+from settlement.policy import Ending
+from settlement.sql import Finish, Verb
+
+
+def nothing_lost(received: Received[Any], status: FinalStatus) -> None:
+    raise AssertionError(f"{received} was lost: {status}")
+
+
+@asynccontextmanager
+async def attached(
+    queue: SqlQueue[Any], close_timeout: float = 5.0, policy: Policy = Policy()
+) -> AsyncGenerator[Link[Any], None]:
+    async with queue.attach("test", nothing_lost, close_timeout, policy) as link:
+        yield link
+
+
+@asynccontextmanager
+async def open_link(queue: SqlQueue[Any], policy: Policy = Policy()) -> AsyncGenerator[Link[Any], None]:
+    async with queue.broker.connect(), attached(queue, policy=policy) as link:
+        yield link
+
+
+def order(queue: SqlQueue[Any], received: Received[Any], outcome: Ending, policy: Policy | None = None) -> Settlement:
+    """Mark the delivery as started and build the settlement for `outcome`, as the runtime does."""
+    received.started = True
+    return Settlement(received, queue.decide(outcome, received.delivery, policy or Policy()))
+
+
+def settlement_for(received: Received[Any], verb: Verb) -> Settlement:
+    """Mark the delivery as started and build a settlement with the given action."""
+    received.started = True
+    return Settlement(received, Plan(FinalStatus.ACKED, verb))
+
+
+def finish(received: Sequence[Received[Any]]) -> list[Any]:
+    return [settlement_for(each, Finish()) for each in received]
+
+
+def bodies(received: Iterable[Received[Any]]) -> list[bytes]:
+    return [each.delivery.body for each in received]
+
+
+def broker_of(queue: SqlQueue[Any]) -> SqlBroker:
+    """Return the queue's broker, typed as `SqlBroker`."""
+    assert isinstance(queue.broker, SqlBroker)
+    return queue.broker
 
 
 @asynccontextmanager

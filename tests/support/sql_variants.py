@@ -26,7 +26,8 @@ from tests.servers.mysql import KINDS
 from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import Database, nothing_lost, seconds, settlement_for, stored
+from tests.support.sql_links import nothing_lost, settlement_for
+from tests.support.sqlite_fixtures import Database, seconds, stored
 
 __all__ = [
     "BACKENDS",
@@ -80,7 +81,8 @@ def _select(words: Sequence[str], long: Sequence[str]) -> list[tuple[str, list[A
 def backends(*words: str, long: Sequence[str] = ("mysql",)) -> pytest.MarkDecorator:
     """Parametrize `variant` over the backends whose name contains one of `words`, or over all of them.
 
-    Those whose name contains a word in `long` run only under `--long`. "mysql" does not match MariaDB.
+    Those whose name contains a word in `long` run only under `--long`. By default that is MySQL, for which
+    MariaDB stands in: "mysql" does not match it. Pass `long=()` if the two may differ in what the test checks.
     """
     selected = _select(words or [""], long)
     return pytest.mark.parametrize("variant", [pytest.param(name, marks=marks) for name, marks in selected])

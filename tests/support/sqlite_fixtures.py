@@ -1,12 +1,10 @@
-"""Helpers for SQL tests: a SQLite file with queue tables, inspected through separate connections."""
+"""A SQLite file with queue tables, inspected through separate connections."""
 
 from __future__ import annotations
 
 import sqlite3
 import threading
-import time
-from collections.abc import AsyncGenerator, Iterable, Sequence
-from contextlib import asynccontextmanager, closing
+from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Self
@@ -14,16 +12,11 @@ from typing import Any, Self
 import attrs
 import pytest
 
-from links.abc import Link, Received, Settlement
 from links.sql import SqlBroker, SqlQueue, Table
 from links.sql.model.ddl import claim_index
 from links.sql.sqlite.ddl import DDL
 from links.sql.sqlite.session import SqliteSession
-from settlement import Policy
-from settlement.ledger import FinalStatus
-from settlement.plans import Plan
-from settlement.policy import Ending
-from settlement.sql import AdvisoryLock, ClaimStrategy, Finish, Verb
+from settlement.sql import AdvisoryLock, ClaimStrategy
 
 KEY = AdvisoryLock("order-{lane}")
 
@@ -178,58 +171,6 @@ class WriteLockHolder:
         self.connection.close()
 
 
-def nothing_lost(received: Received[Any], status: FinalStatus) -> None:
-    raise AssertionError(f"{received} was lost: {status}")
-
-
-@asynccontextmanager
-async def attached(
-    queue: SqlQueue[Any], close_timeout: float = 5.0, policy: Policy = Policy()
-) -> AsyncGenerator[Link[Any], None]:
-    async with queue.attach("test", nothing_lost, close_timeout, policy) as link:
-        yield link
-
-
-@asynccontextmanager
-async def open_link(queue: SqlQueue[Any], policy: Policy = Policy()) -> AsyncGenerator[Link[Any], None]:
-    async with queue.broker.connect(), attached(queue, policy=policy) as link:
-        yield link
-
-
-def order(queue: SqlQueue[Any], received: Received[Any], outcome: Ending, policy: Policy | None = None) -> Settlement:
-    """Mark the delivery as started and build the settlement for `outcome`, as the runtime does."""
-    received.started = True
-    return Settlement(received, queue.decide(outcome, received.delivery, policy or Policy()))
-
-
-def settlement_for(received: Received[Any], verb: Verb) -> Settlement:
-    """Mark the delivery as started and build a settlement with the given action."""
-    received.started = True
-    return Settlement(received, Plan(FinalStatus.ACKED, verb))
-
-
-def bodies(received: Iterable[Received[Any]]) -> list[bytes]:
-    return [each.delivery.body for each in received]
-
-
-def near(moment: float, expected: float, slack: float = 3.0) -> bool:
-    """Return whether `moment` is at most 50 ms before `expected` and at most `slack` seconds after it."""
-    return expected - 0.05 <= moment <= expected + slack
-
-
-def since(before: float, moment: float) -> bool:
-    """Return whether `moment` lies between `before` and now, give or take the rounding of a stored time."""
-    return before - 0.05 <= moment <= now() + 0.05
-
-
-def now() -> float:
-    return time.time()
-
-
-def finish(received: Sequence[Received[Any]]) -> list[Any]:
-    return [settlement_for(each, Finish()) for each in received]
-
-
 class Gate:
     """Blocks the database thread before BEGIN, so that a test can act while an operation is in flight."""
 
@@ -270,9 +211,3 @@ class Gate:
         with self._changed:
             self._shut = False
             self._changed.notify_all()
-
-
-def broker_of(queue: SqlQueue[Any]) -> SqlBroker:
-    """Return the queue's broker, typed as `SqlBroker`."""
-    assert isinstance(queue.broker, SqlBroker)
-    return queue.broker

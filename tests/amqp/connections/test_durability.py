@@ -20,7 +20,7 @@ from links.amqp.wire.sections import split
 from links.memory import MemoryBroker
 from links.sql import Outbox, OutboxTable, forward
 from settlement import OutgoingMessage, Policy, Retry, RetryAfter, Stored
-from tests.support.amqp_fixtures import Backend, Handler, backends, put, rabbits, raw_of, take
+from tests.support.amqp_fixtures import Backend, Handler, on_brokers, put, rabbits, raw_of, take
 from tests.support.rabbitmq_fixtures import Rabbit, shapes
 from tests.support.sqlite_fixtures import Database
 
@@ -31,7 +31,7 @@ TRANSIENT = b"\x00\x53\x70\xc0\x09\x03\x42\x50\x07\x70\x00\x0f\x42\x40" + DATA
 """Not durable, priority 7, a ttl of 1,000 s."""
 
 each_setting = pytest.mark.parametrize("durable", [None, True, False])
-transient_by_default = backends("embedded-tcp", "4.3-classic")
+transient_by_default = on_brokers("embedded-tcp", "4.3-classic")
 
 
 async def next_is_durable(broker: AmqpBroker, queue: str) -> bool:
@@ -84,7 +84,7 @@ async def test_dead_letter(backend: Backend, tmp_path: Path, origin: str, durabl
         assert await next_is_durable(broker, dead) is (durable is not False)
 
 
-@backends("embedded", "4.3-classic")
+@on_brokers("embedded", "4.3-classic")
 async def test_dead_letter_made_durable_keeps_priority_and_loses_ttl(backend: Backend, clock: Clock | None) -> None:
     name, dead, broker = await backend.queue(), await backend.queue(), backend.broker()
     policy = Policy(max_attempts=1, dead_letter=dead)

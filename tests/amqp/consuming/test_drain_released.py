@@ -14,7 +14,7 @@ from links.amqp.consuming import link as link_module
 from links.amqp.engine.events import State
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 from settlement.amqp import AT_MOST_ONCE
-from tests.support.amqp_fixtures import Backend, ExitBlockError, Hanging, backends, dropped, never_lost, take
+from tests.support.amqp_fixtures import Backend, ExitBlockError, Hanging, dropped, never_lost, on_brokers, take
 from tests.support.amqp_trace import DISPOSITION, FLOW, Trace, Wire, ids
 from tests.support.waiting import PATIENCE, until
 
@@ -105,7 +105,7 @@ async def test_repeated_graceful_drains_use_no_attempts(
         assert [each.attempt for each in await take(broker, name, 4)] == [1] * 4
 
 
-@backends("embedded", "4.3-classic")
+@on_brokers("embedded", "4.3-classic")
 async def test_deliveries_arriving_after_stop_are_released(backend: Backend, clock: Clock) -> None:
     name = await filled_queue(backend)
     broker = backend.broker()
@@ -150,7 +150,7 @@ async def test_close_waits_for_deliveries_in_transit(backend: Backend, clock: Cl
         assert [each.attempt for each in await take(broker, name, 4)] == [1] * 4
 
 
-@backends("embedded", "4.3-classic")
+@on_brokers("embedded", "4.3-classic")
 async def test_close_detaches_if_the_drain_is_not_answered(backend: Backend, clock: Clock) -> None:
     name = await filled_queue(backend)
     broker = backend.broker()
@@ -172,7 +172,7 @@ async def test_close_detaches_if_the_drain_is_not_answered(backend: Backend, clo
     assert set(sent_states(backend.trace)) <= {RELEASED}
 
 
-@backends("embedded")
+@on_brokers("embedded")
 @pytest.mark.parametrize("flushes", [True, False])
 async def test_releases_are_sent_even_if_the_drain_is_not_answered(backend, clock, flushes):
     name = await filled_queue(backend)
@@ -190,7 +190,7 @@ async def test_releases_are_sent_even_if_the_drain_is_not_answered(backend, cloc
     assert sent_states(backend.trace) == [RELEASED] * 4
 
 
-@backends("embedded", "4.3-quorum")
+@on_brokers("embedded", "4.3-quorum")
 async def test_drain_releases_an_incomplete_batch(backend: Backend, clock: Clock) -> None:
     name = await filled_queue(backend)
 
@@ -207,7 +207,7 @@ async def test_drain_releases_an_incomplete_batch(backend: Backend, clock: Clock
     assert sent_states(backend.trace) == [RELEASED] * 4
 
 
-@backends("embedded", "4.3-quorum")
+@on_brokers("embedded", "4.3-quorum")
 async def test_at_most_once_does_not_release_accepted_deliveries(backend: Backend, clock: Clock) -> None:
     name = await filled_queue(backend)
     handler = Hanging()
@@ -218,7 +218,7 @@ async def test_at_most_once_does_not_release_accepted_deliveries(backend: Backen
     assert RELEASED not in sent_states(backend.trace)[:2]
 
 
-@backends("embedded")
+@on_brokers("embedded")
 @pytest.mark.parametrize(("max_attempts", "sent"), [(2, []), (1, [RELEASED])])
 async def test_a_cancelled_delivery_is_released_only_past_its_retry_limit(
     backend: Backend, clock: Clock, max_attempts: int, sent: list[int]

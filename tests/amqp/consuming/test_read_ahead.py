@@ -17,7 +17,7 @@ from settlement import Ack, Breaker, DeadLetter, FinalStatus, Hold, Policy, Retr
 from settlement.amqp import Kept
 from settlement.plans import Plan
 from settlement.prefetch import MIB
-from tests.support.amqp_fixtures import backends, declare, never_lost
+from tests.support.amqp_fixtures import declare, never_lost, on_brokers
 from tests.support.amqp_trace import BEGIN, DISPOSITION, FLOW, ReceiverTrace
 from tests.support.job_queues import create, job
 from tests.support.rabbitmq_fixtures import shapes
@@ -141,7 +141,7 @@ async def test_failures_do_not_raise_the_credit(rabbit, monkeypatch):
         assert await worker.held() <= SLOW_CREDIT
 
 
-@backends("4.3-quorum")
+@on_brokers("4.3-quorum")
 async def test_a_kept_message_is_not_given_back_with_the_surplus(backend):
     """Only the link knows its attempt."""
     name = await backend.queue()
@@ -276,7 +276,7 @@ def hold_writes_until_a_drain(backend, monkeypatch):
         monkeypatch.setattr(wire.stream, "send_all", send_all)
 
 
-@backends("4.3-quorum")
+@on_brokers("4.3-quorum")
 @pytest.mark.parametrize("ending", ["drain", "pause", "breaker"])
 @pytest.mark.parametrize("options", [{}, {"credit": 60}], ids=["reading ahead", "fixed credit"])
 @pytest.mark.every_case
@@ -334,7 +334,7 @@ async def test_the_credit_keeps_to_the_limits_of_the_queue_and_the_source(rabbit
         await worker.finish(runtime)
 
 
-@backends("4.3-quorum")
+@on_brokers("4.3-quorum")
 async def test_no_reply_to_an_earlier_flow_can_confirm_a_settlement_whose_credit_is_postponed(backend):
     """After each disposition, the request either raises the link's limit or begins a session."""
     name, broker = await backend.queue(), backend.broker()

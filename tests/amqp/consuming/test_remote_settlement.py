@@ -26,7 +26,7 @@ from settlement.amqp import Accepted
 from settlement.ledger import FinalStatus
 from settlement.plans import Plan
 from tests.support.amqp_engine_pair import Pair, Transferred, answering
-from tests.support.amqp_fixtures import Backend, backends
+from tests.support.amqp_fixtures import Backend, on_brokers
 from tests.support.amqp_trace import DISPOSITION, Seen
 from tests.support.rabbitmq_fixtures import Rabbit, shapes
 
@@ -354,7 +354,7 @@ async def test_a_batch_that_outlasts_rabbitmqs_consumer_timeout_is_redelivered_w
     await rabbit.until_depth(name, 0)
 
 
-@backends("4.3-quorum")
+@on_brokers("4.3-quorum")
 async def test_rabbitmq_release_is_answered_with_a_settled_release(backend: Backend, clock: trio.abc.Clock) -> None:
     rabbit: Rabbit = backend.rabbit  # type: ignore[attr-defined]
     name = await rabbit.queue({"x-consumer-timeout": 1000})

@@ -21,9 +21,10 @@ from links.errors import LinkRefused
 from links.sql import Table
 from settlement import Retry, RetryAfter, Stored
 from tests.support.amqp_fixtures import Handler, put, raw_of, take
-from tests.support.sqlite_fixtures import Database, now
+from tests.support.sqlite_fixtures import Database
 from tests.support.stored_fixtures import Harness, harness, serving
 from tests.support.waiting import until
+from tests.support.wall_clock import now
 
 __all__ = ["harness"]
 

@@ -19,9 +19,9 @@ from links.sql import SqlPublisher
 from links.sql.leases.link import LeaseLink
 from settlement import Ack, Delivery, Outcome, RetryAfter, Stored
 from tests.support.amqp_fixtures import Handler
-from tests.support.sqlite_fixtures import now
 from tests.support.stored_fixtures import Harness, harness, quick_retries, serving
 from tests.support.waiting import until
+from tests.support.wall_clock import now
 
 __all__ = ["harness", "quick_retries"]
 

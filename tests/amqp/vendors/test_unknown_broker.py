@@ -12,9 +12,9 @@ from actors import Subscription, connected, open_runtime
 from links.amqp import Metadata
 from links.amqp.vendors.rabbitmq import Peer
 from settlement import Delivery, RetryAfter
-from tests.support.amqp_fixtures import Embedded, Handler, backends, never_lost
+from tests.support.amqp_fixtures import Embedded, Handler, never_lost, on_brokers
 
-pytestmark = [pytest.mark.amqp, backends("embedded")]
+pytestmark = [pytest.mark.amqp, on_brokers("embedded")]
 
 
 @pytest.fixture(autouse=True)

@@ -16,33 +16,24 @@ from links.sql import AdvisoryLock, SqlQueue, Table
 from settlement import Ack, DeadLetter, Delivery, Drop, FinalStatus, Outcome, Policy, Retry, RetryAfter
 from settlement.policy import Ending
 from tests.support.fifo_tables import Losses
-from tests.support.sql_databases import (
-    MARKS,
-    SERVERS,
-    add_keyed,
-    backends,
-    due_times,
-    sessions,
-    terminate,
-    uncommitted,
-    variants,
-)
-from tests.support.sql_links import open_limited_link, receive_exactly, receives_nothing
-from tests.support.sql_variants import Backend
-from tests.support.sqlite_fixtures import KEY, bodies, order, since
+from tests.support.sql_databases import MARKS, add_keyed, due_times, sessions, terminate, uncommitted
+from tests.support.sql_links import bodies, open_limited_link, order, receive_exactly, receives_nothing
+from tests.support.sql_variants import Backend, backends
+from tests.support.sqlite_fixtures import KEY
 from tests.support.waiting import until
+from tests.support.wall_clock import since
 
 pytestmark = pytest.mark.slow
 
 ONE_ATTEMPT = Policy(max_attempts=1, dead_letter="dead")
-each_dialect = backends("advisory", long=("mysql",))
-each_server = backends("advisory", on=SERVERS, long=("mysql",))
-each_variant = pytest.mark.parametrize("variant", variants("advisory", long=("mysql",)))
+each_dialect = backends("advisory")
+each_server = backends("postgres advisory", "mariadb advisory", "mysql advisory")
+each_variant = backends("advisory")
 
 
 @pytest.fixture
-def backend(request: pytest.FixtureRequest) -> Backend:
-    return Backend.of(request.param, 1, request).create()
+def backend(variant: str, request: pytest.FixtureRequest) -> Backend:
+    return Backend.of(variant, 1, request).create()
 
 
 def queue_of(backend: Backend, **options: Any) -> SqlQueue[bytes]:
@@ -173,7 +164,7 @@ async def test_a_failed_settlement_in_a_batch_affects_only_its_row(backend: Back
     assert backend.run("SELECT payload, attempt FROM jobs") == [(b"bad", 2)]
 
 
-@backends("advisory")
+@backends("advisory", long=())
 @pytest.mark.parametrize("outcome", [Ack(), RetryAfter(9)], ids=str)
 async def test_settling_a_deleted_row_reports_lease_lost(backend: Backend, outcome: Ending) -> None:
     add_keyed(backend, ("a", b"1"), ("b", b"2"))

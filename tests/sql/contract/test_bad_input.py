@@ -14,8 +14,8 @@ from links.errors import PublishNotAccepted
 from links.sql.model.timing import TIMING
 from settlement import Ack, Delivery, Outcome, OutgoingMessage, Policy, Retry, RetryAfter
 from tests.faults.schedule import sized
+from tests.support.sql_links import broker_of
 from tests.support.sql_variants import BACKENDS, ON_MYSQL, ON_POSTGRES, Backend, serving, shorten_retry_delays
-from tests.support.sqlite_fixtures import broker_of
 from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.slow

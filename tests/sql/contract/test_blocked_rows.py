@@ -18,6 +18,7 @@ from links.errors import (
 from links.sql.model.timing import TIMING
 from settlement import Ack, Delivery, Outcome
 from settlement.sql import Delay, Finish, MoveToGroup, MoveToTable, PutBack, Verb
+from tests.support.sql_links import bodies
 from tests.support.sql_variants import (
     Backend,
     backends,
@@ -28,7 +29,6 @@ from tests.support.sql_variants import (
     settle,
     shorten_retry_delays,
 )
-from tests.support.sqlite_fixtures import bodies
 from tests.support.waiting import until
 
 ROLLBACK = "SELECT RAISE(ROLLBACK, 'not this one')"

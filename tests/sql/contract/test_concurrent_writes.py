@@ -15,13 +15,12 @@ from links.sql import Table, insert
 from links.sql.model.once import warn_once
 from settlement import OutgoingMessage
 from tests.support.own_tables import everywhere, on_servers
-from tests.support.sql_databases import variants
-from tests.support.sql_variants import cases, linked, receive, record_calls
+from tests.support.sql_variants import backends, cases, linked, receive, record_calls
 from tests.support.waiting import PATIENCE
 
 WORK = Table.standard("work", unique_key=True)
 KEPT = attrs.evolve(WORK, group="queue", processed_at="done")
-on_postgres = pytest.mark.parametrize("variant", variants("lease", on=("postgres",)))
+on_postgres = backends("postgres lease", long=())
 
 
 async def together(calls):
@@ -194,7 +193,7 @@ async def test_many_calls_for_a_key_that_an_open_transaction_holds_delay_no_othe
     assert site.bodies().count(b"held") == 1
 
 
-@pytest.mark.parametrize("variant", variants("lease", on=("sqlite",)))
+@backends("sqlite lease", long=())
 @pytest.mark.parametrize(
     ("ids", "warns"),
     [([-1], True), ([str(uuid.uuid4())], True), (["evt-9", "evt-10"], True), (["evt-1", "evt-2", "evt-1"], False)],

@@ -13,6 +13,7 @@ from links.errors import (
     LinkRefused,
 )
 from links.sql import SqlBroker, SqlQueue
+from tests.support.sql_links import broker_of
 from tests.support.sql_variants import (
     Backend,
     cases,
@@ -20,7 +21,6 @@ from tests.support.sql_variants import (
     receive,
     settle,
 )
-from tests.support.sqlite_fixtures import broker_of
 
 CONCURRENCY = 2
 

@@ -20,13 +20,12 @@ from links.sql.model.timing import TIMING
 from settlement import Delivery, Policy, Retry
 from settlement.sql import Delay, Finish, MoveToTable, PutBack
 from tests.support.faulty_network import Direction, FaultyNetwork, faulty_network
-from tests.support.sql_databases import SERVERS, STRATEGIES, backends, sessions, set_to_past, terminate, url_of
-from tests.support.sql_links import receive_exactly
-from tests.support.sql_variants import Backend, shorten_retry_delays
-from tests.support.sqlite_fixtures import attached, bodies, finish, open_link, settlement_for
+from tests.support.sql_databases import sessions, set_to_past, terminate, url_of
+from tests.support.sql_links import attached, bodies, finish, open_link, receive_exactly, settlement_for
+from tests.support.sql_variants import Backend, backends, shorten_retry_delays
 from tests.support.waiting import until
 
-each_server = backends("lease", on=SERVERS, long=("mysql",))
+each_server = backends("postgres lease", "mariadb lease", "mysql lease")
 each_action = pytest.mark.parametrize(
     "action",
     [Finish(), PutBack(count=False), Delay(900.0, count=False), MoveToTable("dead")],
@@ -35,14 +34,14 @@ each_action = pytest.mark.parametrize(
 
 
 @pytest.fixture
-def backend(request: pytest.FixtureRequest) -> Backend:
-    return Backend.of(request.param, 1, request).create()
+def backend(variant: str, request: pytest.FixtureRequest) -> Backend:
+    return Backend.of(variant, 1, request).create()
 
 
 # --- the server ends sessions
 
 
-@backends("lease", on=SERVERS)
+@backends("postgres lease", "mariadb lease", "mysql lease", long=())
 async def test_leases_and_publishers_outlive_their_connections(backend: Backend) -> None:
     async def disconnect() -> None:
         ended = sessions(backend)
@@ -63,7 +62,7 @@ async def test_leases_and_publishers_outlive_their_connections(backend: Backend)
         assert bodies(await receive_exactly(link, 1)) == backend.payloads() == [b"c"]
 
 
-@backends(*STRATEGIES, on=SERVERS)
+@backends("postgres", "mariadb", "mysql", long=())
 async def test_all_rows_are_handled_after_connections_are_terminated(backend: Backend) -> None:
     """A leased delivery continues. Losing a lock cancels the handler, and the row is redelivered."""
     payloads = [b"%d" % number for number in range(6)]
@@ -86,7 +85,7 @@ async def test_all_rows_are_handled_after_connections_are_terminated(backend: Ba
     assert runtime.ledger("jobs").balanced
 
 
-@backends(*STRATEGIES, on=SERVERS)
+@backends("postgres", "mariadb", "mysql", long=())
 @pytest.mark.parametrize("then", ["go on", "full server", "drain"])
 async def test_sessions_are_ended_if_only_the_client_learns_that_they_are_lost(backend, then, monkeypatch):
     """Otherwise they would keep their locks."""

@@ -23,7 +23,7 @@ from settlement.sql import ClaimStrategy
 from tests.servers.mysql import KINDS
 from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import order
+from tests.support.sql_links import order
 from tests.support.waiting import PATIENCE, until
 
 RETRY_LIMIT = Policy(max_attempts=9, dead_letter="nowhere")

@@ -17,7 +17,7 @@ from links.errors import LeaseLost, LinkRefused, NotApplied, OperationFailed
 from links.sql.model.timing import TIMING
 from settlement import Ack, Delivery, Retry
 from tests.support.custom_sql import LEASE, ROW_LOCK, SQLITE, JobsTable, create_jobs
-from tests.support.sqlite_fixtures import bodies, order
+from tests.support.sql_links import bodies, order
 from tests.support.waiting import PATIENCE, UNTIL_FULL, until
 
 ALL = [SQLITE, LEASE, ROW_LOCK]

@@ -13,7 +13,7 @@ from actors import Subscription, open_runtime
 from links.errors import OperationFailed
 from settlement import Ack, Delivery
 from tests.support.custom_sql import LEASE, SQLITE, JobsTable, create_jobs
-from tests.support.sqlite_fixtures import order
+from tests.support.sql_links import order
 from tests.support.waiting import until
 
 EXTEND = (

@@ -10,18 +10,17 @@ import pytest
 from links.sql import Table
 from settlement import Policy
 from settlement.sql import Finish, MoveToTable
-from tests.support.sql_databases import backends, dialect_of, run_script
-from tests.support.sql_links import receive_exactly
-from tests.support.sql_variants import Backend
-from tests.support.sqlite_fixtures import bodies, finish, open_link, settlement_for
+from tests.support.sql_databases import dialect_of, run_script
+from tests.support.sql_links import bodies, finish, open_link, receive_exactly, settlement_for
+from tests.support.sql_variants import Backend, backends
 
 ORDERING = {"group": "group", "priority": "rank", "retry_after": "due", "processed_at": "done"}
 SUBSETS = [roles for size in range(5) for roles in itertools.combinations(ORDERING, size)]
 
 
 @pytest.fixture
-def backend(request: pytest.FixtureRequest) -> Backend:
-    return Backend.of(request.param, 1, request)
+def backend(variant: str, request: pytest.FixtureRequest) -> Backend:
+    return Backend.of(variant, 1, request)
 
 
 def create(backend: Backend, *roles: str, name: str = "jobs", fifo: bool = False) -> Table[bytes]:
@@ -32,7 +31,7 @@ def create(backend: Backend, *roles: str, name: str = "jobs", fifo: bool = False
     return table
 
 
-@backends("lease", "row lock")
+@backends("lease", "row lock", long=())
 @pytest.mark.parametrize("roles", SUBSETS, ids="+".join)
 async def test_generated_tables_work_without_warnings(
     backend: Backend, roles: tuple[str, ...], caplog: pytest.LogCaptureFixture
@@ -53,7 +52,7 @@ async def test_generated_tables_work_without_warnings(
     assert caplog.messages == []
 
 
-@backends("lease")
+@backends("lease", long=())
 async def test_a_fifo_table_delivers_one_row_per_group_without_warnings(
     backend: Backend, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -68,7 +67,7 @@ async def test_a_fifo_table_delivers_one_row_per_group_without_warnings(
     assert caplog.messages == []
 
 
-@backends("lease", long=("mysql",))
+@backends("lease")
 async def test_row_mode_ddl_works_and_shows_where_to_add_columns(backend: Backend) -> None:
     table = Table("jobs", id="id", locked_until="lock")
     script = table.ddl(dialect_of(backend))
@@ -81,7 +80,7 @@ async def test_row_mode_ddl_works_and_shows_where_to_add_columns(backend: Backen
         assert await link.settle(finish([received])) == [None]
 
 
-@backends("lease")
+@backends("lease", long=())
 async def test_rerunning_the_script_keeps_rows_and_creates_missing_objects(
     backend: Backend, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -97,7 +96,7 @@ async def test_rerunning_the_script_keeps_rows_and_creates_missing_objects(
     assert caplog.messages == []  # a missing index would be logged
 
 
-@backends("lease")
+@backends("lease", long=())
 async def test_names_are_quoted(backend: Backend) -> None:
     """On MySQL, the index name of a table with a long name must also be shortened."""
     specific = backend.choose(postgres=["public.my jobs"], mysql=["ä" * 59], sqlite=["main.jobs", "main.my jobs"])

@@ -14,6 +14,7 @@ from links.errors import (
 from links.sql import Table
 from settlement import Delivery, Outcome, Policy, Retry
 from settlement.sql import MoveToTable
+from tests.support.sql_links import attached
 from tests.support.sql_variants import (
     Backend,
     backends,
@@ -22,7 +23,6 @@ from tests.support.sql_variants import (
     receive,
     settle,
 )
-from tests.support.sqlite_fixtures import attached
 from tests.support.waiting import until
 
 POLICY = Policy(max_attempts=2, dead_letter="dead")

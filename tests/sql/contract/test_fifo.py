@@ -20,8 +20,8 @@ from tests.faults.schedule import sized
 from tests.servers.mysql import KINDS
 from tests.support.fifo_tables import VARIANTS, FifoTable, linked, nothing, receive_from_any, some
 from tests.support.mysql_fixtures import connect
+from tests.support.sql_links import finish, order, settlement_for
 from tests.support.sql_variants import shorten_retry_delays
-from tests.support.sqlite_fixtures import finish, order, settlement_for
 from tests.support.waiting import PATIENCE, until
 
 SERVER = [pytest.mark.postgres, pytest.mark.servers]

@@ -16,8 +16,8 @@ from links.errors import LinkRefused, OperationFailed
 from links.memory import MemoryBroker
 from links.sql import RowLock, SqlBroker, SqlQueue
 from settlement import Ack, Delivery, Outcome, Policy, Retry
+from tests.support.sql_links import attached, order
 from tests.support.sql_variants import BACKENDS, ON_POSTGRES, Backend, serving
-from tests.support.sqlite_fixtures import attached, order
 from tests.support.waiting import until
 
 ON_MYSQL = [

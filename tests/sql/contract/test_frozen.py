@@ -12,7 +12,8 @@ import trio
 from links.sql import Lease
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sql_consumer import consumer_process, message
-from tests.support.sqlite_fixtures import Database, attached, bodies, finish, open_link
+from tests.support.sql_links import attached, bodies, finish, open_link
+from tests.support.sqlite_fixtures import Database
 
 LEASE = 1.5
 SECOND_LEASE = 60.0

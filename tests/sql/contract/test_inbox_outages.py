@@ -252,12 +252,13 @@ async def test_a_handler_that_always_kills_its_connection_is_dead_lettered(shop:
 @every_server
 async def test_a_handlers_own_timeout_is_no_outage(shop: Shop) -> None:
     """On MySQL, cancelling a statement closes the connection."""
+    sleep = shop.backend.choose(postgres=f"SELECT pg_sleep({PATIENCE})", mysql=f"SELECT SLEEP({PATIENCE})")
 
     async def handler(delivery: Delivery[bytes]) -> None:
         await shop.write(delivery)
         async with transaction(delivery) as connection:
             with trio.fail_after(0.05):
-                await connection.execute(shop.backend.choose(postgres="SELECT pg_sleep(60)", mysql="SELECT SLEEP(60)"))
+                await connection.execute(sleep)
 
     await shop.consume(shop.tracked(handler), b"a")
     assert (shop.calls, shop.dead(), shop.notes()) == ([(b"a", 1)], [b"a"], [])

@@ -28,10 +28,12 @@ from links.errors import PublishNotAccepted
 from links.sql import RowLock, Table, insert, insert_many, insert_statement, transaction
 from settlement import Ack, Delivery, Outcome
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sql_databases import application_connection, backends, dialect_of, url_of
-from tests.support.sql_variants import Backend
-from tests.support.sqlite_fixtures import TIMES, Database, bodies, now, open_link, seconds, since
+from tests.support.sql_databases import application_connection, dialect_of, url_of
+from tests.support.sql_links import bodies, open_link
+from tests.support.sql_variants import Backend, backends
+from tests.support.sqlite_fixtures import TIMES, Database, seconds
 from tests.support.waiting import PATIENCE, until
+from tests.support.wall_clock import now, since
 
 POSTGRES = [pytest.mark.postgres, pytest.mark.servers]
 INSTANT = datetime(2031, 5, 6, 7, 8, 9, 125000, UTC)
@@ -131,8 +133,8 @@ def test_only_columns_with_a_given_value_are_written() -> None:
 
 
 @pytest.fixture
-def backend(request: pytest.FixtureRequest) -> Backend:
-    return Backend.of(request.param, 1, request).create()
+def backend(variant: str, request: pytest.FixtureRequest) -> Backend:
+    return Backend.of(variant, 1, request).create()
 
 
 @contextmanager
@@ -156,7 +158,7 @@ def inserting(backend: Backend, through: str) -> Generator[tuple[Any, Callable[.
         engine.dispose()
 
 
-@backends("lease")
+@backends("lease", long=())
 @pytest.mark.parametrize("through", ["driver", "sqlalchemy"])
 def test_an_insert_quotes_names_and_ends_with_the_callers_transaction(backend: Backend, through: str) -> None:
     # With a positional driver, SQLAlchemy mistakes `%(v0)s` for a parameter.
@@ -188,7 +190,7 @@ def test_an_insert_quotes_names_and_ends_with_the_callers_transaction(backend: B
     assert dated == (70, b"x%s", stored_instant, "g%s:v0", None)
 
 
-@backends("lease")
+@backends("lease", long=())
 def test_once_deduplicates_by_id_only(backend: Backend) -> None:
     backend.run("CREATE UNIQUE INDEX one ON jobs (lane)")
     table = backend.table(generated=[])
@@ -201,7 +203,7 @@ def test_once_deduplicates_by_id_only(backend: Backend) -> None:
     assert backend.payloads() == [b"a"]
 
 
-@backends("lease")
+@backends("lease", long=())
 @pytest.mark.parametrize("kind", ["json", "text", "another text"])
 @pytest.mark.every_case
 def test_the_result_of_to_json_is_stored_as_text(backend: Backend, kind: str) -> None:
@@ -216,7 +218,7 @@ def test_the_result_of_to_json_is_stored_as_text(backend: Backend, kind: str) ->
     assert [(type(body), json.loads(body)) for (body,) in stored] == [(str, message)] * 2
 
 
-@backends("lease", long=("mysql",))
+@backends("lease")
 async def test_an_inserted_row_is_found_by_polling(backend: Backend) -> None:
     async with open_link(backend.queue()) as link:
         with application_connection(backend) as connection:

@@ -27,8 +27,8 @@ from settlement import Ack, DeadLetter, Delivery, Outcome, Policy
 from settlement.sql import Finish, MoveToTable
 from tests.support.faulty_network import FaultyNetwork, faulty_network
 from tests.support.sql_databases import blocked, holding, sessions, uncommitted, url_of
+from tests.support.sql_links import attached, settlement_for
 from tests.support.sql_variants import Backend, backends, linked, receive, serving, settle, shorten_retry_delays
-from tests.support.sqlite_fixtures import attached, settlement_for
 from tests.support.waiting import PATIENCE, until
 
 each_server = backends("postgres lease", "mariadb lease", "mysql lease")

@@ -8,13 +8,13 @@ import trio
 
 from settlement import OutgoingMessage
 from tests.support.killed_workers import WORK, killing
-from tests.support.sql_databases import variants
+from tests.support.sql_variants import backends
 
 DEPTH, KILLS, TICKS = 4, 4, 60
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.parametrize("variant", variants("lease", long=("postgres", "mariadb", "mysql"))),
+    backends("lease", long=("postgres", "mariadb", "mysql")),
 ]
 
 

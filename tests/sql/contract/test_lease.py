@@ -22,8 +22,8 @@ from tests.support.sql_variants import (
     receive,
     settle,
 )
-from tests.support.sqlite_fixtures import now
 from tests.support.waiting import until
+from tests.support.wall_clock import now
 
 ACTIONS = [Finish(), PutBack(count=False), Delay(5.0, count=False), MoveToTable("dead")]
 

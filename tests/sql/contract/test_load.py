@@ -11,21 +11,21 @@ import pytest
 import trio
 
 from tests.support.sql_consumer import message
-from tests.support.sql_databases import SERVERS, STRATEGIES, backends, sessions, terminate, url_of
+from tests.support.sql_databases import sessions, terminate, url_of
 from tests.support.sql_load import CLAIMERS, Sent, asked, claimers, handled, overlaps, produce
-from tests.support.sql_variants import Backend
+from tests.support.sql_variants import Backend, backends
 from tests.support.waiting import until
 
 pytestmark = [
     pytest.mark.slow,
-    backends(*STRATEGIES, on=SERVERS, long=("mariadb", "mysql")),
+    backends("postgres", "mariadb", "mysql", long=("mariadb", "mysql")),
     pytest.mark.parametrize("seconds", [1.0, pytest.param(60.0, marks=pytest.mark.long)]),
 ]
 
 
 @pytest.fixture
-def backend(request: pytest.FixtureRequest) -> Backend:
-    return Backend.of(request.param, 1, request).create()
+def backend(variant: str, request: pytest.FixtureRequest) -> Backend:
+    return Backend.of(variant, 1, request).create()
 
 
 def claim_option(backend: Backend, lease: float) -> float | str | None:

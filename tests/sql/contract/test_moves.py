@@ -20,6 +20,7 @@ from links.sql.postgres.session import PostgresSession
 from settlement import Ack, Backoff, DeadLetter, Policy
 from settlement.failures import FailureRecord
 from settlement.sql import MoveToTable, RecordFailure
+from tests.support.sql_links import settlement_for
 from tests.support.sql_variants import (
     Backend,
     backends,
@@ -30,7 +31,6 @@ from tests.support.sql_variants import (
     settle,
     shorten_retry_delays,
 )
-from tests.support.sqlite_fixtures import settlement_for
 from tests.support.waiting import PATIENCE, until
 
 # ruff: noqa: S608 -- the SQL is built from test constants

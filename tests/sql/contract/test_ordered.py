@@ -19,8 +19,8 @@ from links.sql.model.timing import TIMING
 from settlement import Ack, DeadLetter, Drop, OutgoingMessage, Policy, Retry, RetryAfter
 from settlement.sql import Delay, PutBack
 from tests.support.own_tables import everywhere, on_servers
-from tests.support.sql_databases import run_script, variants
-from tests.support.sql_variants import cases, linked, receive, record_calls, settle, shorten_retry_delays
+from tests.support.sql_databases import run_script
+from tests.support.sql_variants import backends, cases, linked, receive, record_calls, settle, shorten_retry_delays
 from tests.support.waiting import PATIENCE, until
 
 WORK = Table.standard("work", ordered=True)
@@ -318,7 +318,7 @@ async def test_heads_that_others_have_taken_cost_no_round_trips(site, monkeypatc
         assert len(claims) == 1
 
 
-@pytest.mark.parametrize("variant", variants("lease", on=("postgres",)))
+@backends("postgres lease", long=())
 @pytest.mark.parametrize("concurrency", [1, 4])
 async def test_a_busy_key_needs_no_search_and_lets_a_new_key_in(site, monkeypatch, concurrency):
     monkeypatch.setattr(TIMING, "key_search", 60.0 if concurrency > 1 else 0.2)
@@ -501,7 +501,7 @@ async def test_a_replacement_follows_the_other_messages_of_its_key(site, keep_du
     assert site.bodies().index(b"last") == (0 if keep_due else 2)
 
 
-@pytest.mark.parametrize("variant", variants("lease", on=("sqlite",)))
+@backends("sqlite lease", long=())
 async def test_the_index_of_leased_rows_is_not_taken_for_that_of_all_keys(site, caplog):
     await site.create(WORK)
     site.run("DROP INDEX work_keys")
@@ -509,7 +509,7 @@ async def test_the_index_of_leased_rows_is_not_taken_for_that_of_all_keys(site, 
         assert "CREATE INDEX work_keys ON" in caplog.text
 
 
-@pytest.mark.parametrize("variant", variants("lease", on=("sqlite", "mariadb", "mysql")))
+@backends("sqlite lease", "mariadb lease", "mysql lease", long=())
 async def test_a_rejected_replacement_leaves_the_waiting_row_in_a_transaction_that_goes_on(site):
     """On PostgreSQL, the error would end the transaction."""
     table = await site.create(attrs.evolve(WORK, unique_key="unique_key", payload="payload"))

@@ -31,8 +31,8 @@ from tests.support.mysql_fixtures import own_server
 from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sql_databases import MARKS, STRATEGIES, sessions, terminate, url_of
+from tests.support.sql_links import open_link
 from tests.support.sql_variants import Backend
-from tests.support.sqlite_fixtures import open_link
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow

@@ -15,29 +15,21 @@ import trio
 from links.errors import LinkBroken, NotConnected, PublishNotAccepted
 from links.sql import SqlPublisher, Table
 from settlement import OutgoingMessage
-from tests.support.sql_databases import (
-    MARKS,
-    SERVERS,
-    backends,
-    due_times,
-    sessions,
-    terminate,
-    uncommitted,
-    variants,
-)
-from tests.support.sql_variants import Backend
-from tests.support.sqlite_fixtures import bodies, open_link, since
+from tests.support.sql_databases import MARKS, due_times, sessions, terminate, uncommitted
+from tests.support.sql_links import bodies, open_link
+from tests.support.sql_variants import Backend, backends
 from tests.support.waiting import until
+from tests.support.wall_clock import since
 
-each_database = backends("lease")
-each_dialect = backends("lease", long=("mysql",))
+each_database = backends("lease", long=())
+each_dialect = backends("lease")
 INSTANT = datetime(2031, 5, 6, 7, 8, 9, 123456, timezone(timedelta(hours=-7, minutes=-30)))
 DUPLICATE = "(duplicate key|Duplicate entry|UNIQUE constraint)"
 
 
 @pytest.fixture
-def backend(request: pytest.FixtureRequest) -> Backend:
-    return Backend.of(request.param, 1, request).create()
+def backend(variant: str, request: pytest.FixtureRequest) -> Backend:
+    return Backend.of(variant, 1, request).create()
 
 
 @asynccontextmanager
@@ -66,7 +58,7 @@ async def test_a_published_message_arrives_byte_for_byte(backend: Backend) -> No
             assert (dict(delivery.headers), received.unreadable) == (headers, None)
 
 
-@pytest.mark.parametrize("variant", variants("lease", long=("mysql",)))
+@backends("lease")
 async def test_a_new_row_has_the_table_defaults_and_the_publishers_group(
     variant: str, request: pytest.FixtureRequest
 ) -> None:
@@ -262,7 +254,7 @@ async def test_an_invalid_message_fails_only_its_own_publish(backend: Backend) -
 # --- publish_many
 
 
-@pytest.mark.parametrize("variant", variants("lease"))
+@backends("lease", long=())
 async def test_publish_many_keeps_the_order_and_each_messages_optional_fields(
     variant: str, request: pytest.FixtureRequest
 ) -> None:
@@ -324,7 +316,7 @@ async def test_a_unique_violation_identifies_the_duplicate_and_inserts_nothing(b
     assert backend.payloads() == [b"a", b"b", b"c"]
 
 
-@backends("lease", on=SERVERS)
+@backends("postgres lease", "mariadb lease", "mysql lease", long=())
 @pytest.mark.parametrize("interruption", ["cancelled", "disconnected"])
 async def test_an_interrupted_publish_many_is_atomic(backend: Backend, interruption: str) -> None:
     """The batch is interrupted while it waits for a lock. If cancelled, it may still commit in full."""
@@ -355,7 +347,7 @@ async def test_an_interrupted_publish_many_is_atomic(backend: Backend, interrupt
     assert payloads.count(b"after") == 1
 
 
-@backends("lease", on=SERVERS)
+@backends("postgres lease", "mariadb lease", "mysql lease", long=())
 async def test_a_publisher_follows_schema_changes(backend: Backend) -> None:
     time_type, json_type, to_binary = backend.choose(
         postgres=("timestamptz", "jsonb", "ALTER payload TYPE bytea USING convert_to(payload, 'UTF8')"),

@@ -21,8 +21,10 @@ from tests.servers.mysql import KINDS
 from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import TIMES, Database, Gate, now, open_link, settlement_for, stored
+from tests.support.sql_links import open_link, settlement_for
+from tests.support.sqlite_fixtures import TIMES, Database, Gate, stored
 from tests.support.waiting import PATIENCE, until
+from tests.support.wall_clock import now
 
 DAY = 86400.0
 POSTGRES = [pytest.mark.postgres, pytest.mark.servers]

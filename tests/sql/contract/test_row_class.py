@@ -14,7 +14,7 @@ from links.sql import SqlBroker, Table
 from settlement import Ack, Delivery, Drop, Outcome, Policy
 from tests.support.postgres_tables import PostgresTables
 from tests.support.row_classes import Attrs, Data, amounts
-from tests.support.sqlite_fixtures import open_link
+from tests.support.sql_links import open_link
 from tests.support.waiting import until
 
 

@@ -30,8 +30,8 @@ from tests.support.sql_variants import (
     settle,
     shorten_retry_delays,
 )
-from tests.support.sqlite_fixtures import now, since
 from tests.support.waiting import PATIENCE, until
+from tests.support.wall_clock import now, since
 
 pytestmark = pytest.mark.slow
 

@@ -12,6 +12,7 @@ from links.sql import SqlQueue
 from settlement import Ack, DeadLetter, Drop, Policy, Retry, RetryAfter
 from settlement.policy import Ending
 from settlement.sql import Delay
+from tests.support.sql_links import bodies, broker_of, order
 from tests.support.sql_variants import (
     BACKENDS,
     Backend,
@@ -21,7 +22,7 @@ from tests.support.sql_variants import (
     receive,
     settle,
 )
-from tests.support.sqlite_fixtures import bodies, broker_of, now, order, since
+from tests.support.wall_clock import now, since
 
 SHAPES = [
     "plain",

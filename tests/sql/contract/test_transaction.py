@@ -19,6 +19,7 @@ from links.sql.model.timing import TIMING
 from links.sql.mysql.session import MysqlHandlerHost
 from settlement import Ack, DeadLetter, Delivery, Drop, Outcome, Policy, Retry, RetryAfter
 from settlement.sql import Delay
+from tests.support.sql_links import broker_of
 from tests.support.sql_variants import (
     Backend,
     backends,
@@ -28,7 +29,6 @@ from tests.support.sql_variants import (
     serving,
     settle,
 )
-from tests.support.sqlite_fixtures import broker_of
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow

@@ -18,8 +18,8 @@ from links.errors import OperationFailed, PublishNotAccepted
 from links.sql import Table, cancel, insert, insert_statement, replace
 from settlement import DeadLetter, Policy
 from tests.support.own_tables import everywhere, on_servers
-from tests.support.sql_databases import run_script, sessions, variants
-from tests.support.sql_variants import linked, receive, settle
+from tests.support.sql_databases import run_script, sessions
+from tests.support.sql_variants import backends, linked, receive, settle
 from tests.support.waiting import PATIENCE
 
 WORK = Table.standard("work", priority=True, unique_key=True)
@@ -86,7 +86,7 @@ async def test_a_cancel_that_waits_for_a_replacement_in_an_ordered_table_cancels
     assert site.bodies() == []
 
 
-@pytest.mark.parametrize("variant", variants("lease", on=("sqlite",)))
+@backends("sqlite lease", long=())
 async def test_a_cancel_that_never_gets_the_waiting_row_of_an_ordered_table_says_so(site):
     table = await site.create(Table.standard("work", unique_key=True, ordered=True))
     site.run("CREATE TRIGGER keep BEFORE DELETE ON work BEGIN SELECT RAISE(IGNORE); END")

@@ -18,7 +18,7 @@ from settlement import Ack, Delivery
 from settlement.policy import Ending
 from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sqlite_fixtures import bodies, nothing_lost, order
+from tests.support.sql_links import bodies, nothing_lost, order
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]

@@ -27,7 +27,7 @@ from settlement import Delivery, Outcome, Policy, Retry
 from settlement.sql import ClaimStrategy, Finish
 from tests.support.mysql_fixtures import Mysqls, connect
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sqlite_fixtures import open_link, settlement_for
+from tests.support.sql_links import open_link, settlement_for
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]

@@ -19,7 +19,7 @@ from settlement import Ack, Delivery, Outcome, RetryAfter
 from settlement.sql import Delay
 from tests.support.mysql_fixtures import connect
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sqlite_fixtures import open_link, settlement_for
+from tests.support.sql_links import open_link, settlement_for
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]

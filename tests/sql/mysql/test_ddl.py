@@ -10,7 +10,7 @@ from pymysql.constants import CLIENT
 
 from links.sql import SqlBroker, Table
 from tests.support.mysql_fixtures import connect, run
-from tests.support.sqlite_fixtures import bodies, open_link
+from tests.support.sql_links import bodies, open_link
 
 ON_SERVERS = [pytest.mark.mysql, pytest.mark.servers]
 OPTIONAL = {"group": "group", "priority": "rank", "retry_after": "due", "processed_at": "done"}

@@ -19,7 +19,7 @@ from settlement import Ack, Delivery, Outcome, Policy, Retry, RetryAfter
 from settlement.sql import ClaimStrategy
 from tests.support.mysql_fixtures import run
 from tests.support.mysql_tables import MysqlTables
-from tests.support.sqlite_fixtures import broker_of, nothing_lost, order
+from tests.support.sql_links import broker_of, nothing_lost, order
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]

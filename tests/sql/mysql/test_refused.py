@@ -19,8 +19,8 @@ from settlement import Policy
 from settlement.sql import ClaimStrategy
 from tests.support.mysql_fixtures import a_database, connect, own_server, run
 from tests.support.mysql_tables import MysqlTables
+from tests.support.sql_links import attached, nothing_lost
 from tests.support.sql_variants import linked, receive, settle
-from tests.support.sqlite_fixtures import attached, nothing_lost
 
 pytestmark = [pytest.mark.mysql, pytest.mark.servers]
 

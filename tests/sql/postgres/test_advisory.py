@@ -17,8 +17,7 @@ from settlement.ledger import FinalStatus
 from tests.sql.postgres.internals import record_advisory_statements
 from tests.support.fifo_tables import Losses
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sql_links import open_limited_link, receive_exactly, receives_nothing
-from tests.support.sqlite_fixtures import bodies, order
+from tests.support.sql_links import bodies, open_limited_link, order, receive_exactly, receives_nothing
 from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]

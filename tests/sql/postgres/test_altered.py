@@ -17,7 +17,7 @@ from links.sql import SqlQueue, Table
 from settlement import Ack, Delivery, Outcome, Policy
 from settlement.sql import Finish
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, open_link, settlement_for
+from tests.support.sql_links import attached, bodies, broker_of, finish, open_link, settlement_for
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]

@@ -17,7 +17,7 @@ from settlement import Ack, Delivery, Drop, Policy, Retry, RetryAfter
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Outcome
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import order
+from tests.support.sql_links import order
 from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]

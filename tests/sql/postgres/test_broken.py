@@ -22,7 +22,7 @@ from links.sql.postgres.session import PostgresSession
 from settlement import Delivery, Policy, Retry
 from settlement.groups import leaves
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import attached, bodies, broker_of, open_link, order
+from tests.support.sql_links import attached, bodies, broker_of, open_link, order
 from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]

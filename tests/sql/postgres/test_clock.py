@@ -16,7 +16,7 @@ from links.sql import Lease, SqlQueue
 from settlement import RetryAfter
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sql_consumer import FAKETIME, Child, consumer_process, message
-from tests.support.sqlite_fixtures import bodies, finish, nothing_lost, open_link, order
+from tests.support.sql_links import bodies, finish, nothing_lost, open_link, order
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]

@@ -19,7 +19,7 @@ from links.sql import AdvisoryLock, SqlQueue, Table
 from settlement import Ack, Delivery, Retry
 from settlement.ledger import FinalStatus
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import bodies, order
+from tests.support.sql_links import bodies, order
 from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]

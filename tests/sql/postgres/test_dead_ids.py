@@ -9,7 +9,7 @@ import pytest
 from links.sql import Table
 from settlement.sql import MoveToTable
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import open_link, settlement_for
+from tests.support.sql_links import open_link, settlement_for
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 

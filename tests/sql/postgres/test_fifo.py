@@ -23,7 +23,7 @@ from settlement.sql import Delay, Lease, RowLock
 from tests.faults.schedule import sized
 from tests.sql.postgres.internals import open_store
 from tests.support.fifo_tables import FifoTable, Losses, linked, nothing, some
-from tests.support.sqlite_fixtures import order
+from tests.support.sql_links import order
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]

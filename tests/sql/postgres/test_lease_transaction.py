@@ -21,7 +21,7 @@ from settlement import Ack, Delivery, Drop, Outcome, Policy, Retry
 from tests.faults.schedule import sized
 from tests.support.faulty_network import faulty_network
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import finish, open_link
+from tests.support.sql_links import finish, open_link
 from tests.support.waiting import PATIENCE, UNTIL_FULL, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]

@@ -13,7 +13,7 @@ from links.sql import Lease, SqlQueue
 from settlement import Ack, Delivery, Outcome, Policy, Retry
 from tests.faults.schedule import sized
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import broker_of
+from tests.support.sql_links import broker_of
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]

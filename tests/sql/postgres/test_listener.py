@@ -23,7 +23,7 @@ from settlement import RetryAfter
 from tests.servers.pgbouncer import pgbouncer
 from tests.support.faulty_network import faulty_network
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, open_link, order
+from tests.support.sql_links import attached, bodies, broker_of, finish, open_link, order
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]

@@ -27,7 +27,7 @@ from settlement.sql import ClaimStrategy
 from tests.faults.schedule import seeded_rng, sized
 from tests.sql.postgres.internals import record_advisory_statements
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import order
+from tests.support.sql_links import order
 from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]

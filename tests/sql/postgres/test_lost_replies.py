@@ -10,7 +10,7 @@ from links.errors import LeaseLost, SettlementUnknown
 from settlement.sql import Finish, MoveToTable, PutBack
 from tests.faults.postgres_faults import Faults, faulty_connections
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import open_link, settlement_for
+from tests.support.sql_links import open_link, settlement_for
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 

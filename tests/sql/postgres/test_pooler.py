@@ -27,7 +27,7 @@ from tests.support.faulty_network import faulty_network
 from tests.support.postgres_fixtures import a_database
 from tests.support.postgres_harness import SHAPES
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import bodies, broker_of, open_link, order, settlement_for
+from tests.support.sql_links import bodies, broker_of, open_link, order, settlement_for
 from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]

@@ -20,8 +20,8 @@ from links.sql.postgres.url import parse
 from settlement import Delivery
 from settlement.sql import Finish, MoveToTable, PutBack
 from tests.support.postgres_tables import PostgresTables
+from tests.support.sql_links import broker_of, open_link, settlement_for
 from tests.support.sql_variants import record_calls
-from tests.support.sqlite_fixtures import broker_of, open_link, settlement_for
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]

@@ -15,8 +15,8 @@ from settlement.failures import FailureRecord
 from settlement.sql import Finish, MoveToTable, PutBack, RecordFailure
 from tests.sql.postgres.test_round_trips import CYCLES, WARM_UP, counting_proxy
 from tests.support.postgres_tables import PostgresTables
+from tests.support.sql_links import settlement_for
 from tests.support.sql_variants import linked, receive
-from tests.support.sqlite_fixtures import settlement_for
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]

@@ -16,8 +16,7 @@ from links.sql.model.timing import TIMING
 from settlement import Ack, Delivery, RetryAfter
 from settlement.sql import ClaimStrategy
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sql_links import open_limited_link, receive_exactly
-from tests.support.sqlite_fixtures import order
+from tests.support.sql_links import open_limited_link, order, receive_exactly
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 

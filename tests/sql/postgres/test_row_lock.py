@@ -19,7 +19,7 @@ from links.sql.model.timing import TIMING
 from settlement import Ack, Delivery, Policy, Retry, RetryAfter
 from settlement.ledger import FinalStatus
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import bodies, broker_of, order
+from tests.support.sql_links import bodies, broker_of, order
 from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]

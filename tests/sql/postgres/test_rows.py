@@ -14,7 +14,7 @@ from links.sql import SqlBroker, Table
 from settlement import Policy, Retry
 from settlement.sql import Finish, MoveToTable
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import finish, open_link, order, settlement_for
+from tests.support.sql_links import finish, open_link, order, settlement_for
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 

@@ -18,7 +18,7 @@ from links.sql.postgres.claims import PostgresLeases
 from settlement import Delivery, Outcome, Policy, Retry
 from settlement.sql import Delay, Finish, MoveToTable, PutBack
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import attached, bodies, finish, open_link, settlement_for
+from tests.support.sql_links import attached, bodies, finish, open_link, settlement_for
 from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]

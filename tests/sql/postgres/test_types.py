@@ -17,7 +17,7 @@ from links.sql import Table
 from settlement import Drop, Policy, Retry
 from settlement.sql import Finish, MoveToTable, PutBack
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import attached, bodies, broker_of, finish, open_link, order, settlement_for
+from tests.support.sql_links import attached, bodies, broker_of, finish, open_link, order, settlement_for
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 

@@ -17,7 +17,7 @@ from settlement.delivery import OutgoingMessage
 from settlement.sql import MoveToTable
 from tests.faults.schedule import sized
 from tests.support.postgres_tables import PostgresTables
-from tests.support.sqlite_fixtures import bodies, broker_of, finish, open_link, settlement_for
+from tests.support.sql_links import bodies, broker_of, finish, open_link, settlement_for
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]

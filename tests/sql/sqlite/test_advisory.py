@@ -19,8 +19,8 @@ from links.sql import AdvisoryLock, SqlBroker
 from links.sql.consuming.link import SqlLink
 from links.sql.sqlite.files import HeldKeys
 from settlement import Ack, Policy, Retry
-from tests.support.sql_links import open_limited_link, receive_exactly, receives_nothing
-from tests.support.sqlite_fixtures import KEY, Gate, Unleased, bodies, nothing_lost, order
+from tests.support.sql_links import bodies, nothing_lost, open_limited_link, order, receive_exactly, receives_nothing
+from tests.support.sqlite_fixtures import KEY, Gate, Unleased
 from tests.support.virtual_clock import VirtualClock
 from tests.support.waiting import until
 

@@ -16,14 +16,8 @@ from links.sql import SqlBroker, Table
 from links.sql.model.timing import TIMING
 from settlement import Policy
 from settlement.sql import Finish, MoveToTable
-from tests.support.sqlite_fixtures import (
-    Database,
-    WriteLockHolder,
-    attached,
-    bodies,
-    open_link,
-    settlement_for,
-)
+from tests.support.sql_links import attached, bodies, open_link, settlement_for
+from tests.support.sqlite_fixtures import Database, WriteLockHolder
 from tests.support.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.sqlite

@@ -11,7 +11,8 @@ from links.errors import LeaseLost
 from links.sql import Lease
 from links.sql.sqlite import statements
 from settlement.sql import Delay, PutBack
-from tests.support.sqlite_fixtures import Database, bodies, finish, open_link, settlement_for
+from tests.support.sql_links import bodies, finish, open_link, settlement_for
+from tests.support.sqlite_fixtures import Database
 from tests.support.virtual_clock import VirtualClock
 
 pytestmark = pytest.mark.sqlite

@@ -23,7 +23,8 @@ from links.sql.sqlite.dialect import SqliteDialect
 from links.sql.sqlite.session import SqliteSession
 from settlement.sql import AdvisoryLock, Lease
 from tests.faults.schedule import sized
-from tests.support.sqlite_fixtures import Database, attached, open_link
+from tests.support.sql_links import attached, open_link
+from tests.support.sqlite_fixtures import Database
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 

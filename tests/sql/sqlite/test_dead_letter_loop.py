@@ -13,7 +13,8 @@ from links.errors import LinkRefused, NotConnected
 from links.sql import SqlBroker
 from links.sql.sqlite.dialect import SqliteDialect
 from settlement import Ack, Delivery, Policy
-from tests.support.sqlite_fixtures import Database, attached
+from tests.support.sql_links import attached
+from tests.support.sqlite_fixtures import Database
 
 pytestmark = pytest.mark.sqlite
 

@@ -15,19 +15,11 @@ from links.errors import NotApplied, OperationFailed, SettlementUnknown
 from links.sql import Lease, SqlQueue
 from links.sql.model.timing import TIMING
 from links.sql.sqlite import statements
-from tests.support.sqlite_fixtures import (
-    Database,
-    Gate,
-    WriteLockHolder,
-    attached,
-    bodies,
-    finish,
-    now,
-    open_link,
-    since,
-)
+from tests.support.sql_links import attached, bodies, finish, open_link
+from tests.support.sqlite_fixtures import Database, Gate, WriteLockHolder
 from tests.support.virtual_clock import VirtualClock
 from tests.support.waiting import until
+from tests.support.wall_clock import now, since
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 

@@ -11,21 +11,11 @@ from links.errors import NotApplied
 from links.sql import Lease, Table
 from settlement.attempts import RETRY_HEADER
 from settlement.sql import Delay, PutBack
-from tests.support.sqlite_fixtures import (
-    TIMES,
-    Database,
-    Gate,
-    bodies,
-    finish,
-    now,
-    open_link,
-    seconds,
-    settlement_for,
-    since,
-    stored,
-)
+from tests.support.sql_links import bodies, finish, open_link, settlement_for
+from tests.support.sqlite_fixtures import TIMES, Database, Gate, seconds, stored
 from tests.support.virtual_clock import VirtualClock
 from tests.support.waiting import PATIENCE, until
+from tests.support.wall_clock import now, since
 
 pytestmark = pytest.mark.sqlite
 

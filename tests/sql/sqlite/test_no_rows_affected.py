@@ -8,7 +8,8 @@ import trio
 
 from links.errors import NotApplied, OperationFailed, PublishNotAccepted
 from settlement.sql import Delay, MoveToTable, PutBack
-from tests.support.sqlite_fixtures import Database, attached, bodies, finish, open_link, settlement_for
+from tests.support.sql_links import attached, bodies, finish, open_link, settlement_for
+from tests.support.sqlite_fixtures import Database
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]

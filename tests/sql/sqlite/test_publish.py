@@ -15,21 +15,11 @@ from links.sql.model.session import Session
 from links.sql.model.timing import TIMING
 from settlement import DeadLetter, OutgoingMessage, Policy
 from settlement.sql import MoveToTable
-from tests.support.sqlite_fixtures import (
-    TIMES,
-    Database,
-    Gate,
-    WriteLockHolder,
-    attached,
-    bodies,
-    now,
-    order,
-    seconds,
-    settlement_for,
-    since,
-)
+from tests.support.sql_links import attached, bodies, order, settlement_for
+from tests.support.sqlite_fixtures import TIMES, Database, Gate, WriteLockHolder, seconds
 from tests.support.virtual_clock import VirtualClock
 from tests.support.waiting import until
+from tests.support.wall_clock import now, since
 
 pytestmark = pytest.mark.sqlite
 

@@ -10,8 +10,8 @@ import pytest
 from links.abc import Verdict
 from links.errors import ConnectionBroken, SettlementUnknown
 from settlement.sql import MoveToTable
-from tests.support.sql_links import open_limited_link, receive_exactly
-from tests.support.sqlite_fixtures import Database, Unleased, finish, settlement_for
+from tests.support.sql_links import finish, open_limited_link, receive_exactly, settlement_for
+from tests.support.sqlite_fixtures import Database, Unleased
 from tests.support.virtual_clock import VirtualClock
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]

@@ -12,12 +12,8 @@ from links.sql.sqlite import statements
 from settlement import Drop, Policy
 from settlement.attempts import RETRY_HEADER
 from settlement.sql import Finish, PutBack
-from tests.support.sqlite_fixtures import (
-    Database,
-    attached,
-    open_link,
-    settlement_for,
-)
+from tests.support.sql_links import attached, open_link, settlement_for
+from tests.support.sqlite_fixtures import Database
 from tests.support.waiting import PATIENCE
 
 pytestmark = pytest.mark.sqlite

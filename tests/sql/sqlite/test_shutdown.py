@@ -15,7 +15,8 @@ from links.abc import Link, Received, Verdict
 from links.errors import ConnectionBroken, NotApplied
 from links.sql import Lease, SqlBroker
 from links.sql.sqlite.session import SqliteSession
-from tests.support.sqlite_fixtures import Database, Gate, WriteLockHolder, attached, finish, open_link
+from tests.support.sql_links import attached, finish, open_link
+from tests.support.sqlite_fixtures import Database, Gate, WriteLockHolder
 from tests.support.virtual_clock import VirtualClock
 from tests.support.waiting import until
 

@@ -16,7 +16,8 @@ from links.sql.model.timing import TIMING
 from links.sql.sqlite import statements
 from links.sql.sqlite.catalog import evaluate_default
 from links.sql.sqlite.ddl import DEFAULTS
-from tests.support.sqlite_fixtures import TIMES, Database, attached, bodies, open_link, stored
+from tests.support.sql_links import attached, bodies, open_link
+from tests.support.sqlite_fixtures import TIMES, Database, stored
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]

@@ -20,7 +20,8 @@ from links.sql.sqlite.session import SqliteHandlerHost, SqliteSession
 from settlement import Ack, Delivery, Ledger, Outcome, Policy, Retry, RetryAfter
 from settlement.sql import ClaimStrategy
 from tests.faults.schedule import sized
-from tests.support.sqlite_fixtures import KEY, Database, Gate, Unleased, WriteLockHolder, broker_of, finish, open_link
+from tests.support.sql_links import broker_of, finish, open_link
+from tests.support.sqlite_fixtures import KEY, Database, Gate, Unleased, WriteLockHolder
 from tests.support.virtual_clock import VirtualClock
 from tests.support.waiting import PATIENCE, until
 

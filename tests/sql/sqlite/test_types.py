@@ -15,18 +15,10 @@ from links.errors import LinkRefused, NotApplied, PublishNotAccepted
 from links.sql import Table
 from settlement import Policy, Retry
 from settlement.sql import Finish, MoveToTable, PutBack
-from tests.support.sqlite_fixtures import (
-    Database,
-    attached,
-    bodies,
-    broker_of,
-    finish,
-    now,
-    open_link,
-    order,
-    settlement_for,
-)
+from tests.support.sql_links import attached, bodies, broker_of, finish, open_link, order, settlement_for
+from tests.support.sqlite_fixtures import Database
 from tests.support.waiting import until
+from tests.support.wall_clock import now
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 

@@ -17,7 +17,8 @@ from links.sql.consuming.store import QueueStore
 from links.sql.model.statements import QueueSpec
 from links.sql.sqlite.session import SqliteSession
 from settlement import Delivery
-from tests.support.sqlite_fixtures import Database, Gate, bodies, finish, open_link
+from tests.support.sql_links import bodies, finish, open_link
+from tests.support.sqlite_fixtures import Database, Gate
 from tests.support.virtual_clock import VirtualClock
 
 pytestmark = [pytest.mark.sqlite, pytest.mark.slow]

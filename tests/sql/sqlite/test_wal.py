@@ -19,7 +19,8 @@ from links.sql.sqlite import files
 from links.sql.sqlite.files import FileWatch
 from links.sql.sqlite.session import SqliteSession
 from settlement.sql import MoveToTable
-from tests.support.sqlite_fixtures import Database, attached, bodies, finish, open_link, settlement_for
+from tests.support.sql_links import attached, bodies, finish, open_link, settlement_for
+from tests.support.sqlite_fixtures import Database
 
 pytestmark = pytest.mark.sqlite
 
