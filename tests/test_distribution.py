@@ -2,6 +2,7 @@
 
 import re
 import subprocess
+import tomllib
 from email.message import Message
 from email.parser import Parser
 from pathlib import Path
@@ -14,7 +15,8 @@ pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parent.parent
 PACKAGES = {"settlement", "actors", "links"}
-INFO = "trio_settlement-0.3.0.dist-info"
+VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+INFO = f"trio_settlement-{VERSION}.dist-info"
 
 # Split up, so that the pattern does not match this file.
 REGISTRIES = [r"\.".join(parts) for parts in (
@@ -57,7 +59,7 @@ def test_the_metadata_is_complete(wheel: ZipFile) -> None:
     """The name, versions and licence are declared, and only trio and attrs are required."""
     fields = metadata(wheel)
     required = {each for each in fields.get_all("Requires-Dist", []) if "extra ==" not in each}
-    assert (fields["Name"], fields["Version"], fields["Requires-Python"]) == ("trio-settlement", "0.3.0", ">=3.11")
+    assert (fields["Name"], fields["Version"], fields["Requires-Python"]) == ("trio-settlement", VERSION, ">=3.11")
     assert required == {"trio>=0.31", "attrs>=23.2"}
     assert fields["License-Expression"] == "MIT"
     assert f"{INFO}/licenses/LICENSE" in wheel.namelist()
