@@ -248,9 +248,8 @@ UNCLAIMABLE = {
 
 
 @pytest.mark.parametrize(
-    ("backend", "cause"),
+    ("variant", "cause"),
     [pytest.param(f"{name} advisory", cause, marks=MARKS[name]) for name in UNCLAIMABLE for cause in UNCLAIMABLE[name]],
-    indirect=["backend"],
 )
 async def test_an_unclaimable_row_is_skipped_and_its_key_released(backend: Backend, cause: str) -> None:
     if cause == "check":
