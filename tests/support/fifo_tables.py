@@ -16,7 +16,8 @@ from links.abc import Link, Received
 from links.sql import Lease, SqlBroker, SqlQueue, Table
 from settlement.ledger import FinalStatus
 from tests.support import mysql_fixtures
-from tests.support.sqlite_fixtures import bodies, until
+from tests.support.sql_links import bodies
+from tests.support.waiting import until
 
 __all__ = ["VARIANTS", "FifoTable", "Losses", "linked", "nothing", "receive_from_any", "some"]
 
@@ -114,7 +115,7 @@ class FifoTable:
         """Wait until every lease has expired according to the database's clock."""
         now = "UTC_TIMESTAMP(6)" if self.mysql else "clock_timestamp()"
         now = "julianday('now') * 86400.0 - 210866760000.0" if self.sqlite else now
-        await until(lambda: not self.run(f"SELECT 1 FROM jobs WHERE locked_until > {now}"), 10)  # noqa: S608
+        await until(lambda: not self.run(f"SELECT 1 FROM jobs WHERE locked_until > {now}"))  # noqa: S608
 
 
 @asynccontextmanager

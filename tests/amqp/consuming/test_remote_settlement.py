@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -10,6 +10,8 @@ import attrs
 import pytest
 import trio
 import trio.testing
+
+from tests.support.waiting import PATIENCE, until
 
 pytest.importorskip("proton", reason="python-qpid-proton is not installed")
 
@@ -24,7 +26,7 @@ from settlement.amqp import Accepted
 from settlement.ledger import FinalStatus
 from settlement.plans import Plan
 from tests.support.amqp_engine_pair import Pair, Transferred, answering
-from tests.support.amqp_fixtures import Backend, backends
+from tests.support.amqp_fixtures import Backend, on_brokers
 from tests.support.amqp_trace import DISPOSITION, Seen
 from tests.support.rabbitmq_fixtures import Rabbit, shapes
 
@@ -158,12 +160,6 @@ async def attached(*bodies: bytes, credit: int = 2) -> AsyncGenerator[Harness]:
         yield Harness(link, broker, embedded, lost)
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    with trio.fail_after(30):
-        while not condition():
-            await trio.sleep(0.01)
-
-
 async def test_in_flight_delivery_is_superseded_and_its_slot_is_freed(autojump_clock: trio.testing.MockClock) -> None:
     """The loss is reported once, receiving continues, and a late settlement returns `LeaseLost`."""
     async with attached(b"a", b"b", b"c") as harness:
@@ -295,7 +291,7 @@ async def test_handlers_that_need_most_of_the_consumer_timeout_empty_the_queue(r
         for body in (b"a", b"b", b"c", b"d"):
             await broker.publisher(name).publish(body)
     async with open_runtime(Subscription(broker.queue(name), handle, name="orders")) as runtime:
-        await runtime.wait_for("orders", acked=4, within=90)
+        await runtime.wait_for("orders", acked=4, within=PATIENCE)
     assert sorted(handled) == [b"a", b"b", b"c", b"d"]
     await rabbit.until_depth(name, 0)
 
@@ -358,7 +354,7 @@ async def test_a_batch_that_outlasts_rabbitmqs_consumer_timeout_is_redelivered_w
     await rabbit.until_depth(name, 0)
 
 
-@backends("4.3-quorum")
+@on_brokers("4.3-quorum")
 async def test_rabbitmq_release_is_answered_with_a_settled_release(backend: Backend, clock: trio.abc.Clock) -> None:
     rabbit: Rabbit = backend.rabbit  # type: ignore[attr-defined]
     name = await rabbit.queue({"x-consumer-timeout": 1000})

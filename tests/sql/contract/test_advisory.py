@@ -16,32 +16,24 @@ from links.sql import AdvisoryLock, SqlQueue, Table
 from settlement import Ack, DeadLetter, Delivery, Drop, FinalStatus, Outcome, Policy, Retry, RetryAfter
 from settlement.policy import Ending
 from tests.support.fifo_tables import Losses
-from tests.support.sql_databases import (
-    MARKS,
-    SERVERS,
-    add_keyed,
-    backends,
-    due_times,
-    sessions,
-    terminate,
-    uncommitted,
-    variants,
-)
-from tests.support.sql_links import open_limited_link, receive_exactly, receives_nothing
-from tests.support.sql_variants import Backend
-from tests.support.sqlite_fixtures import KEY, bodies, order, since, until
+from tests.support.sql_databases import MARKS, add_keyed, due_times, sessions, terminate, uncommitted
+from tests.support.sql_links import bodies, open_limited_link, order, receive_exactly, receives_nothing
+from tests.support.sql_variants import Backend, backends
+from tests.support.sqlite_fixtures import KEY
+from tests.support.waiting import until
+from tests.support.wall_clock import since
 
 pytestmark = pytest.mark.slow
 
 ONE_ATTEMPT = Policy(max_attempts=1, dead_letter="dead")
-each_dialect = backends("advisory", long=("mysql",))
-each_server = backends("advisory", on=SERVERS, long=("mysql",))
-each_variant = pytest.mark.parametrize("variant", variants("advisory", long=("mysql",)))
+each_dialect = backends("advisory")
+each_server = backends("postgres advisory", "mariadb advisory", "mysql advisory")
+each_variant = backends("advisory")
 
 
 @pytest.fixture
-def backend(request: pytest.FixtureRequest) -> Backend:
-    return Backend.of(request.param, 1, request).create()
+def backend(variant: str, request: pytest.FixtureRequest) -> Backend:
+    return Backend.of(variant, 1, request).create()
 
 
 def queue_of(backend: Backend, **options: Any) -> SqlQueue[bytes]:
@@ -153,9 +145,9 @@ async def test_a_row_whose_settlements_keep_failing_is_reported(backend: Backend
     add_keyed(backend, ("a", b"bad"))
     backend.refuse("raise", "BEFORE DELETE")
     async with open_runtime(Subscription(queue_of(backend), acknowledge)) as runtime:
-        await until(lambda: "not today" in str(runtime.health().problems), within=20)
+        await until(lambda: "not today" in str(runtime.health().problems))
         backend.run(remedy)
-        await until(lambda: not runtime.health().problems, within=20)
+        await until(lambda: not runtime.health().problems)
 
 
 @each_dialect
@@ -172,7 +164,7 @@ async def test_a_failed_settlement_in_a_batch_affects_only_its_row(backend: Back
     assert backend.run("SELECT payload, attempt FROM jobs") == [(b"bad", 2)]
 
 
-@backends("advisory")
+@backends("advisory", long=())
 @pytest.mark.parametrize("outcome", [Ack(), RetryAfter(9)], ids=str)
 async def test_settling_a_deleted_row_reports_lease_lost(backend: Backend, outcome: Ending) -> None:
     add_keyed(backend, ("a", b"1"), ("b", b"2"))
@@ -256,9 +248,8 @@ UNCLAIMABLE = {
 
 
 @pytest.mark.parametrize(
-    ("backend", "cause"),
+    ("variant", "cause"),
     [pytest.param(f"{name} advisory", cause, marks=MARKS[name]) for name in UNCLAIMABLE for cause in UNCLAIMABLE[name]],
-    indirect=["backend"],
 )
 async def test_an_unclaimable_row_is_skipped_and_its_key_released(backend: Backend, cause: str) -> None:
     if cause == "check":
@@ -342,7 +333,7 @@ async def test_two_runtimes_never_handle_one_key_concurrently(backend: Backend) 
         open_runtime(Subscription(queue_of(backend), handler, concurrency=4)) as one,
         open_runtime(Subscription(queue_of(backend), handler, concurrency=4)) as two,
     ):
-        await until(lambda: one.ledger("jobs").acked + two.ledger("jobs").acked == 200, 90)
+        await until(lambda: one.ledger("jobs").acked + two.ledger("jobs").acked == 200)
         await until_locked(backend)
     assert (overlaps, backend.rows()) == ([], [])
     assert calls == {number: 1 + (number % 7 == 0) for number in range(1, 201)}
@@ -357,7 +348,7 @@ async def test_batch_handlers_receive_distinct_keys(backend: Backend) -> None:
         batches.append([delivery.key for delivery in batch])
 
     async with open_runtime(BatchSubscription(queue_of(backend), handler, size=20, concurrency=2)) as runtime:
-        await until(lambda: runtime.ledger("jobs").acked == 100, 90)
+        await until(lambda: runtime.ledger("jobs").acked == 100)
     assert [keys for keys in batches if len(set(keys)) < len(keys)] == []
     assert backend.rows() == []
 
@@ -384,7 +375,7 @@ async def test_connection_loss_releases_the_row(backend: Backend) -> None:
     async with open_limited_link(queue, losses, limit=1) as link:
         (received,) = await receive_exactly(link, 1)
         assert terminate(backend, *sessions(backend, holder)) == 1
-        await until(lambda: losses.reported == [(b"1", FinalStatus.UNSETTLED)])
+        await until(lambda: losses.reported == [(b"1", FinalStatus.UNSETTLED)], within=30)
         assert [type(each) for each in await link.settle([order(queue, received, Ack())])] == [LeaseLost]
         (again,) = await receive_exactly(link, 1)
         assert again.delivery.attempt == 2

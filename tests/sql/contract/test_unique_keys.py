@@ -18,8 +18,9 @@ from links.errors import OperationFailed, PublishNotAccepted
 from links.sql import Table, cancel, insert, insert_statement, replace
 from settlement import DeadLetter, Policy
 from tests.support.own_tables import everywhere, on_servers
-from tests.support.sql_databases import run_script, sessions, variants
-from tests.support.sql_variants import linked, receive, settle
+from tests.support.sql_databases import run_script, sessions
+from tests.support.sql_variants import backends, linked, receive, settle
+from tests.support.waiting import PATIENCE
 
 WORK = Table.standard("work", priority=True, unique_key=True)
 DIALECTS = {"postgresql": "postgresql+psycopg", "mysql": "mysql+pymysql", "mariadb": "mysql+pymysql"}
@@ -85,7 +86,7 @@ async def test_a_cancel_that_waits_for_a_replacement_in_an_ordered_table_cancels
     assert site.bodies() == []
 
 
-@pytest.mark.parametrize("variant", variants("lease", on=("sqlite",)))
+@backends("sqlite lease", long=())
 async def test_a_cancel_that_never_gets_the_waiting_row_of_an_ordered_table_says_so(site):
     table = await site.create(Table.standard("work", unique_key=True, ordered=True))
     site.run("CREATE TRIGGER keep BEFORE DELETE ON work BEGIN SELECT RAISE(IGNORE); END")
@@ -170,7 +171,7 @@ async def test_racing_consumers_lose_no_replacement_and_handle_nothing_that_was_
             for key in "abc":
                 work = (write_through, brokers[0].publisher(WORK)) if way == "publisher" else (write_directly,)
                 nursery.start_soon(trio.to_thread.run_sync, *work, key)
-        with trio.fail_after(30):
+        with trio.fail_after(PATIENCE):
             while site.bodies():  # noqa: ASYNC110 -- the server's state
                 await trio.sleep(0.01)
     assert len(last) == 3
@@ -260,7 +261,7 @@ async def test_dead_letters_free_their_key_and_never_collide(site, grouped, capl
     async with open_runtime(subscription) as runtime:
         for count in (1, 2):
             assert await broker.publisher(table, group=group).publish_unique("k", b"%d" % count)
-            await runtime.wait_for("work", dead_lettered=count, within=30)
+            await runtime.wait_for("work", dead_lettered=count, within=PATIENCE)
     assert not [each.message for each in caplog.records if "unique" in each.message]
     if not grouped:
         for dry_run in (True, False):
