@@ -10,7 +10,7 @@ from actors.subscription import AnySubscription
 from links.abc import SchedulingPublisher
 
 
-def place_of(queue: SchedulingPublisher) -> object:
+def queue_identity(queue: SchedulingPublisher) -> object:
     """Return a value that is equal for the publishers to one queue, as far as their transport can tell."""
     return queue if queue.place is None else queue.place
 
@@ -25,7 +25,7 @@ def tick_queues(users: Iterable[AnySubscription | Schedule]) -> list[tuple[str, 
         elif "unique_key" in each.source.broker.job_options:
             queue = each.source.broker.job_queue(each.source.name, each.source).publisher
         if isinstance(queue, SchedulingPublisher):
-            found.setdefault(place_of(queue), (each.name, queue))
+            found.setdefault(queue_identity(queue), (each.name, queue))
     return [*found.values()]
 
 

@@ -12,7 +12,7 @@ import trio
 
 from actors.admin import depth
 from actors.admin.checks import ExtraCheck, check_access, check_all
-from actors.admin.ticks import place_of
+from actors.admin.ticks import queue_identity
 from actors.app.inventory import Inventory
 from actors.cli.application import Application, inventory_of, runtime_of, with_application
 from actors.cli.terminal import FAILED, Terminal
@@ -67,11 +67,13 @@ def _extra_checks(inventory: Inventory) -> list[ExtraCheck]:
 
 
 def _scheduled_without_handler(inventory: Inventory) -> list[str]:
-    scheduled = {place_of(each.target) for each in inventory.schedules if isinstance(each.target, SchedulingPublisher)}
+    scheduled = {
+        queue_identity(each.target) for each in inventory.schedules if isinstance(each.target, SchedulingPublisher)
+    }
     return [
         name
         for name, job in inventory.unhandled.items()
-        if isinstance(job.publisher, SchedulingPublisher) and place_of(job.publisher) in scheduled
+        if isinstance(job.publisher, SchedulingPublisher) and queue_identity(job.publisher) in scheduled
     ]
 
 

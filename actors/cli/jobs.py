@@ -10,7 +10,7 @@ from typing import Any, Final
 import click
 
 from actors.admin import Filter, Jobs, WaitingJob
-from actors.admin.ticks import place_of, tick_queues
+from actors.admin.ticks import queue_identity, tick_queues
 from actors.cli.application import Application, inventory_of, subscriptions_of, with_application
 from actors.cli.browsing import Action, Browsing, View, body_cell, cause_cell, choose, list_each, run_pass, time_cell
 from actors.cli.filters import CHANGES, FILTERS, LISTING, SUBSCRIPTION, YES, filter_of, with_options
@@ -56,9 +56,9 @@ _VIEW: Final = View("job", _HEADINGS, _row, _fields, skip_level="warning")  # Wo
 
 def _warn_of_schedule(terminal: Terminal, application: Application, subscription: AnySubscription) -> None:
     """Warn if a schedule publishes to the subscription's queue, because it restores a tick that is gone."""
-    own_places = [place_of(queue) for _, queue in tick_queues([subscription])]
+    own_places = [queue_identity(queue) for _, queue in tick_queues([subscription])]
     for name, queue in tick_queues(inventory_of(application).schedules):
-        if place_of(queue) in own_places:
+        if queue_identity(queue) in own_places:
             terminal.note(
                 "warning",
                 f"schedule {name!r} publishes its next tick again if that is deleted or has run early, so the tick "

@@ -45,7 +45,7 @@ class _Budget:
         self._within_share_at = max(self._within_share_at, start) + seconds / self._share
 
 
-class Pace:
+class CountPacer:
     """Spaces out one runtime's counts of its queues by their cost. A queue rests for at least `interval` seconds."""
 
     def __init__(self, interval: float) -> None:

@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 import trio
 
-from actors.monitoring.pace import TIMEOUT, Pace
+from actors.monitoring.pace import TIMEOUT, CountPacer
 from actors.runtime import Runtime, unconsumed
 from actors.subscription import AnySubscription
 from links.abc import Broker, ConnectionState, Depth, Publisher, log, log_fields
@@ -120,7 +120,7 @@ class Sampler:
 
     async def _count_repeatedly(self, runtime: Runtime) -> None:
         subscriptions = {each.name: each for each in monitored(runtime)}
-        pace = Pace(self.interval)
+        pace = CountPacer(self.interval)
         keys = [_Key(name, dead=False) for name in subscriptions]
         keys += [_Key(name, dead=True) for name in subscriptions]
         upcoming = sorted(_NextCount(-math.inf, -math.inf, key) for key in keys)

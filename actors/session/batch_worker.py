@@ -165,7 +165,7 @@ class BatchWorker(Worker):
         invalid: dict[Received[Any], object] = {}
         for received, each in zip(held, results, strict=True):
             if each is None or is_outcome(each):
-                outcomes[received] = Handled(received, each or ACK, spared=each is WAITED)
+                outcomes[received] = Handled(received, each or ACK, postponed=each is WAITED)
             else:
                 invalid[received] = each
         if invalid:

@@ -48,14 +48,14 @@ class Handled:
         ending: The outcome.
         cause: The exception, if the policy chose the outcome.
         plan: The plan for the outcome, if already computed.
-        spared: Whether the message is to be postponed for the outcome's delay, which needs no plan.
+        postponed: Whether the message is to be postponed for the outcome's delay, which needs no plan.
     """
 
     received: Received[Any]
     ending: Ending
     cause: Exception | None = None
     plan: Plan[Any] | None = None
-    spared: bool = False
+    postponed: bool = False
 
 
 class Outcomes:
@@ -125,12 +125,12 @@ class Outcomes:
                 answer = copy_context().run(policy, delivery, error)
             except Exception as failure:
                 raise HandlerFailed(name, delivery, advice=_BROKEN_POLICY) from failure
-            answer, spared = self._after_breaker(received, answer, charges.get(received))
+            answer, postponed = self._after_breaker(received, answer, charges.get(received))
             self._recorder.handler_raised(delivery, error, answer)
             if isinstance(answer, FailFast):
                 raise HandlerFailed(name, delivery, advice=advice) from error
-            if spared:
-                outcomes.append(Handled(received, answer, error, spared=True))
+            if postponed:
+                outcomes.append(Handled(received, answer, error, postponed=True))
                 continue
             plan = self._source.decide(answer, delivery, self._policy)
             outcomes.append(Handled(received, answer, error, plan))
@@ -187,7 +187,7 @@ class Outcomes:
             reason,
             extra=fields_of(self._subscription.name, batch),
         )
-        return [Handled(received, RetryAfter(delay, counted=False), spared=True) for received in batch]
+        return [Handled(received, RetryAfter(delay, counted=False), postponed=True) for received in batch]
 
     def _after_breaker(self, received: Received[Any], answer: Answer, charge: Charge | None) -> tuple[Answer, bool]:
         """Adjust the policy's answer to an exception for the breaker. Also return whether no attempt is to be used."""
@@ -239,7 +239,7 @@ class Outcomes:
 
     def dead_letter(self, handled: Handled) -> tuple[Delivery[Any], FailureRecord] | None:
         """Return the arguments of `on_dead_letter`, if the outcome makes a dead letter of a decodable message."""
-        if handled.spared:
+        if handled.postponed:
             return None
         handled.plan = handled.plan or self._source.decide(handled.ending, handled.received.delivery, self._policy)
         if handled.plan.line is not FinalStatus.DEAD_LETTERED:

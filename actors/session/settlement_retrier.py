@@ -22,9 +22,9 @@ from links.abc import Received, Settlement
 
 __all__ = ["SettlementRetrier"]
 
-FIRST = 1.0
+FIRST_WAIT = 1.0
 """The seconds before the first retry of a settlement."""
-MOST = 60.0
+LONGEST_WAIT = 60.0
 """The longest wait between retries of a settlement, in seconds. The wait doubles until it reaches this."""
 
 OPERATION = "settling"
@@ -63,7 +63,7 @@ class SettlementRetrier:
         """Schedule a retry, and return the seconds until it is due."""
         received = settlement.received
         previous = self._retries.get(settlement.received)
-        wait = FIRST if previous is None else min(2 * previous.wait, MOST)
+        wait = FIRST_WAIT if previous is None else min(2 * previous.wait, LONGEST_WAIT)
         if self._drain.requested.is_set():
             wait = min(wait, DRAIN_RETRY_DELAY)
         self._retries[received] = _Retry(settlement, trio.current_time() + wait, wait)

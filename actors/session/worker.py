@@ -242,7 +242,7 @@ class Worker:
         unblocked: list[trio.Event] = []
         for handled in batch:
             received = handled.received
-            if handled.spared:
+            if handled.postponed:
                 self._postponer.postpone(received, cast("RetryAfter", handled.ending).delay)
                 continue
             plan = self._outcomes.decide(handled)
@@ -594,7 +594,7 @@ class SingleWorker(Worker):
         if failure is not None:
             (handled,) = self._outcomes.failed([received], failure, self._charges)
         elif result is None or is_outcome(result):
-            handled = Handled(received, result or ACK, None, plan, spared=result is WAITED)
+            handled = Handled(received, result or ACK, None, plan, postponed=result is WAITED)
         else:
             (handled,) = self._outcomes.invalid_result([received], result)
         await self._apply_outcomes([handled])

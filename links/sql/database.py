@@ -23,7 +23,7 @@ from links.sql.consuming.store import QueueStore
 from links.sql.dialect import Dialect
 from links.sql.model.lock_waits import LockWaits
 from links.sql.model.operation import Lane, Operation
-from links.sql.model.session import Disconnected, Session, SessionError, is_contention, is_passing
+from links.sql.model.session import Disconnected, Session, SessionError, is_contention, is_transient
 from links.sql.model.timing import TIMING, backoff, jitter
 from links.sql.schemas.prepared import retrying
 from links.sql.table import Table
@@ -161,7 +161,7 @@ class Database:
                     await begin()
                     break
                 except (SessionError, LinkRefused) as error:
-                    if isinstance(error, SessionError) and not is_passing(error):
+                    if isinstance(error, SessionError) and not is_transient(error):
                         raise
                     failure = error
 

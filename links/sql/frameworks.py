@@ -34,7 +34,7 @@ class Target(NamedTuple):
     table: str
 
 
-class Call(NamedTuple):
+class ApplicationCall(NamedTuple):
     """Work for the application's connection.
 
     Attributes:

@@ -16,7 +16,7 @@ from links.errors import TransactionUsageError
 from links.job import Job
 from links.runtime import check_not_in_memory
 from links.sql.connection_types import Awaited, Blocking
-from links.sql.frameworks import Call, Target, commits_at_once
+from links.sql.frameworks import ApplicationCall, Target, commits_at_once
 from links.sql.model.codec import dump_headers, load_row, name_of
 from links.sql.schemas.job_or_table import table_and_group
 from links.sql.table import InboxColumns, Table, dialect_module, only_payloads_differ
@@ -130,7 +130,7 @@ def insert_row(connection: Any, row: ApplicationRow, required: Inserter | None =
     advice = "record_statement(…)" if required else "insert_statement(…)"
     if row.keyed not in (None, KeyAction.KEEP):  # no single statement replaces or cancels a message
         advice = "SQLAlchemy"
-    return Call(row.table.name, work, advice, required.driver if required else None).on(connection)
+    return ApplicationCall(row.table.name, work, advice, required.driver if required else None).on(connection)
 
 
 def insert_record(connection: Any, table: InboxColumns, consumer: str, message_id: MessageId) -> Any:
@@ -156,7 +156,7 @@ def insert_record(connection: Any, table: InboxColumns, consumer: str, message_i
         found = table if target.table == table.name else attrs.evolve(table, name=target.table)
         return recorder(target.connection).apply(found, *texts)
 
-    result = Call(table.name, work, "SQLAlchemy").on(connection)
+    result = ApplicationCall(table.name, work, "SQLAlchemy").on(connection)
     return result if isinstance(result, bool) else PendingRecord(table, result)
 
 
@@ -519,7 +519,7 @@ def insert_many(
             moved = [row._replace(table=found) for row in rows]
         return inserter.apply_many(target.connection, moved, notify=to.notifies(notify))
 
-    return _named(Call(to.table.name, work, "insert_statement(…)").on(connection), "insert_many")
+    return _named(ApplicationCall(to.table.name, work, "insert_statement(…)").on(connection), "insert_many")
 
 
 @overload

@@ -227,7 +227,7 @@ class Driver:
     async def _run_timers(self) -> None:
         """Let the engine send heartbeats and check the idle timeout, whenever its next deadline comes."""
         while True:
-            deadline = self.engine.tick(trio.current_time())
+            deadline = self.engine.run_timers(trio.current_time())
             self._dispatch_events()
             self.write_soon()
             self._timer_reset = trio.Event()

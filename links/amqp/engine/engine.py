@@ -9,7 +9,7 @@ The wrapper enforces these rules:
 * A link is freed once its detach is written, or with its session if it has unsettled deliveries. proton settles the
   deliveries that it frees, which would send dispositions.
 * `release` kills every handle before it frees proton's connection.
-* `tick` detects a peer that never sends its first byte, because proton does not.
+* `run_timers` detects a peer that never sends its first byte, because proton does not.
 
 The engine is not thread-safe. Any operation can produce both output and events, and the caller must collect both.
 """
@@ -182,7 +182,7 @@ class Engine:
             lib.pn_transport_pop(transport, count)
         return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
-    def tick(self, now: float) -> float | None:
+    def run_timers(self, now: float) -> float | None:
         """Run timers at monotonic time `now`, in seconds. Return the deadline for the next call, if any."""
         milliseconds = lib.pn_transport_tick(self._transport, int(now * 1000) + 1)
         deadline = milliseconds / 1000 if milliseconds > 0 else None

@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 from links.errors import LinkRefused
 from links.sql.model.ddl import PAUSED_AT, PAUSED_JOB
 from links.sql.model.schema import Column, TableSchema
-from links.sql.model.session import Failure, Session, StatementFailed, is_passing
+from links.sql.model.session import Failure, Session, StatementFailed, is_transient
 from links.sql.schemas.catalog import Catalog
 from links.sql.schemas.schema_cache import SchemaCache
 from links.sql.schemas.validate import Validator
@@ -50,7 +50,7 @@ class PauseStore:
         except StatementFailed as error:
             if Failure.DENIED in error.failure:
                 raise LinkRefused(f"{self._subject}: {error}; {_GRANT}") from error.__cause__
-            if is_passing(error) or Failure.CONFLICT in error.failure:
+            if is_transient(error) or Failure.CONFLICT in error.failure:
                 raise
             raise LinkRefused(f"{self._subject}: {error}") from error.__cause__
 

@@ -118,7 +118,7 @@ class Runner:
         """End the library's running statement as if its time were up. Work that was started in a thread goes on."""
         self._limit.cancel()
 
-    def excuse(self) -> None:
+    def extend_deadline(self) -> None:
         """Give the library's running statement more time, because it is making progress."""
         self._limit.deadline = min(trio.current_time() + TIMING.statement, self._limit_end)
 

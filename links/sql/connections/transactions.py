@@ -47,7 +47,7 @@ from links.sql.model.session import (
     Statement,
     StatementFailed,
     WritesFailed,
-    is_passing,
+    is_transient,
 )
 
 moment: Final = itertools.count().__next__
@@ -106,7 +106,7 @@ def blame(error: Exception, *, committing: bool) -> End:
         return End.REFUSED
     if isinstance(error, WritesFailed) or Failure.SERIALIZATION in error.failure:
         return End.FAILED
-    if committing and not is_passing(error):
+    if committing and not is_transient(error):
         return End.FAILED
     return End.REFUSED
 

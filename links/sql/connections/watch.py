@@ -140,7 +140,7 @@ class _Watched:
             self.heard_at = now
         traffic = _traffic(session)
         if answered or traffic != self._traffic:
-            self.runner.excuse()
+            self.runner.extend_deadline()
 
         if answered or not self._waiting:  # a request that waits now has begun since the last call
             self._began = (self._observed_at, now)
@@ -381,11 +381,11 @@ class Watch:
                 each.quiet = 0.0
                 each.heard_at = trio.current_time()
                 if activity is Activity.WORKING:
-                    each.runner.excuse()
+                    each.runner.extend_deadline()
             elif self._is_dead(each, activity):
                 seem_dead.append((each, replies, activity))
             elif activity is Activity.IDLE:  # the request may still be on its way
-                each.runner.excuse()
+                each.runner.extend_deadline()
         if not seem_dead:
             return
 

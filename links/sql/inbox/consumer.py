@@ -39,7 +39,7 @@ from links.sql.consuming.handler_transactions import (
 )
 from links.sql.consuming.outages import FORGIVEN, wait_until
 from links.sql.inbox.store import InboxStore
-from links.sql.model.session import Failure, Session, SessionError, StatementFailed, is_lock_wait, is_passing
+from links.sql.model.session import Failure, Session, SessionError, StatementFailed, is_lock_wait, is_transient
 from links.sql.table import InboxColumns
 from links.sql.transaction import enter_block
 from links.sql.writing.inbox_ids import MessageId, Unstorable, as_text
@@ -323,7 +323,7 @@ class Consumer:
             try:
                 await current.begin(record)
             except StatementFailed as error:
-                if isinstance(error, Unstorable) or is_passing(error):
+                if isinstance(error, Unstorable) or is_transient(error):
                     raise
                 self._store.cache.forget()
                 if checked:
@@ -416,7 +416,7 @@ class Consumer:
                 problems.degrade(self._name, error, self)
             return self._postponed(call, error)
         except SessionError as error:
-            if isinstance(error, StatementFailed) and not is_passing(error):
+            if isinstance(error, StatementFailed) and not is_transient(error):
                 self._store.cache.forget()
                 table_has_changed = schema_was_cached and error.failure & (Failure.SCHEMA_CHANGED | Failure.DENIED)
                 if not table_has_changed:

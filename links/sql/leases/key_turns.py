@@ -225,7 +225,7 @@ class OrderedClaim(Claim):
     @property
     def _keyless(self) -> Query:
         """A query for whether a row without a key can be claimed."""
-        return self.store.probe(ClaimRequest(1))
+        return self.store.candidates_query(ClaimRequest(1))
 
     async def _built_in(self, session: Session) -> None:
         if self._is_empty:  # a search would write nothing, so it would show nothing about the table

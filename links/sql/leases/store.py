@@ -99,9 +99,9 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
 
     async def candidates(self, session: N, request: ClaimRequest) -> list[Any]:
         """Return the ids of the rows that `claim` would lease."""
-        return [row_id for (row_id,) in (await session.execute(*self.probe(request))).rows]
+        return [row_id for (row_id,) in (await session.execute(*self.candidates_query(request))).rows]
 
-    def probe(self, request: ClaimRequest) -> tuple[str, dict[str, Any]]:
+    def candidates_query(self, request: ClaimRequest) -> tuple[str, dict[str, Any]]:
         """Return the query for the ids of the rows that a claim would lease."""
         parameters = {"group": self.queue.group, "limit": request.limit, "skip": request.excluded()}
         return self.queue.statements.candidates, parameters

@@ -128,13 +128,13 @@ class LockLink(SqlLink[R]):
                 slot.holder.close()
 
     async def _monitor_long_claims(self) -> None:
-        """Make each slot that has held the same rows for `TIMING.watch` look out for the loss of its connection."""
+        """Make each slot that has held the same rows for `TIMING.monitor_after` look out for a lost connection."""
         while True:
             claims = [(slot, slot.claim) for slot in self._slots if slot.unmonitored]
             if not claims:
                 await self._monitor.park()
                 continue
-            await trio.sleep(TIMING.watch)
+            await trio.sleep(TIMING.monitor_after)
             for slot, claim in claims:
                 slot.monitor(claim)
 

@@ -578,7 +578,7 @@ def is_lock_wait(error: BaseException) -> bool:
     return isinstance(error, StatementFailed) and Failure.LOCK_TIMEOUT in error.failure
 
 
-def is_passing(error: SessionError) -> bool:
+def is_transient(error: SessionError) -> bool:
     """Return whether one of the library's statements failed for a reason that lies in the server or the network."""
     if not isinstance(error, StatementFailed):
         return True

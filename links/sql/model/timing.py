@@ -30,7 +30,7 @@ class Timing:
     spare_connection = 10.0
     """How long a connection stays open without being used, unless it is a broker's last."""
     lost_session = 60.0
-    """How long to try to end the server session of a lost connection. The server may have no connection to spare."""
+    """How long to try to end the server session of a lost connection, if the server has probably ended it itself."""
 
     # --- Noticing a dead connection
 
@@ -51,7 +51,7 @@ class Timing:
     """How long the server keeps the session of a client that has vanished. Such a client gives up sooner."""
     keepalive = (10, 5, 3)
     """TCP keepalive: the idle time, the time between probes, and their number. They add up to `vanished`."""
-    watch = 0.05
+    monitor_after = 0.05
     """How long a claimed row stays locked before its connection is monitored. Quick handlers thus avoid that cost."""
 
     # --- Sharing connections among tables
@@ -76,7 +76,7 @@ class Timing:
     # --- Waiting for locks
 
     locked_database = 10.0
-    """How long to wait for a database that another connection keeps locked."""
+    """How long to wait for a database that another connection keeps locked, or that is too busy to begin the work."""
     first_lock_wait = 0.05
     """How long a shared connection waits for a lock, before the operation waits in the executor's queue instead."""
     lock_round = 0.5
@@ -92,7 +92,7 @@ class Timing:
     refused_ack = 1.0
     """How long an ack that carries a handler's writes waits for the lock on its leased row."""
     locked_row: Sequence[float] = (0.001, 0.004, 0.016)
-    """Pauses between attempts to write a leased row. Another consumer's claim briefly locks the rows that it visits."""
+    """Pauses between attempts to write a claimed row. Other consumers' claims briefly lock each row they visit."""
     fifo_guard: Sequence[float] = (0.001, 0.002, 0.004, 0.008, 0.016)
     """Pauses between attempts to lock a FIFO group under leases, where another consumer locks it only to claim."""
     fifo_row_lock: Sequence[float] = (0.005,)
@@ -109,9 +109,9 @@ class Timing:
     unsettled_first = 1.0
     """How long a row that could not be settled is skipped at first."""
     skip_longest = 60.0
-    """The longest that a row is skipped, however often claiming or settling it has failed."""
+    """The limit up to which the pause of a skipped row doubles, while claiming or settling it keeps failing."""
     skip_overdue = 5.0
-    """How long after its pause a skipped row is forgotten, if claims find only other rows."""
+    """How long a skipped row is remembered beyond twice its pause, if claims find only other rows."""
 
     # --- Finding new rows
 

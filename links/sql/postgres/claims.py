@@ -167,8 +167,8 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         parameters = {"group": self.queue.group, "lease": self._lease, "ids": array(ids), "limit": request.limit}
         return [(guard, parameters), (self.queue.statements.claim_heads, parameters)]
 
-    def probe(self, request: ClaimRequest) -> tuple[str, dict[str, Any]]:
-        sql, parameters = super().probe(request)
+    def candidates_query(self, request: ClaimRequest) -> tuple[str, dict[str, Any]]:
+        sql, parameters = super().candidates_query(request)
         return with_limit(sql, request.limit), parameters
 
     def _settlement(self, actions: Sequence[SettlementAction], tokens: Sequence[Token]) -> tuple[str, Parameters]:

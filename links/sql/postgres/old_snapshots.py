@@ -85,7 +85,7 @@ async def _oldest(session: PostgresSession) -> _Holder | None:
     return holder
 
 
-class DeadRows(FinishedRows):
+class UnvacuumedRows(FinishedRows):
     """Notices finished rows that slow down one queue's claims, and lets the claims start after them.
 
     Times are monotonic. The async methods raise no `StatementFailed`, and must not be called in a transaction.

@@ -16,7 +16,7 @@ from links.sql.consuming.claims import ClaimRequest
 from links.sql.consuming.store import QueueStore
 from links.sql.model.session import StatementFailed
 from links.sql.model.timing import TIMING
-from links.sql.postgres.old_snapshots import DeadRows
+from links.sql.postgres.old_snapshots import UnvacuumedRows
 from links.sql.postgres.session import PostgresSession
 
 _SMALL: Final = 500
@@ -51,7 +51,7 @@ class PlanWatch:
         """The sessions that have discarded their plans since the table last outgrew them. None if it never has."""
         self._planned_for: dict[str, int] = {}
         """The pages of each table when its growth last caused new plans, while the queue has stayed busy."""
-        self.dead_rows = store.finished_rows = DeadRows(queue)
+        self.dead_rows = store.finished_rows = UnvacuumedRows(queue)
 
     async def check(self, session: PostgresSession, request: ClaimRequest | None = None) -> None:
         """Check for stale plans and unvacuumed rows, if that is due. Pass `request` if the next statement is a claim.

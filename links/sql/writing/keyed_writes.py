@@ -15,9 +15,9 @@ Only a call that runs alone checks the table, so nothing is merged until one has
 
 For example, four calls of `publish_unique` wait, with the keys "b", "a", "b" and "c", and bodies of 100 kB each. A row
 already has the key "a". The merged write tries "a" and the first "b", in that order: "a" gets False, and "b" gets True.
-The second "b" gets False without a statement, because its key is now in use. "c" would exceed `SMALL`, which is 256 kB,
-so it is untried. If the database had rejected the merged write, "a" and the first "b" would each have run alone, and
-the other two calls would have been untried.
+The second "b" gets False without a statement, because its key is now in use. "c" would exceed `MAX_MERGED_BYTES`, which
+is 256 kB, so it is untried. If the database had rejected the merged write, "a" and the first "b" would each have run
+alone, and the other two calls would have been untried.
 """
 
 from __future__ import annotations
@@ -39,7 +39,15 @@ from links.sql.schemas.prepared import retrying, row_exists
 from links.sql.schemas.validate import unique_key_problem
 from links.sql.table import Table
 from links.sql.writing.inserter import Binding, NewRow, SharedWrites, column_for, insert_suppressed
-from links.sql.writing.publish import ROW_OVERHEAD, SMALL, Insert, NewMessage, TableWriter, shape_of, time_column
+from links.sql.writing.publish import (
+    MAX_MERGED_BYTES,
+    ROW_OVERHEAD,
+    Insert,
+    NewMessage,
+    TableWriter,
+    shape_of,
+    time_column,
+)
 from links.sql.writing.unique_keys import KeyAction, UniqueKeySql, cancel_keyed, insert_keyed
 
 
@@ -124,7 +132,7 @@ class _Identified(Insert):
         rows = dict[Any, NewRow]()
         later = list[_Identified]()
         shape = None
-        room = min(SMALL, self._writer.inserter.max_bytes(session))
+        room = min(MAX_MERGED_BYTES, self._writer.inserter.max_bytes(session))
         for each in operations:
             if not shared.can_identify(schema[self._column], each.identity):
                 continue

@@ -45,7 +45,7 @@ _ID_TRIES: Final = 10
 """How often an insert is repeated because the database generated an id that was already in use."""
 ROW_OVERHEAD: Final = 250
 """The bytes that a statement is assumed to need for a row, besides its body."""
-SMALL: Final = 256_000
+MAX_MERGED_BYTES: Final = 256_000
 """The most bytes of messages that are merged into one INSERT. Beyond that, sending takes longer than a round trip."""
 _SHARED_SIZE: Final = 16_000
 """The size in bytes below which an insert may share a transaction, since one transaction can take very many inserts."""
@@ -82,7 +82,7 @@ class Insert(Operation):
         self.culprit = ""
         """The part of an error that says which of several messages was rejected, such as ", message 2 of 5"."""
         size = sum([len(new.message.body) for new in messages])
-        self.monitored = size < SMALL
+        self.monitored = size < MAX_MERGED_BYTES
         shapes: tuple[Hashable, ...] = ()
         kind = self._merges_as() if len(messages) == 1 and self.monitored else None
         if kind is not None:
@@ -104,7 +104,9 @@ class Insert(Operation):
         if schema is not None and writer.is_checked:
             messages = [(each._group, each._messages[0]) for each in operations]  # noqa: SLF001 -- the same class
             with contextlib.suppress(PublishNotAccepted, StatementFailed):
-                rows = next(self._batches(schema, messages, (), min(SMALL, writer.inserter.max_bytes(session))))
+                rows = next(
+                    self._batches(schema, messages, (), min(MAX_MERGED_BYTES, writer.inserter.max_bytes(session)))
+                )
             self._current = range(0)
         if schema is None or not rows:
             return Merged(untried=operations[1:])

@@ -242,7 +242,7 @@ def test_peer_that_never_sends_times_out() -> None:
     client.data_to_send()
     now: float | None = 100.0
     while now is not None and not client.ended:
-        now = client.tick(now)
+        now = client.run_timers(now)
         assert now is not None
         assert now < 120.0
     [failed] = client.events()
@@ -253,16 +253,16 @@ def test_peer_that_never_sends_times_out() -> None:
 def test_silent_peer_is_detected_within_twice_the_idle_timeout(pair: Pair) -> None:
     pair = make_pair(client=Settings("client", idle_timeout=10.0), server=Settings("server", idle_timeout=10.0))
     now = 0.0
-    pair.client.tick(now)
-    pair.server.tick(now)
+    pair.client.run_timers(now)
+    pair.server.run_timers(now)
     pair.open()
     while now < 100.0:  # heartbeats keep the connection open
-        now = min(filter(None, (pair.client.tick(now), pair.server.tick(now))))
+        now = min(filter(None, (pair.client.run_timers(now), pair.server.run_timers(now))))
         pair.shuttle()
     assert pair.client.ended is None
     silent = now
     while not pair.client.ended:
-        now = pair.client.tick(now) or now
+        now = pair.client.run_timers(now) or now
         assert now <= silent + 20.0
 
 

@@ -288,7 +288,7 @@ async def test_a_failed_settlement_undoes_the_claims_writes_but_keeps_the_row(jo
 async def test_a_row_can_be_reclaimed_before_its_lost_connection_is_noticed(
     jobs: JobsTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(TIMING, "watch", 600.0)
+    monkeypatch.setattr(TIMING, "monitor_after", 600.0)
     jobs.add()
     queue = jobs.queue({"claim": jobs.claim})
     async with jobs.linked(queue, limit=2) as link:

@@ -29,7 +29,7 @@ def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TIMING, "unsettled_first", 0.05)
     monkeypatch.setattr(TIMING, "skip_longest", 0.2)
     monkeypatch.setattr(TIMING, "refused_ack", 0.2)
-    monkeypatch.setattr("actors.session.settlement_retrier.FIRST", 0.05)
+    monkeypatch.setattr("actors.session.settlement_retrier.FIRST_WAIT", 0.05)
     monkeypatch.setattr("actors.reporting.handler_problems._STEADY", 0.1)
     monkeypatch.setattr("actors.reporting.handler_problems._IDLE", 2.0)
 
@@ -178,7 +178,7 @@ async def test_a_handler_that_always_loses_its_connection_is_not_taken_for_a_cra
 @backends("postgres row lock", "mariadb row lock", "mysql row lock")
 async def test_a_handler_that_always_loses_its_lock_is_paused_and_reported(shop: Shop, monkeypatch) -> None:
     """A row lock counts no attempt for that, so without a pause the row would hold up the others for ever."""
-    monkeypatch.setattr(TIMING, "watch", 3600.0)  # so that the settlement is what notices
+    monkeypatch.setattr(TIMING, "monitor_after", 3600.0)  # so that the settlement is what notices
     shop.backend.add(b"bad", b"good")
 
     async def handler(delivery) -> None:

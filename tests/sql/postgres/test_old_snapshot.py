@@ -10,7 +10,7 @@ from actors import Subscription, open_runtime
 from links.sql import SqlBroker, Table
 from links.sql.model.timing import TIMING
 from links.sql.postgres import old_snapshots
-from links.sql.postgres.old_snapshots import DeadRows
+from links.sql.postgres.old_snapshots import UnvacuumedRows
 from settlement import Ack, Retry
 from tests.support.sql_variants import Backend, backends, record_calls, serving
 from tests.support.waiting import PATIENCE, until
@@ -74,7 +74,7 @@ async def test_most_claims_do_not_read_the_finished_rows(backend, report):
 
 @backends("postgres")
 async def test_rows_behind_the_start_are_found_without_a_regular_poll(backend, report, monkeypatch):
-    moves, handled = record_calls(monkeypatch, DeadRows, "_move"), []
+    moves, handled = record_calls(monkeypatch, UnvacuumedRows, "_move"), []
 
     async def handle(delivery):
         handled.append(delivery.body)
@@ -119,7 +119,7 @@ async def test_health_follows_the_transaction_while_a_queue_is_idle_beside_anoth
     await broker.create(other)
     billing = Subscription(broker.queue(backend.table(), claim=backend.claim), handle, name="billing")
     monkeypatch.setattr(TIMING, "old_snapshot", 0.0)
-    scans = record_calls(monkeypatch, DeadRows, "_scan")
+    scans = record_calls(monkeypatch, UnvacuumedRows, "_scan")
     async with open_runtime(billing, Subscription(broker.queue(other), handle)) as runtime:
         await broker.publisher(backend.table()).publish(b"before the finished rows")
         await runtime.wait_for("billing", acked=1, within=PATIENCE)
@@ -142,7 +142,7 @@ async def test_a_failed_look_does_not_end_the_report(backend, report, monkeypatc
     async with serving(backend, handle) as (runtime, _):
         await until(lambda: "old snapshot" in str(runtime.health().problems))
         monkeypatch.setattr(old_snapshots, "_ENTRIES_READ", "SELECT 1 / 0")
-        scans = record_calls(monkeypatch, DeadRows, "_scan")
+        scans = record_calls(monkeypatch, UnvacuumedRows, "_scan")
         await until(lambda: len(scans) > 4)
         assert "old snapshot" in str(runtime.health().problems)
         assert "' is over" not in caplog.text
