@@ -113,6 +113,16 @@ def test_retry_backoff_doubles_up_to_the_maximum() -> None:
     assert list(harness.take()) == [b"x"]
 
 
+def test_a_late_ack_during_the_retry_backoff_ends_the_message() -> None:
+    harness = StoreHarness(retry_policy={"minimum_backoff": {"seconds": 5}, "maximum_backoff": {"seconds": 5}})
+    harness.publish(b"x")
+    (ack_id,) = harness.take().values()
+    harness.pass_time(11.0)
+    harness.backlog.acknowledge([ack_id], harness.now)
+    harness.pass_time(10.0)
+    assert not harness.take()
+
+
 def test_nacks_and_expired_leases_both_count_towards_the_retry_limit() -> None:
     harness = StoreHarness(dead_letter_policy={"dead_letter_topic": DEAD, "max_delivery_attempts": 5})
     dead = "projects/shop/subscriptions/dead"

@@ -214,4 +214,6 @@ async def test_a_quiet_subscription_is_never_reported(fast_clock, service, caplo
         await trio.sleep(20)
         await source.broker.publisher(name).publish(b"x")
         await until(lambda: runtime.ledger(name).acked)
-    assert [record.getMessage() for record in caplog.records if record.levelname != "DEBUG"] == []
+    # gRPC's poller serves the whole process, and logs through asyncio if a call of an earlier test's loop ends late.
+    records = [record for record in caplog.records if "Event loop is closed" not in (record.exc_text or "")]
+    assert [record.getMessage() for record in records if record.levelname != "DEBUG"] == []

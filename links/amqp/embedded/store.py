@@ -76,19 +76,17 @@ def decode_message(raw: bytes) -> OutgoingMessage:
 
 def with_delivery_count(raw: bytes, delivery_count: int) -> bytes:
     """Set delivery-count and clear first-acquirer. An undecodable message is returned unchanged."""
-    try:
-        parts = walk(raw)
-    except (Undecodable, IndexError):
-        return raw
     begin = 0
     rest = 0
     fields: list[bytes] = []
-    if parts:
-        code, start, value, end = parts[0]
-        if code == HEADER:
-            begin = start
-            rest = end
-            fields = [raw[at : skip(raw, at, end)] for at in elements(raw, value)][:_PRESERVED_FIELDS]
+    try:
+        for code, start, value, end in walk(raw):
+            if code == HEADER:
+                begin = start
+                rest = end
+                fields = [raw[at : skip(raw, at, end)] for at in elements(raw, value)][:_PRESERVED_FIELDS]
+    except (Undecodable, IndexError):
+        return raw
     fields += [_NULL] * (_PRESERVED_FIELDS - len(fields))
     fields += [_FALSE, _UINT + delivery_count.to_bytes(4, "big")]
     return raw[:begin] + _HEADER_DESCRIPTOR + compound(LIST, len(fields), b"".join(fields)) + raw[rest:]

@@ -262,9 +262,9 @@ class Backlog:
             self._enqueue(requeued)
 
     def _end_backoff(self, entry: BacklogEntry, now: float) -> None:  # noqa: ARG002 -- the scheduler passes it
-        delayed = [entry]
-        if entry.key is not None:
-            delayed = [each for each in entry.key.entries if each.state is _State.DELAYED]
+        candidates = [entry] if entry.key is None else entry.key.entries
+        # A late ack may have finished a message during its backoff.
+        delayed = [each for each in candidates if each.state is _State.DELAYED]
         for each in delayed:
             each.state = _State.READY
         self._enqueue(delayed)

@@ -226,3 +226,5 @@ def test_delivery_count_is_spliced_into_the_header(header: bytes, kept: bytes) -
 
 def test_undecodable_message_gets_no_delivery_count() -> None:
     assert with_delivery_count(b"\xff\x00garbage", 3) == b"\xff\x00garbage"
+    header_that_is_no_list = b"\x00\x53\x70\xa1\x01x"
+    assert with_delivery_count(header_that_is_no_list, 3) == header_that_is_no_list
