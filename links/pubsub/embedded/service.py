@@ -63,7 +63,7 @@ class Service:
         self.faults = faults
         self.store = Store(self._changed, faults)
         self.bridge = AsyncioBridge()
-        """Replaced by the bridge whose loop runs the gRPC server."""
+        """Passes calls from the gRPC server's asyncio loop to trio. It is a placeholder until the server starts."""
         self._ending: dict[asyncio.Event, bool] = {}
         """Maps the wake-up event of each open stream to whether the stream should end."""
         self._waiting: defaultdict[str, set[asyncio.Event]] = defaultdict(set)

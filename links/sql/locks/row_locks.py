@@ -41,10 +41,10 @@ class RowLockStore(QueueStore[Q], ABC, Generic[N, Q]):
 
     @abstractmethod
     def begin(self) -> Sequence[Statement]:
-        """Return the statements that begin a claim's transaction, and take a guard that lasts only as long."""
+        """Return the statements that begin a claim's transaction, and may lock its FIFO group until that ends."""
 
     def end(self) -> Sequence[Statement]:
-        """Return the statements that release a guard that outlasts the transaction."""
+        """Return the statements that unlock a claim's FIFO group, if that lock outlasts the transaction."""
         return ()
 
     def select(self, session: N, request: ClaimRequest) -> Statement:
@@ -54,7 +54,7 @@ class RowLockStore(QueueStore[Q], ABC, Generic[N, Q]):
 
     @abstractmethod
     async def acquire(self, session: N, request: ClaimRequest) -> Result | None:
-        """Take the guard, and run `begin` and `select`. Returns None if another claim holds the guard."""
+        """Begin a transaction and lock the next rows. Returns None if another claim has locked their FIFO group."""
 
 
 class RowLockClaim(LockClaim):

@@ -17,7 +17,7 @@ from links.errors import (
 )
 from links.sql.model.timing import TIMING
 from settlement import Ack, Delivery, Outcome
-from settlement.sql import Delay, Finish, MoveToGroup, MoveToTable, PutBack, Verb
+from settlement.sql import Delay, Finish, Lease, MoveToGroup, MoveToTable, PutBack, Verb
 from tests.support.sql_links import bodies
 from tests.support.sql_variants import (
     Backend,
@@ -143,7 +143,8 @@ async def test_a_blocked_settlement_changes_nothing_and_can_be_retried(
 ) -> None:
     """The other rows of the call are settled. A move is atomic, whichever half is blocked."""
     backend.add(b"good", b"bad", b"also good", group=backend.group)
-    async with linked(backend.queue(group=backend.group)) as link:
+    lease = Lease(3600)  # On a busy machine, a slow settlement would renew a shorter lease, which changes the row.
+    async with linked(backend.broker().queue(backend.table(), claim=lease, group=backend.group)) as link:
         received = await receive(link, 3)
         backend.create_trigger(event, effect, "dead" if "INSERT" in event else "jobs")
         before = backend.rows()
