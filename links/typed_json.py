@@ -7,7 +7,8 @@ which names the part but not its value. A container may change its class within 
 arrives as a list; see `_layout`.
 
 A job declares its type, so `encoder_for` uses the job's decoder. `to_json` has no declared type, so it decodes each
-value by its own class, and goes through plain containers to find those values.
+value by its own class, and goes through plain containers to find those values. It does not check the keys of a plain
+dict.
 
 For example, take a dataclass `Order` with the field `prices: list[float | None]`. `Order(prices=(1.5, None))` is
 accepted. `Order(prices=[1.5, math.nan])` is written as `{"prices":[1.5,null]}`, and is refused because `$.prices[1]`

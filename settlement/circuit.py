@@ -27,7 +27,8 @@ Any other of a doubtful message                                  No             
 A failing unknown message suggests a new outage, and so do several doubtful ones. The first failure of a doubtful
 message is ignored so that a new message can be tried, and decide. Two rules override the table. The failure that opens
 the breaker uses no attempt, and neither does any other until the next success. But a failure always uses one once its
-message has outlasted `Breaker.patience`; see `Circuit._is_overdue`.
+message has outlasted `Breaker.patience`; see `Circuit._is_overdue`. None of this applies to a call that began before
+the latest opening: its failure is ignored, and uses no attempt.
 
 A run of bad messages looks like an outage until a probe gets past it. So each wait is followed by a *round* of probes,
 one at a time, which grows with the wait. The round goes on only while the probes are new messages.

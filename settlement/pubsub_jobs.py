@@ -5,8 +5,8 @@ lacks two roles, it counts none. Its count therefore cannot be a job's retry lim
 
 * The process counts *attempts*, which only failures use. A retry sends nothing to Pub/Sub. The link keeps the message
   leased, and hands it out as a new delivery after the delay. At `max_attempts` the process publishes the dead letter.
-* Pub/Sub counts *deliveries*. Its *delivery limit* is well above `max_attempts`, and ends a message that kills every
-  process. `links.pubsub.suspects` keeps such a message from taking others with it.
+* Pub/Sub counts *deliveries*. Its *delivery limit* is `max_attempts` plus 20, but at most 100. It ends a message that
+  kills every process. `links.pubsub.suspects` keeps such a message from taking others with it.
 
 For example, with `max_attempts=3` and a handler that always raises:
 

@@ -12,7 +12,7 @@ import trio
 from actors.admin import DeadLetters, DeadMessage, Filter
 from actors.cli.application import Application, consumed_names, load, subscriptions_of, with_application
 from actors.cli.browsing import Action, Browsing, View, body_cell, cause_cell, choose, list_each, time_cell
-from actors.cli.filters import CHANGES, FILTERS, LISTING, SUBSCRIPTION, YES, filter_of, with_options
+from actors.cli.filters import CHANGES, FILTERS, LISTING, SUBSCRIPTION, YES, StrictCommand, filter_of, with_options
 from actors.cli.terminal import Terminal
 from actors.subscription import AnySubscription
 from links.abc import Source
@@ -152,7 +152,7 @@ def replay(terminal: Terminal, application: Application, **options: Any) -> int:
     return browsing.change(letters.replay, _REPLAY)
 
 
-@dead.command()
+@dead.command(cls=StrictCommand)  # The others destroy nothing, so they keep accepting what earlier releases did.
 @with_application
 @with_options(*CHANGES, *_FILTERS, *_ACCESS)
 def delete(terminal: Terminal, application: Application, **options: Any) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections import Counter
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, TypeVar
@@ -39,6 +40,18 @@ def _text(text: str) -> str:
     if not text:  # It is probably an unset shell variable.
         raise click.BadParameter("an empty text would select everything")
     return text
+
+
+class StrictCommand(click.Command):
+    """Refuses an option that has one value but is given twice. click would silently use the last value."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        _, _, given = self.make_parser(ctx).parse_args(list(args))
+        for option, count in Counter(given).items():
+            has_one_value = isinstance(option, click.Option) and not (option.multiple or option.is_flag)
+            if count > 1 and has_one_value:
+                raise click.UsageError(f"{option.opts[-1]} can be given only once; run one command for each value", ctx)
+        return super().parse_args(ctx, args)
 
 
 def with_options(*options: Callable[[Any], Any]) -> Callable[[F], F]:

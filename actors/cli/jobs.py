@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
@@ -13,7 +12,7 @@ from actors.admin import Filter, Jobs, WaitingJob
 from actors.admin.ticks import queue_identity, tick_queues
 from actors.cli.application import Application, inventory_of, subscriptions_of, with_application
 from actors.cli.browsing import Action, Browsing, View, body_cell, cause_cell, choose, list_each, run_pass, time_cell
-from actors.cli.filters import CHANGES, FILTERS, LISTING, SUBSCRIPTION, YES, filter_of, with_options
+from actors.cli.filters import CHANGES, FILTERS, LISTING, SUBSCRIPTION, YES, StrictCommand, filter_of, with_options
 from actors.cli.terminal import USAGE, Terminal
 from actors.subscription import AnySubscription
 from links.waiting import JOB_STATES
@@ -66,18 +65,6 @@ def _warn_of_schedule(terminal: Terminal, application: Application, subscription
             )
 
 
-class _StrictCommand(click.Command):
-    """Refuses an option that has one value but is given twice. click would silently use the last value."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        _, _, given = self.make_parser(ctx).parse_args(list(args))
-        for option, count in Counter(given).items():
-            has_one_value = isinstance(option, click.Option) and not (option.multiple or option.is_flag)
-            if count > 1 and has_one_value:
-                raise click.UsageError(f"{option.opts[-1]} can be given only once; run one command for each value", ctx)
-        return super().parse_args(ctx, args)
-
-
 @click.group()
 def jobs() -> None:
     """List, show, hasten and delete the waiting jobs of queue tables.
@@ -86,7 +73,7 @@ def jobs() -> None:
     """
 
 
-jobs.command_class = _StrictCommand
+jobs.command_class = StrictCommand
 
 
 @jobs.command("list")

@@ -10,10 +10,10 @@ places that are in use. A new stream's allowance is the window less the messages
 streams. If that leaves nothing, no stream is opened yet. The *capacity* is the allowance plus the carried messages that
 are still unsettled.
 
-A stream is replaced if the window has grown to twice the capacity (both without parked messages) or to its limit, or
-has shrunk below a third of the capacity. A new stream can take seconds to respond. That *gap* says nothing about the
-handlers, so their rate is kept across it. It is also the price of a replacement, so the new stream is kept for three
-times the gap, unless handlers would be idle or a limit is at stake.
+A stream is replaced if the window has grown to twice the capacity (both without parked messages) or, once nothing is
+carried, to its limit. It is also replaced if the window has shrunk below a third of the capacity. A new stream can take
+seconds to respond. That *gap* says nothing about the handlers, so their rate is kept across it. It is also the price of
+a replacement, so the new stream is kept for three times the gap, unless handlers would be idle or a limit is at stake.
 
 For example, with `slots=4` and `limit=1000`:
 

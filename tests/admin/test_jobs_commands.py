@@ -166,3 +166,8 @@ async def test_an_interrupted_deletion_reports_exactly_what_it_did(group, table)
 def test_an_option_with_one_value_cannot_be_repeated(options):
     assert "only once" in call(f"jobs delete shop:app --yes {options} -s orders", 2).output
     assert sql("SELECT count(*) FROM orders") == [(3,)]
+
+
+def test_no_dead_letter_is_deleted_by_only_the_last_of_two_ages():
+    assert "only once" in call("dead delete shop:app --yes --before 30d --before 0s", 2).output
+    assert len(objects("dead list shop:app")) == 2

@@ -2,7 +2,7 @@
 
 A queue with a length limit can confirm every message and still discard some. So a replay asks `room` how many messages
 it may send before each batch, and asks `discarded` afterwards whether any were lost. It fills a queue without consumers
-up to its limit, and a queue with consumers only up to half.
+up to its limit, and a queue with consumers only up to half. A RabbitMQ queue with `reject-publish` needs no such care.
 
 For example, a RabbitMQ queue with `x-max-length` 100 has 30 ready messages. Without a consumer, `room` allows 70 more.
 With a consumer it allows 20, or fewer if the queue could not also take back the replayed messages that the consumer may

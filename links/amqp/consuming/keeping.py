@@ -4,8 +4,8 @@ A copy goes to the queue that this consumer has to empty, so waiting until the b
 for good. The link keeps the original unsettled instead, and hands it out again when its delay is over.
 
 A shutdown returns the waiting messages, and a queue with a length limit may discard those that do not fit. Receiving
-fewer would only make that queue discard new messages instead. So a retry for which it has no room does not wait, and
-its message soon succeeds or is dead-lettered.
+fewer would only make that queue discard new messages instead. So, if the policy has `max_attempts` and `dead_letter`, a
+counted retry for which the queue has no room does not wait. Its message soon succeeds or is dead-lettered.
 
 For example, with `Copies()`, attempt 1 of a message ends with `RetryAfter(30)`, and RabbitMQ has a disk alarm. Nothing
 is sent to the broker. After 30 seconds the message joins the receiver's buffer again, and is handled as attempt 2. If

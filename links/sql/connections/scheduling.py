@@ -22,7 +22,8 @@ as the operation allows (`Lane.max_connections`, from 1 to 3), or an operation f
 * It is a settlement (`Lane.parallel`), and the publishers leave the second connection free. The server then works on
   one half of the tables while this process handles the other. Settlements that cannot share a transaction, as on
   tables with triggers, use up to four connections. A batch that a settlement leads is not the main one.
-* It and the running batch are both very large settlements (`Lane.overlaps`). These may even be of one table.
+* It and the running batch are both very large settlements (`Lane.overlaps`). These may even be of one table,
+  whatever its `max_connections`.
 
 **What meets a lock waits here, not on a connection.** A statement gives up on another transaction's lock after 50 ms.
 That can take a second on MySQL, in a trigger, and in a dead-letter move. Its operation then waits for that table or row

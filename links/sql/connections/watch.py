@@ -22,7 +22,8 @@ For example, a shared connection sends a claim, and then transfers nothing for 2
    the other connections.
 
 If the server cannot be asked and no other connection gets replies, a silent connection is closed after 15 s. If older
-connections still get replies, its statement has 30 s, or 600 s if it is costly to close. These times are in `Timing`.
+connections still get replies, its statement has 30 s, or 600 s if it is costly to close. While a pooler has no session
+to spare for the question, a silent statement is left to wait. These times are in `Timing`.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ PostgreSQL commits notifying transactions one at a time, whatever their channels
 if its transaction gets one of a few *slots* of its queue, and then one of the database. A slot is a transaction-level
 advisory lock that nobody waits for. It therefore counts across processes and poolers, and a rollback frees it.
 
-A transaction that takes a last slot knows that others may find none. It says so on the channel `CROWDED`, and the
-workers of that table, or of all tables, look again shortly afterwards.
+A notifying transaction that has taken a last slot knows that others may find none. It says so on the channel `CROWDED`,
+and the workers of that table, or of all tables, look again shortly afterwards.
 
 For example, three open transactions insert into one queue. The first notifies. The second notifies, and reports that
 the table is crowded. The third sends nothing, so its commit waits for neither, and a further look finds its row.

@@ -4,10 +4,11 @@ This uses libpq through `psycopg.pq`, and psycopg's adapters for the values. psy
 It does not say which statement has failed, it takes a statement for prepared even if a failure has skipped it, and its
 cursors cost more CPU time than the server needs for a claim.
 
-A statement is sent as text on its first use, prepared on its second, and run by name from then on. It is prepared once
-for each combination of parameter types, and counts as prepared only when the server has confirmed that. Of more than
-500 statements, the one that has been unused for longest is forgotten, and deallocated in a later round trip that begins
-outside a transaction. A single statement avoids pipeline mode, so that a cancellation can keep the connection.
+If the session allows it, a statement with parameters is sent as text on its first use, prepared on its second, and run
+by name from then on. It is prepared once for each combination of parameter types, and counts as prepared only when the
+server has confirmed that. Of more than 500 statements, the one that has been unused for longest is forgotten, and
+deallocated in a later round trip that begins outside a transaction. A single statement avoids pipeline mode, so that a
+cancellation can keep the connection.
 
 For example, `run` gets the statements A and B, each for the second time. It sends "prepare A, run A, prepare B, run B"
 together. If running A fails, the server skips the rest: `run` raises A's error, and `completed` is 0. Only A has been
