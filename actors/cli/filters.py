@@ -46,6 +46,7 @@ class StrictCommand(click.Command):
     """Refuses an option that has one value but is given twice. click would silently use the last value."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the arguments as click does, after checking that no option with one value is repeated."""
         _, _, given = self.make_parser(ctx).parse_args(list(args))
         for option, count in Counter(given).items():
             has_one_value = isinstance(option, click.Option) and not (option.multiple or option.is_flag)

@@ -60,7 +60,8 @@ def postgres() -> Generator[str, None, None]:
     if GIVEN:
         yield GIVEN
         return
-    with server(max_connections="200", full_page_writes="off") as url:  # it is thrown away
+    # The cluster is thrown away. With few buffers, each of its many short sessions has less memory to map.
+    with server(max_connections="200", full_page_writes="off", shared_buffers="24MB") as url:
         yield url
 
 

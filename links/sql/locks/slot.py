@@ -453,7 +453,11 @@ class Slot:
     def _conclude(
         self, request: Request, finished: Finished, members: Sequence[Received[Any]], lost: set[ClaimedRow]
     ) -> None:
-        """Give verdicts to the settlements that the end of a transaction has decided, and report the rows it lost."""
+        """Give verdicts to the settlements that the end of a transaction has decided, and report the rows it lost.
+
+        The settlements that were `carried` in the transaction share its verdict. Any other that the link is `settling`
+        is left for a request of its own, unless its row's lock was `lost`.
+        """
         carried: Collection[Received[Any]] = request.actions
         if finished.end is End.BY_HANDLER:
             carried = request.settling

@@ -139,6 +139,7 @@ class Pipeline:
         """Bind the parameters of statements, and return the libpq calls that prepare and run them. Nothing is sent."""
         pgconn = self._connection.pgconn
         commands: list[_Command] = []
+        # A name is known only once the server confirms it, so a repeat within these steps is sent as text.
         preparing: set[_Known] = set()
         for sql, parameters, binary in steps:
             if parameters is None:

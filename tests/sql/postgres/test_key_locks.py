@@ -7,6 +7,8 @@ from links.sql.model.statements import QueueSpec
 from links.sql.postgres.session import temporary_session
 from links.sql.postgres.url import parse
 
+pytestmark = [pytest.mark.postgres, pytest.mark.servers]
+
 
 @pytest.mark.parametrize("kind", ["text", "varchar(9)", "char(9)", 'text COLLATE "C"'])
 async def test_the_lock_of_a_text_key_is_the_hash_of_an_array_that_holds_it(database, kind):
