@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import gc
 import hashlib
+import re
 from collections.abc import Callable
 from contextlib import ExitStack
 from fnmatch import fnmatchcase
+from pathlib import Path
 from typing import Any
 
 import hypothesis
@@ -52,6 +54,17 @@ def pytest_collection():
     finally:
         gc.freeze()
         gc.enable()
+
+
+FAST = "not servers and not slow and not long"
+_NOT_FAST = re.compile(r"^pytestmark = \[?(pytest\.mark\.\w+, )*pytest\.mark\.(servers|slow|long)\b", re.MULTILINE)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Under `tests/run --fast`, save the time of importing a module whose `pytestmark` leaves out all its tests."""
+    if config.getoption("markexpr") != FAST or not collection_path.match("test_*.py"):
+        return None
+    return True if _NOT_FAST.search(collection_path.read_text(encoding="utf-8")) else None
 
 
 PARTS_BY_ID = {

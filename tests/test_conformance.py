@@ -89,6 +89,7 @@ SHAPES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.memory
 @pytest.mark.parametrize("check", CHECKS, ids=str)
 @pytest.mark.parametrize(
@@ -190,6 +191,7 @@ WAITING_RULES = {"K-14", "L-1", "L-3", "L-4"}
 """Labels of the checks that wait for a delay or a lease in real time."""
 
 
+@pytest.mark.slow
 @pytest.mark.sqlite
 @pytest.mark.parametrize(
     "check",
@@ -604,6 +606,7 @@ FAULTS: Sequence[tuple[Fault, str]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.memory
 @pytest.mark.parametrize(("fault", "rule"), FAULTS, ids=lambda each: each if isinstance(each, str) else each.__name__)
 async def test_a_broken_transport_is_caught(fault: Fault, rule: str, autojump_clock: trio.testing.MockClock) -> None:
@@ -685,6 +688,7 @@ TOPIC = Capabilities(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.memory
 @pytest.mark.parametrize("check", CHECKS, ids=str)
 async def test_a_transport_with_fewer_capabilities_conforms(
@@ -719,6 +723,7 @@ async def test_wrongly_declared_capabilities_are_caught(
         await run_all(MemoryHarness(capabilities), [check for check in CHECKS if rule in check.rules])
 
 
+@pytest.mark.slow
 async def test_a_good_transport_passes_the_faulty_harness(autojump_clock: trio.testing.MockClock) -> None:
     """The failures above come from the injected bugs, not from the wrapper."""
     for shape in ("together", "lease"):

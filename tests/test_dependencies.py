@@ -97,6 +97,7 @@ def test_only_unix_sockets_need_an_undocumented_name_of_pymysql(monkeypatch):
         SqlBroker("mysql:///shop?unix_socket=socket")
 
 
+@pytest.mark.slow
 def test_every_name_used_from_proton_is_checked():
     binding = pytest.importorskip("links.amqp.engine.binding")
     source = "".join(path.read_text() for path in (ROOT / "links/amqp").rglob("*.py"))

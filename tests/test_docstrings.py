@@ -47,6 +47,7 @@ def public_attrs_classes() -> list[type[Any]]:
     return found
 
 
+@pytest.mark.slow
 def test_no_docstring_cites_a_rule() -> None:
     assert not [(name_of(path), line, text) for path in PATHS for line, text in docstrings(path) if RULE.search(text)]
 

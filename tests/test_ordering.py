@@ -16,6 +16,7 @@ from tests.support.waiting import PATIENCE
 __all__ = ["stack", "transport"]
 
 
+@pytest.mark.slow
 async def test_a_key_that_is_held_up_delays_only_its_own_messages(transport):
     """The first message of `a` ends only after all of `b`, one of which is delayed."""
     arrived, started, running = defaultdict(list), defaultdict(list), set()

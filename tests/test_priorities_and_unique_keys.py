@@ -114,6 +114,7 @@ async def test_a_key_is_taken_until_its_message_is_finished(queue):
     assert await queue.bodies() == [b"again"]
 
 
+@pytest.mark.slow
 async def test_keys_are_compared_exactly_and_stay_text(queue):
     keys = ["a", "A", "a ", "á", "%s", "%(v0)s", ":v0", "'; --", "\\", "1", "01", "🙂" * 255]
     assert all([await queue.jobs.publish_unique(key, b"old") for key in keys])
@@ -133,6 +134,7 @@ async def test_replacing_a_waiting_message_leaves_nothing_of_it(queue):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "second", "keep_due", "expected"),
     [(None, NEVER, False, []), (None, NEVER, True, [b"new"]), (NEVER, None, True, [b"new"]), (NEVER, NEVER, True, [])],

@@ -34,6 +34,7 @@ def small_rounds(monkeypatch):
     monkeypatch.setattr("links.publishing._ROUND_MESSAGES", 5)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_rounds")
 async def test_publishing_the_unconfirmed_again_delivers_each_message_once_and_each_key_in_order(transport):
     sent = messages(14, ["a", "b", None])

@@ -15,6 +15,7 @@ from tests.actors.doubles import HANGS, Clock, ScriptedBroker, ScriptedQueue, an
 from tests.faults.schedule import sized
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hanging", ["settling", "extending", "detaching", "publishing", "closing", "all"])
 @pytest.mark.parametrize("settles", SettlementMode)
 async def test_cancellation_takes_at_most_two_close_timeouts(
@@ -181,6 +182,7 @@ async def test_a_connection_that_gives_up_stops_the_runtime_and_loses_retry_copi
     assert trio.current_time() < 660.0
 
 
+@pytest.mark.slow
 async def test_the_ledger_balances_at_every_moment(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(50))

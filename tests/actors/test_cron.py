@@ -64,6 +64,7 @@ def watch_the_clock(clock, matches, *, fixed):
             yield time, matches(wall)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "day"), [(name, day) for name, days in CHANGES.items() for day in days])
 def test_ticks_are_those_of_a_cron_that_watches_the_clock_minute_by_minute(name, day):
     rng, zone, start = Random(name + day), ZoneInfo(name), datetime.fromisoformat(day).replace(tzinfo=UTC) - DAY  # noqa: S311

@@ -9,7 +9,7 @@ import trio
 from actors import Schedule, open_runtime
 from links.memory import MemoryBroker, replay
 
-pytestmark = pytest.mark.memory
+pytestmark = [pytest.mark.memory, pytest.mark.slow]
 
 START = datetime(2027, 1, 1, 0, 0, 30, tzinfo=UTC)
 SETTLED = 600

@@ -38,6 +38,7 @@ async def run_busy_service(observer: object, *, cancel: bool = False) -> tuple[M
     return broker, runtime.ledger("q")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cancel", [False, True])
 async def test_an_observer_can_rebuild_the_ledger_from_events(cancel: bool, autojump_clock: Clock) -> None:
     rebuilt = Ledger()
@@ -72,6 +73,7 @@ async def test_each_delivery_has_exactly_one_final_status(autojump_clock: Clock)
     assert set(taken) == set(ended)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [1, 2, 3, 5, 8, 13, 21, 34, 55, 89])
 async def test_an_observer_error_stops_the_runtime_with_observer_failed(at: int, autojump_clock: Clock) -> None:
     calls = 0

@@ -51,6 +51,7 @@ def always(result: object, after: float = 0) -> Any:
     return handler
 
 
+@pytest.mark.slow
 async def test_default_backoff_outlasts_an_outage_of_30_seconds(broker: MemoryBroker, autojump_clock: Clock) -> None:
     delivered = []
 
@@ -103,6 +104,7 @@ class UnprintableError(Exception):
         raise RuntimeError
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2])
 @pytest.mark.parametrize(
     ("result", "expected"),
@@ -159,6 +161,7 @@ async def test_a_dead_letter_without_a_destination_is_a_handler_error(
 # --- crash isolation. A severed link counts against everything that it holds, as a crash does.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("concurrency", "size"), [(1, 1), (8, 1), (2, 5)])
 @pytest.mark.parametrize("fatal", [(b"0", b"1"), (b"3", b"60")])
 async def test_only_fatal_messages_are_dead_lettered(
@@ -214,6 +217,7 @@ async def test_a_retry_count_from_another_queue_is_not_a_crash(broker: MemoryBro
     assert broker.ready("dead") == []
 
 
+@pytest.mark.slow
 async def test_a_subscription_waits_only_once_for_the_same_suspect(broker: MemoryBroker, autojump_clock: Clock) -> None:
     async def stuck(_delivery):
         await trio.sleep_forever()
@@ -250,6 +254,7 @@ async def test_subscriptions_isolate_in_turn_and_can_be_stopped_meanwhile(
     assert bodies(broker.ready("a") + broker.ready("b")) == [b"suspect"] * 2
 
 
+@pytest.mark.slow
 async def test_a_failing_dead_letter_does_not_keep_the_link_in_isolation(
     broker: MemoryBroker, autojump_clock: Clock
 ) -> None:

@@ -125,6 +125,7 @@ def refusal(encode, message):
     return str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_ordinary_messages_arrive_equal_and_others_are_refused_by_field(library):
     for seed in range(80):
@@ -227,6 +228,7 @@ def test_unusual_messages_that_lose_nothing_are_accepted():
     assert "$.more" in refusal(to_json, Unusual(more=date.min))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_comparing_in_bulk_changes_no_result(library, monkeypatch):
     def result(job, message, bulk_from):

@@ -397,6 +397,7 @@ async def test_cancelling_the_block_leaves_deliveries_unsettled(autojump_clock: 
     assert stored(broker, "q") == numbered(5)[1:]
 
 
+@pytest.mark.slow
 async def test_a_subscription_that_gives_up_stops_the_runtime(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("b", [b"x"])

@@ -53,6 +53,7 @@ def due(broker):
     return [each.body.decode() for each in broker.ready("jobs")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("day", "expression", "expected"),
     [
@@ -77,6 +78,7 @@ async def test_restarting_schedulers_publish_each_tick_once_across_daylight_savi
     assert due(broker) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("when", ["0 0,2,3 * * *", 7 * 60])
 @pytest.mark.parametrize("zone", ["Europe/Berlin", "Australia/Lord_Howe"])
 def test_processes_agree_on_the_next_tick_whenever_they_ask(when, zone):
@@ -205,6 +207,7 @@ async def test_missed_ticks_are_logged_and_counted(fault, autojump_clock, caplog
     assert re.search(r"too late for (the tick|\d ticks from) 2027-01-01T00:02:00\+00:00", caplog.text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 async def test_without_overlap_a_tick_runs_unless_an_earlier_one_is_unfinished(seed, autojump_clock, caplog):
     rng, broker, registry, runs = Random(seed), memory(), CollectorRegistry(), []  # noqa: S311
@@ -243,6 +246,7 @@ async def test_the_ticks_that_pass_during_a_call_are_counted(autojump_clock):
     assert skipped(registry) == [2, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 200])
 async def test_the_schedules_of_a_queue_share_their_reads_and_one_that_hangs_stops_no_other(
     count, autojump_clock, monkeypatch

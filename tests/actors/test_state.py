@@ -64,6 +64,7 @@ async def test_wait_until_sees_a_pause_take_effect(detaches, monkeypatch, autoju
         await runtime.wait_for("q", acked=5, within=60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("detaches", [True, False])
 @pytest.mark.parametrize("after", [-1, 0, 30])
 async def test_a_paused_subscription_never_gives_up(after, detaches, monkeypatch, autojump_clock):
@@ -87,6 +88,7 @@ async def test_a_paused_subscription_never_gives_up(after, detaches, monkeypatch
         await runtime.wait_for("q", acked=1, within=60)
 
 
+@pytest.mark.slow
 async def test_a_paused_subscription_whose_queue_needs_a_consumer_keeps_trying(monkeypatch, autojump_clock):
     monkeypatch.setattr(MemoryLink, "detaches_on_pause", False)
     monkeypatch.setattr(MemoryLink, "needs_consumer", True)
@@ -107,6 +109,7 @@ async def test_a_paused_subscription_whose_queue_needs_a_consumer_keeps_trying(m
         await runtime.wait_for("q", acked=1, within=60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other_is_paused", [True, False])
 async def test_a_connection_gives_up_only_if_a_subscription_needs_it(other_is_paused, caplog, autojump_clock):
     broker = MemoryBroker()
@@ -179,6 +182,7 @@ async def test_a_flapping_link_stops_the_runtime_after_its_restarts(options, fai
     assert len(calls) == failures
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["link", "connection"])
 @pytest.mark.parametrize("outer", [False, True])
 async def test_without_limits_a_runtime_never_gives_up(what, outer, autojump_clock):
@@ -195,6 +199,7 @@ async def test_without_limits_a_runtime_never_gives_up(what, outer, autojump_clo
             broker.sever("q") if what == "link" else broker.sever_connection()
 
 
+@pytest.mark.slow
 async def test_a_link_is_not_charged_for_its_connection(autojump_clock):
     broker = MemoryBroker()
     async with (

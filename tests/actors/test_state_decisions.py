@@ -2,6 +2,8 @@
 
 from itertools import product
 
+import pytest
+
 from actors.state import (
     Activity,
     Cause,
@@ -32,6 +34,7 @@ def test_a_stop_is_final():
         assert decide(Cause.STOPPED, Facts(link, True, False, False, Phase.CLOSED, True, False)).cause is Cause.STOPPED
 
 
+@pytest.mark.slow
 def test_with_a_link_the_facts_alone_decide():
     for link, *others in product(SESSIONS, BOTH, BOTH, BOTH, Phase, BOTH, BOTH):
         facts = Facts(link, *others)

@@ -122,6 +122,7 @@ async def test_a_mistake_at_run_time_keeps_every_message(
     assert stored(broker, "q") == numbered(5)
 
 
+@pytest.mark.slow
 @KINDS
 @pytest.mark.parametrize(
     ("decode", "policy", "warnings"),

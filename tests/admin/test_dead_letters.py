@@ -25,6 +25,7 @@ async def reject(delivery):
     return Retry() if delivery.attempt < 2 else DeadLetter(f"no {delivery.body.decode()}")
 
 
+@pytest.mark.slow
 async def test_list_show_delete_and_replay(site, kind):
     async with open_runtime(site.subscription(reject)) as runtime:
         for body in (b"lamp", b"sofa", b"desk"):
@@ -47,6 +48,7 @@ async def test_list_show_delete_and_replay(site, kind):
     assert await site.letters(idle=0.3).list() == []
 
 
+@pytest.mark.slow
 @on("memory", "sqlite", "amqp", "4.3-quorum", "4.3-classic", "artemis")
 async def test_listing_uses_no_attempts(site):
     await site.fill(2)
@@ -179,6 +181,7 @@ async def test_filters(conditions, expected):
     assert len(broker.ready("dead")) == 4 - len(expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [0.5, 50])
 async def test_rate_limit_and_order(rate, autojump_clock):
     bodies = [b"%d" % number for number in range(200)]
@@ -201,6 +204,7 @@ async def test_the_original_stays_unless_its_copy_is_confirmed():
     assert (len(broker.ready("jobs")), len(broker.ready("dead"))) == (100, 201)
 
 
+@pytest.mark.slow
 async def test_cancelled_replays_lose_nothing(autojump_clock):
     broker, letters = in_memory(b"%d" % number for number in range(1000))
     broker.slow_publishes("jobs", 1)

@@ -61,6 +61,7 @@ async def messages(jobs, select=Filter()):
     return [ORDERS.decode(job.body) for job in await jobs.list(select, limit=None)]
 
 
+@pytest.mark.slow
 async def test_a_job_shows_what_its_handler_has_or_will_get(new_broker):
     app = App(new_broker())
     jobs = app.jobs(ORDERS)
@@ -97,6 +98,7 @@ async def test_a_job_shows_what_its_handler_has_or_will_get(new_broker):
         assert job.headers == delivery.headers == {"tenant": b"\xff"}
 
 
+@pytest.mark.slow
 async def test_a_list_a_dry_run_and_a_deletion_select_what_the_filter_says(new_broker):
     random = Random(1)  # noqa: S311 -- seeded
     words = ["lamp", "Lamp", "l%p", "l_mp", "it's", "ü", "lamp "]
@@ -178,6 +180,7 @@ async def test_an_invalid_or_empty_filter_changes_nothing(new_broker):
         assert await messages(jobs) == ["lamp"]
 
 
+@pytest.mark.slow
 async def test_a_running_job_is_deleted_only_on_request(new_broker):
     app = App(new_broker())
     jobs = app.jobs(ORDERS)
@@ -202,6 +205,7 @@ async def test_a_running_job_is_deleted_only_on_request(new_broker):
         await runtime.wait_for("orders", acked=1)
 
 
+@pytest.mark.slow
 @on_databases
 @pytest.mark.parametrize(("ordered", "expected"), [(False, "dbac"), (True, "abcd")])
 async def test_run_now_overtakes_a_backlog_but_not_its_own_key(new_broker, ordered, expected):
@@ -222,6 +226,7 @@ async def test_run_now_overtakes_a_backlog_but_not_its_own_key(new_broker, order
     assert "".join(handled) == expected
 
 
+@pytest.mark.slow
 async def test_a_cancelled_deletion_reports_exactly_what_it_did(new_broker):
     reports = []
 

@@ -25,6 +25,7 @@ def jobs_of(queue):
     return App(queue.broker).jobs(Job("jobs", bytes, source=queue))
 
 
+@pytest.mark.slow
 @backends("lease", long=())
 async def test_only_the_unfinished_rows_of_the_group_count_and_a_marked_table_keeps_them(backend):
     roles = {role: role for role in ("payload", "attempt", "locked_until", "processed_at", "dead_at", "unique_key")}
@@ -146,6 +147,7 @@ async def test_deleting_a_running_job_cancels_its_handler_and_its_writes(backend
     assert backend.rows("shipments") == []
 
 
+@pytest.mark.slow
 @backends("sqlite lease", long=())
 async def test_the_work_of_a_search_grows_in_proportion_to_the_group(backend, monkeypatch):
     steps = []

@@ -16,6 +16,9 @@ from tests.support.pubsub_fixtures import create_subscription, full_name
 from tests.support.sql_databases import DATABASES, SERVERS, STRATEGIES, dialect_of, run_script, url_of, variants
 from tests.support.sql_variants import Backend
 
+pytestmark = pytest.mark.slow
+
+
 RABBITS = ("4.3-quorum", "4.3-classic", "4.0-quorum")
 PUBSUBS = ("pubsub", "emulator")
 LAYOUTS = ("table", "group", "in place", "publisher", "published", "rows", "rows in place", "rows published")

@@ -305,6 +305,7 @@ async def test_reading_some_keeps_the_order_of_a_key(site, kind, moved):
     assert [each.body for each in handled] == [body for body in bodies if body != b"003"]
 
 
+@pytest.mark.slow
 @on("sqlite", "pubsub")
 async def test_a_key_waits_behind_its_message_that_was_refused(site, kind):
     if kind == "sqlite":

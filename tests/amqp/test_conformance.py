@@ -96,6 +96,7 @@ SHAPES: Mapping[str, tuple[Capabilities, dict[str, Any]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", CHECKS, ids=str)
 @pytest.mark.parametrize(
     "shape", [pytest.param(name, marks=() if name == "copies" else pytest.mark.slow) for name in SHAPES]

@@ -60,6 +60,7 @@ async def test_dead_letter_differs_from_the_original_only_in_its_ttl(backend: Ba
 # --- failure records
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settle", Settle)
 async def test_a_failure_record_is_added_and_later_replaced(
     backend: Backend, clock: Clock | None, settle: Settle
@@ -87,6 +88,7 @@ async def test_a_failure_record_is_added_and_later_replaced(
     assert (found.body, split(raw_of(found)).ttl, split(raw_of(found)).priority) == (b"x", None, 7)
 
 
+@pytest.mark.slow
 @on_brokers("embedded")
 async def test_a_malformed_message_is_dead_lettered_without_a_record(
     backend: Backend, clock: Clock | None, caplog: pytest.LogCaptureFixture

@@ -52,6 +52,7 @@ async def environment() -> AsyncGenerator[Environment, None]:
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_queued_publishes_keep_their_order_across_a_reconnect(autojump_clock: trio.testing.MockClock) -> None:
     """The 256 publishes that had credit fail. The others were not sent yet, so they use the next connection."""
     broken: list[int] = []

@@ -157,6 +157,7 @@ async def publish_to(broker: AmqpBroker, number: int) -> None:
     await broker.publisher(Raw(f"to {number}")).publish(b"%d" % number)
 
 
+@pytest.mark.slow
 async def test_sequential_publishes_reuse_the_handles_of_idle_links(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -168,6 +169,7 @@ async def test_sequential_publishes_reuse_the_handles_of_idle_links(
         assert len(embedded.peers[0].producers) <= 6
 
 
+@pytest.mark.slow
 async def test_concurrent_publishes_to_many_addresses_open_more_sessions(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -226,6 +228,7 @@ async def test_oversized_message_is_refused_before_sending(autojump_clock: trio.
         assert len(embedded.ready("orders")) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", [Policy(), Policy(max_attempts=2, dead_letter="dead")])
 async def test_original_is_requeued_if_its_copy_is_oversized(
     policy: Policy, autojump_clock: trio.testing.MockClock

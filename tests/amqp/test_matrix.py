@@ -34,7 +34,7 @@ from links.errors import ConnectionBroken, LinkBroken, LinkRefused
 from tests.support.amqp_fixtures import Backend, never_lost, on_brokers
 from tests.support.waiting import PATIENCE
 
-pytestmark = pytest.mark.amqp
+pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
 PAGE: Final = Path(__file__).parents[2] / "docs" / "fault-lab.md"
 MAX_DELIVERIES: Final = 25

@@ -17,7 +17,7 @@ from settlement.delivery import publishable
 from tests.support.amqp_fixtures import Backend, Handler, on_brokers, raw_of, take
 from tests.support.amqp_trace import DISPOSITION, TRANSFER
 
-pytestmark = pytest.mark.amqp
+pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
 COUNT = "x-ruststream-retry-count"
 SOON = 0.02

@@ -42,6 +42,7 @@ async def test_publish_returns_after_the_message_is_queued(backend: Backend, clo
             assert await backend.ready(name) == count
 
 
+@pytest.mark.slow
 async def test_concurrent_publishes_are_pipelined_in_call_order(backend: Backend, clock: Clock | None) -> None:
     """100 tasks share one link, and none waits for another's confirmation."""
     name, broker, order = await backend.queue(), backend.broker(), list[bytes]()

@@ -146,6 +146,7 @@ async def forever(_delivery):
     return RetryAfter(5, counted=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batches", [False, True])
 @pytest.mark.parametrize("kind", ["async", "def", "decorated"])
 def test_handlers_get_the_value_of_a_lifespan_that_encloses_them(loop, kind, batches):
@@ -289,6 +290,7 @@ def test_an_app_creates_its_tables_and_can_publish_without_consuming_under_eithe
     assert handled == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writes", [True, False])
 async def test_on_dead_letter_writes_in_a_transaction_of_its_own(writes, tmp_path):
     app, broker = App(unreachable()), SqlBroker(tmp_path / "jobs.db")
@@ -315,6 +317,7 @@ async def test_on_dead_letter_writes_in_a_transaction_of_its_own(writes, tmp_pat
         assert not connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'sent'").fetchall()
 
 
+@pytest.mark.slow
 async def test_schedules_other_brokers_and_plain_subscriptions_run_in_the_app(autojump_clock):
     other, seen = MemoryBroker("other"), []
     remote = Job("remote", Email, broker=MemoryBroker("third"))

@@ -27,6 +27,7 @@ def app_with_backlog(count, loop):
     return App(broker, loop=loop)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["def", "asyncio"])
 def test_waiting_handlers_delay_no_other_call_and_each_call_has_its_own_context(kind, monkeypatch):
     # A thread that ends also reports, which would hide a missing report.
@@ -98,6 +99,7 @@ def test_calls_that_are_ready_together_return_from_asyncio_together(monkeypatch)
     assert batches == [CONCURRENCY]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("idle_timeout", [0, 60])
 async def test_a_cancellation_reaches_its_own_call_and_no_later_one(idle_timeout, monkeypatch):
     monkeypatch.setattr("actors.session.handler_threads._IDLE_TIMEOUT", idle_timeout)

@@ -40,6 +40,7 @@ def app_with_dead_letters(loop):
     return app
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("caller", ["closed app", "open app", "publishing app", "async handler", "def handler"])
 def test_dead_letters_and_waiting_jobs_can_be_managed_from_anywhere(loop, caller):
     app = app_with_dead_letters(loop.name)
@@ -73,6 +74,7 @@ def test_dead_letters_and_waiting_jobs_can_be_managed_from_anywhere(loop, caller
     assert not app.broker.is_open
 
 
+@pytest.mark.slow
 def test_an_operators_calls_overlap_each_other_and_the_start_and_end_of_the_app(loop, tmp_path):
     app = App(SqlBroker(tmp_path / "jobs.db"), loop=loop.name)
     app.handle(WORK)(lambda _: None)

@@ -28,6 +28,9 @@ from settlement import Breaker, DeadLetter, Drop, FailureRecord, Policy, RetryAf
 from tests.app.conftest import run_asyncio
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 METHODS = {
     "App": (App, "__init__"),
     "Job": (Job, "__init__"),

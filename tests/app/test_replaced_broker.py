@@ -147,6 +147,7 @@ def expecting(result):
     return pytest.raises(RuntimeError, match=REMEDY) if result is FAILS else nullcontext()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_open", [False, True], ids=["closed", "open"])
 @pytest.mark.parametrize("use", USES)
 async def test_in_memory(use, is_open, real):
@@ -161,6 +162,7 @@ async def test_in_memory(use, is_open, real):
     assert real.connection_count == is_open
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("use", USES)
 async def test_on_another_database(use, real, tmp_path):
     declare, _, result = USES[use]
@@ -199,6 +201,7 @@ def test_a_job_that_is_inserted_fails_a_test_in_memory_from_any_context(loop, re
                 Context().run(insert, connection, WORK, 1)
 
 
+@pytest.mark.slow
 def test_the_real_broker_works_again_after_the_test(loop, real):
     app = App(real, loop=loop.name)
     handle(app, succeed)

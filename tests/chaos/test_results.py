@@ -3,6 +3,7 @@
 import re
 
 import attrs
+import pytest
 
 from tests.chaos import page, results
 from tests.chaos.checker import Cell, Miss
@@ -18,6 +19,7 @@ def row(**changes):
     return RUN | attrs.asdict(attrs.evolve(SOUND, **changes))
 
 
+@pytest.mark.slow
 def test_the_page_matches_the_results():
     assert page.render(TEXT, results.load()) == TEXT, "run tests/chaos/report"
 

@@ -48,6 +48,7 @@ MEMBERS = (
 async def ack(delivery): ...
 
 
+@pytest.mark.slow
 def test_the_reference_lists_every_earlier_name():
     wrapper = ("settlement.delivery", "check_letter", "check_message")
     assert sorted(old_names.in_modules()) == sorted([*ALIASES, wrapper])

@@ -12,6 +12,7 @@ from tests.support.programs import ROOT
 HERE = Path(__file__).parent
 
 
+@pytest.mark.slow
 @pytest.mark.sqlite
 def test_no_released_name_is_lost() -> None:
     program = [sys.executable, HERE / "operator_names.py"]

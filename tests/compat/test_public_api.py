@@ -50,6 +50,7 @@ ACCEPTED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", MODULES)
 def test_nothing_released_is_lost(module: str) -> None:
     if module in EXTRAS:

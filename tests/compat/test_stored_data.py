@@ -38,7 +38,7 @@ from tests.compat.stored_data import (
 )
 from tests.support.waiting import PATIENCE, until
 
-pytestmark = pytest.mark.sqlite
+pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
 STRICT = Policy(on_undecodable=FailFast())
 OUTBOX_ID = "x-ruststream-outbox-id"

@@ -30,6 +30,7 @@ async def test_the_subscription_runs_without_warnings(capsys, caplog):
     assert (capsys.readouterr().out, caplog.records) == ("shipping a lamp\n", [])
 
 
+@pytest.mark.slow
 @pytest.mark.sqlite
 async def test_stored_delay_passes_through_the_table(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

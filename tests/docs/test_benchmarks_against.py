@@ -7,6 +7,9 @@ import pytest
 
 from benchmarks import against, main
 
+pytestmark = pytest.mark.slow
+
+
 CASES = """
 import subprocess, sys
 import links

@@ -14,6 +14,9 @@ from settlement import Policy, Retry
 from tests.support.manual_pages import Page
 from tests.support.waiting import PATIENCE, until
 
+pytestmark = pytest.mark.slow
+
+
 PAGE = Page("inbox")
 
 

@@ -12,6 +12,9 @@ from tests.support.manual_pages import Page, statements
 from tests.support.outbox_fixtures import BOTH, FINGERPRINT, made
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 PAGE = Page("outbox")
 
 

@@ -151,6 +151,7 @@ def test_an_optional_peer_names_the_missing_tool(program, tool, monkeypatch, tmp
         program.command()
 
 
+@pytest.mark.slow
 def test_a_run_survives_failures_and_can_be_updated(monkeypatch, tmp_path, capsys):
     def comparisons(*, quick):
         yield Comparison(lambda: 1 / 0, [Peer("fake-ours-fails", "", lambda: 1)], 3)

@@ -88,6 +88,7 @@ async def test_a_new_column_goes_to_the_dead_letter_table_first(connection, brok
             pass
 
 
+@pytest.mark.slow
 @pytest.mark.sqlite
 async def test_dead_at_keeps_a_dead_letter_in_place(connection, broker):
     names = PAGE.load()

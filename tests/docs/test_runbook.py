@@ -17,7 +17,7 @@ from tests.support.command import call, objects, sql
 from tests.support.manual_pages import Page
 from tests.support.waiting import block_until
 
-pytestmark = pytest.mark.sqlite
+pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
 RUNBOOK = Page("troubleshooting")
 WAITING = Page("waiting-jobs")

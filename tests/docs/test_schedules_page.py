@@ -20,7 +20,7 @@ from tests.support.waiting import until
 
 PAGE = Page("schedules-keys-priorities")
 
-pytestmark = pytest.mark.sqlite
+pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
 
 def test_the_first_program(tmp_path):

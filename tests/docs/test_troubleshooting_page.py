@@ -17,6 +17,9 @@ from tests.support.manual_pages import Page
 from tests.support.source_code import PATHS, for_each
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 PAGE = Page("troubleshooting")
 REFUSE = "CREATE TRIGGER refuse BEFORE {} BEGIN SELECT RAISE(ABORT, 'no'); END"
 

@@ -9,7 +9,7 @@ import pytest
 
 from examples import signup
 
-pytestmark = pytest.mark.sqlite
+pytestmark = [pytest.mark.sqlite, pytest.mark.slow]
 
 
 def test_the_demonstration(capsys):

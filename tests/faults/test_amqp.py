@@ -34,6 +34,7 @@ SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=1, full=20, long=5000)))
 """The seeds of a full run draw every kind of fault at least once."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     run_seed(AmqpWorld, seed)

@@ -21,6 +21,7 @@ FIRST_SEED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     run_seed(MemoryWorld, seed)

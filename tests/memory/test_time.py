@@ -142,6 +142,7 @@ async def test_a_link_claims_expired_deliveries_only_up_to_its_limit(autojump_cl
         assert kinds(await one.settle(settlements_for(held))) == [LeaseLost, type(None), type(None)]
 
 
+@pytest.mark.slow
 async def test_extending_moves_the_expiry(autojump_clock: trio.testing.MockClock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"0", b"1"])
@@ -177,6 +178,7 @@ async def test_a_stale_delivery_cannot_settle_or_extend_the_redelivery(autojump_
         assert await link.settle([settlement_for(new)]) == [None]
 
 
+@pytest.mark.slow
 async def test_leases_of_settled_deliveries_do_not_accumulate() -> None:
     broker = MemoryBroker()
     async with broker.connect(), attached(broker.queue("q", lease=3600.0)) as link:

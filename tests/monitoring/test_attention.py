@@ -127,6 +127,7 @@ async def fail(_delivery):
     raise ConnectionError("private")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("depth_interval", [15, None])
 async def test_the_first_load_shows_an_incident_and_a_later_one_that_it_is_over(depth_interval, autojump_clock):
     status = StatusApp(depth_interval=depth_interval)
@@ -181,6 +182,7 @@ async def test_a_job_without_a_handler_is_shown_and_needs_attention_only_for_its
         assert "does not consume it" in page["attention"][0]["evidence"]
 
 
+@pytest.mark.slow
 @pytest.mark.sqlite
 async def test_jobs_list_is_advised_for_a_table(tmp_path):
     status = StatusApp()

@@ -118,6 +118,7 @@ def test_a_wrong_interval_is_refused(interval):
         StatusApp(depth_interval=interval)
 
 
+@pytest.mark.slow
 async def test_slow_counts_run_one_at_a_time_and_rarely(autojump_clock):
     broker = Counted(a=partial(trio.sleep, 2), b=trio.sleep_forever, c=partial(trio.sleep, 0.01))
     subscriptions, monitors = [Subscription(broker.queue(name), answers()) for name in "abc"], Monitors()
@@ -132,6 +133,7 @@ async def test_slow_counts_run_one_at_a_time_and_rarely(autojump_clock):
     assert len(broker.starts("c")) > 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.2, 3, math.inf])
 async def test_if_every_count_is_slow_they_take_a_tenth_of_the_time_and_each_has_its_turn(seconds, autojump_clock):
     names = [f"q{number}" for number in range(20)]
@@ -162,6 +164,7 @@ async def test_one_slow_count_does_not_hide_a_backlog(seconds, autojump_clock):
         assert monitors.value("queue_ready") == 500
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("groups", [1, 20])
 async def test_a_locked_table_does_not_freeze_the_figures_of_another(groups, autojump_clock):
     names = [f"group{number}" for number in range(groups)]
@@ -199,6 +202,7 @@ async def test_a_job_without_a_handler_has_the_series_of_its_queue_and_no_others
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [LinkRefused("no permission"), KeyError("a bug in a transport")])
 async def test_a_failure_makes_one_figure_unknown_and_is_logged_once(error, autojump_clock, caplog):
     async def fail():
@@ -251,6 +255,7 @@ async def test_a_broker_that_cannot_count_is_not_read_instead(autojump_clock, ca
     assert (len(broker.ready("dead")), warnings(caplog)) == (1, [])
 
 
+@pytest.mark.slow
 @pytest.mark.sqlite
 async def test_a_missing_table_of_a_job_without_a_handler_does_not_affect_health(tmp_path, caplog):
     monitors = Monitors()

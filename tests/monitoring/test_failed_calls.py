@@ -19,6 +19,9 @@ from settlement import Ack, Drop
 from tests.app.conftest import run_asyncio
 from tests.support.outbox_fixtures import made
 
+pytestmark = pytest.mark.slow
+
+
 JOB = Job("work", str)
 CUSTOMER = ContextVar("customer", default=None)
 REQUEST = ContextVar("request", default=None)

@@ -53,6 +53,7 @@ async def test_probes_follow_the_runtime_through_an_outage_and_a_drain(autojump_
     assert await probe() == ("stopped", 503, 503, False)
 
 
+@pytest.mark.slow
 async def test_a_problem_is_shown_without_its_cause_or_message(autojump_clock):
     broker, metrics = MemoryBroker(), Metrics(CollectorRegistry())
     broker.fill("q", [b"private"])
@@ -194,6 +195,7 @@ async def test_the_page_in_chromium(tmp_path, nursery):
     assert '<path class="succeeded"' in dom
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/metrics", "/status.json", "/ready"])
 async def test_the_work_of_a_request_is_linear_in_the_subscriptions(path):
     async def calls(count):

@@ -60,6 +60,7 @@ async def test_an_app_traces_a_job_from_its_publish_to_its_handler(tracing, span
     assert (send.name, process.parent.span_id) == ("send q", send.context.span_id)
 
 
+@pytest.mark.slow
 @pytest.mark.sqlite
 @pytest.mark.parametrize("place", ["standard", "table", "group", "source", "no headers"])
 async def test_a_trace_continues_through_the_insert_of_a_job(tracing, spans, tmp_path, place):

@@ -20,6 +20,7 @@ TEXTS = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
 NAMES = TEXTS.filter(lambda name: name and not name.startswith("goog") and name != "partition-key")
 
 
+@pytest.mark.slow
 @settings(max_examples=sized(fast=10, full=40, long=400))
 @given(body=st.binary(min_size=1, max_size=50), headers=st.dictionaries(NAMES, TEXTS), key=st.none() | TEXTS)
 def test_headers_survive_a_round_trip(body: bytes, headers: dict[str, str], key: str | None) -> None:

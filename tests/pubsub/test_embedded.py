@@ -57,6 +57,7 @@ ACTIONS = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=sized(fast=10, full=40, long=400))
 @given(ACTIONS, st.booleans(), st.booleans())
 def test_unacknowledged_messages_are_redelivered(

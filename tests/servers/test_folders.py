@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.servers.folders import new_folder, temporary_folder
 
 
@@ -17,6 +19,7 @@ def test_a_folder_and_its_contents_are_removed_on_exit() -> None:
     assert not folder.exists()
 
 
+@pytest.mark.slow
 def test_only_the_folders_of_dead_processes_are_removed(tmp_path: Path) -> None:
     script = "import pathlib, sys\nfrom tests.servers.folders import new_folder\n"
     script += "print(new_folder('test', pathlib.Path(sys.argv[1])))"

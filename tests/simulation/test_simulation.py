@@ -27,7 +27,7 @@ from tests.simulation.world import World
 from tests.support.programs import ROOT
 from tests.support.releases import unpack
 
-pytestmark = pytest.mark.memory
+pytestmark = [pytest.mark.memory, pytest.mark.slow]
 
 FULL = 35
 SEEDS = chosen("SETTLEMENT_SEED", range(sized(fast=10, full=FULL, long=10_000)))

@@ -30,8 +30,13 @@ def cover(cases, enough, given):
     """Return few cases that contribute everything that is not `given` and for which `enough` is true."""
     order = sorted(cases, key=lambda name: zlib.crc32(name.encode()))  # different tests get different combinations
     missing, chosen = set().union(*cases.values()) - given, set()
+
+    def merit(name):
+        """Of the cases that contribute most, prefer one on SQLite. A server takes several times as much CPU."""
+        return len(cases[name] & missing), (frozenset({"sqlite"}),) in cases[name]
+
     while required := set(filter(enough, missing)):
-        best = max((name for name in order if cases[name] & required), key=lambda name: len(cases[name] & missing))
+        best = max((name for name in order if cases[name] & required), key=merit)
         chosen.add(best)
         missing -= cases[best]
     return chosen

@@ -109,6 +109,7 @@ async def test_data_and_eof_are_forwarded() -> None:
         assert await round_trip(other, b"still") == b"still"
 
 
+@pytest.mark.slow
 async def test_data_larger_than_the_socket_buffer_arrives_in_order() -> None:
     data = b"".join(b"%07d\n" % number for number in range(2**17))  # 1 MiB
     async with open_harness() as harness, trio.open_nursery() as nursery:
@@ -157,6 +158,7 @@ async def test_freeze_to_client_still_forwards_to_the_server() -> None:
         assert await receive_exactly(client, 4) == b"cold"
 
 
+@pytest.mark.slow
 async def test_freeze_stops_a_send_that_was_waiting_for_buffer_space() -> None:
     async with open_harness() as harness:
         client = await harness.client()

@@ -43,6 +43,7 @@ def run_asyncio(main):
         return runner.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.sqlite
 def test_threads_publish_to_a_table_and_consume_it(sqlite_broker, sqlite_connection):
     table = Table("jobs", id="id", payload="body", attempt="attempt", retry_after="due", locked_until="lease")

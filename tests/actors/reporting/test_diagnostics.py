@@ -110,5 +110,6 @@ def test_under_asyncio_the_error_asks_for_trio(start):
         loop.close()
 
 
+@pytest.mark.slow
 def test_help_lists_the_public_classes():
     assert "class Subscription" in pydoc.plain(pydoc.render_doc(actors))

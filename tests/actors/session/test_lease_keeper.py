@@ -37,6 +37,7 @@ def test_margin(lease: float, expected: float) -> None:
     assert margin(lease) == pytest.approx(expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("iteration", range(sized(fast=1, full=4, long=12)))
 async def test_a_lease_is_renewed_for_as_long_as_the_handler_runs(iteration: int, autojump_clock: Clock) -> None:
     broker = MemoryBroker()
@@ -149,6 +150,7 @@ async def test_no_dead_letter_is_published_after_the_lease_is_lost(autojump_cloc
         assert stored(broker, "dead") == []
 
 
+@pytest.mark.slow
 async def test_a_lease_is_renewed_while_the_dead_letter_queue_is_closed(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", [b"x"])
@@ -272,6 +274,7 @@ class StepLimit(trio.abc.Instrument):
             self.scope.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [0.0, 0.1, 0.3])
 @pytest.mark.parametrize("lease", [1.0, 3.0, 5.2, 7.7, 10.4, 12.9, 15.4, 30.0])
 async def test_rounding_errors_do_not_cause_a_busy_loop(lease: float, after: float, autojump_clock: Clock) -> None:

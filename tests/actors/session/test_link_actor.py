@@ -29,6 +29,7 @@ from tests.actors.doubles import (
 from tests.faults.schedule import sized
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("concurrency", [1, 4])
 @pytest.mark.parametrize("fault", ["sever", "sever_connection"])
 async def test_a_link_recovers_from_a_failure_with_many_deliveries_in_flight(
@@ -99,6 +100,7 @@ async def test_a_flapping_link_gives_up(autojump_clock: Clock) -> None:
     assert runtime.statistics()["orders"].restarts == 5
 
 
+@pytest.mark.slow
 async def test_sessions_without_a_successful_operation_count_as_an_outage(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     recovered: list[Event] = []
@@ -143,6 +145,7 @@ async def test_isolated_operation_failures_do_not_restart_the_link(autojump_cloc
     assert acked(runtime) == 50
 
 
+@pytest.mark.slow
 async def test_persistent_operation_failures_end_the_link_session(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     events: list[Event] = []
@@ -213,6 +216,7 @@ async def test_an_unreadable_message_is_a_decode_failure_not_a_link_failure(auto
     assert ledger_counts(runtime.ledger("q")) == {"received": 2, "dropped": 2}
 
 
+@pytest.mark.slow
 async def test_cancellation_just_after_receive_loses_no_message(autojump_clock: Clock) -> None:
     """There must be no checkpoint between `receive` returning and the deliveries being recorded."""
     for iteration in range(40):

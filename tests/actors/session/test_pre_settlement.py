@@ -143,6 +143,7 @@ async def test_a_drain_settles_held_deliveries_immediately(autojump_clock: Clock
     assert ledger_counts(runtime.ledger("q")) == {"received": 3, "delayed": 3}
 
 
+@pytest.mark.slow
 async def test_a_held_delivery_keeps_its_lease(autojump_clock: Clock) -> None:
     queue = ScriptedQueue(ScriptedBroker(), [b"x"], planner=held, lease=9.0)
     async with open_runtime(Subscription(queue, answers(RetryAfter(200.0)))) as runtime:
@@ -205,6 +206,7 @@ async def test_a_dead_letter_waits_for_another_broker_to_reconnect(autojump_cloc
     assert stored(there, "dead") == [b"x"]
 
 
+@pytest.mark.slow
 async def test_a_drain_requeues_if_the_dead_letter_broker_stays_down(autojump_clock: Clock) -> None:
     here, there = MemoryBroker("here"), MemoryBroker("there")
     here.fill("q", [b"x"])
@@ -228,6 +230,7 @@ async def test_above_concurrency_1_a_refused_dead_letter_does_not_block_other_de
         assert acked(runtime) == 19
 
 
+@pytest.mark.slow
 async def test_a_mix_of_dead_letters_and_retry_copies_loses_no_message(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(60))

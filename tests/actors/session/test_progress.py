@@ -72,6 +72,7 @@ async def test_handlers_that_all_hang_are_reported_until_one_returns(broker, siz
     assert len(re.findall("q is degraded: progress: .*within=", caplog.text)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [{}, {"size": 1}], ids=str)
 @pytest.mark.parametrize("concurrency", [1, 8])
 async def test_each_long_call_is_logged_once(broker, shape, concurrency, caplog, autojump_clock):
@@ -133,6 +134,7 @@ def test_an_invalid_threshold_is_refused(broker, value):
 # --- a blocked event loop
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seconds", "calls", "warns"), [(12, 1, True), (3, 4, True), (9, 1, False)])
 @pytest.mark.parametrize("in_child_task", [False, True])
 async def test_the_subscription_that_blocks_the_loop_is_named(
@@ -166,6 +168,7 @@ async def test_the_subscription_that_blocks_the_loop_is_named(
 # --- crash isolation beside other work
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lease", [None, 30])
 @pytest.mark.parametrize("suspects", [1, 3])
 async def test_a_suspect_stops_only_the_worker_that_has_it(broker, lease, suspects, autojump_clock):
@@ -204,6 +207,7 @@ async def test_a_suspect_stops_only_the_worker_that_has_it(broker, lease, suspec
     assert broker.ready("dead") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["pause", "drain"])
 @pytest.mark.parametrize("when", [0.5, 5, 19.5])
 async def test_a_suspect_that_waits_is_released_uncounted(broker, end, when, autojump_clock):
@@ -268,6 +272,7 @@ async def test_drains_alone_never_dead_letter_a_message(broker, size, lease, aut
 # --- batches
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("concurrency", [1, 16])
 async def test_idle_handlers_do_not_shrink_batches(broker, concurrency, autojump_clock):
     sizes = []

@@ -133,6 +133,7 @@ async def test_the_rate_counts_only_deliveries_that_start(autojump_clock):
     assert starts == pytest.approx({"a1": 0, "b1": 2, "c1": 4, "a2": 10}, abs=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("refunds", [True, False])
 async def test_bad_messages_do_not_keep_a_breaker_from_trying_those_behind_them(refunds, monkeypatch, autojump_clock):
     """Without refunds, as on Pub/Sub, postponed deliveries stay in the process."""
@@ -152,6 +153,7 @@ async def test_bad_messages_do_not_keep_a_breaker_from_trying_those_behind_them(
     assert [body for body in accounts.calls if body in ("a1", "a2")] == ["a1", "a2"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 async def test_equal_keys_never_overlap_and_first_attempts_are_in_order(seed, autojump_clock):
     rng, broker, calls = random.Random(seed), MemoryBroker(), {}  # noqa: S311 -- not used for security
@@ -231,6 +233,7 @@ async def test_a_crash_suspect_is_decoded_only_when_it_is_alone(autojump_clock):
     assert decoded["b1"] >= 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("queue", "most"), [({}, 32), ({"limit": 2}, 2)])
 async def test_health_says_when_one_key_has_long_filled_the_limit(queue, most, autojump_clock):
     accounts = Accounts(" ".join([*(f"a{number}" for number in range(100)), "b1"]))

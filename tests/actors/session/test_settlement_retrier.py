@@ -166,6 +166,7 @@ async def test_a_retry_in_progress_may_finish_after_the_grace_period(autojump_cl
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "acked": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["sever", "cancel"])
 async def test_the_degraded_state_is_cleared_when_the_link_session_ends(fault: str, autojump_clock: Clock) -> None:
     broker = MemoryBroker()

@@ -33,6 +33,7 @@ def tenants_of_log_lines(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.M
     return tenants
 
 
+@pytest.mark.slow
 @SHAPES
 @pytest.mark.parametrize("initial", [None, "opener"])
 @pytest.mark.parametrize("ending", ["returns", "waits", "drops", "raises", "times out"])

@@ -48,6 +48,7 @@ async def test_concurrency_is_reached_but_not_exceeded(concurrency: int, autojum
     assert acked(runtime) == 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outcome", [Ack(), Retry(), RetryAfter(1.0)])
 @pytest.mark.parametrize(("concurrency", "limit"), [(1, 1), (1, 5), (4, 4), (8, 20)])
 async def test_the_in_flight_limit_is_never_exceeded(

@@ -16,6 +16,9 @@ from settlement import Backoff, Breaker, Copies, DeadLetter, Drop, Native, Polic
 from settlement.circuit import MAX_REMEMBERED, Circuit
 from tests.actors.doubles import numbered
 
+pytestmark = pytest.mark.slow
+
+
 HOUR = 3600
 POLICY = Policy(max_attempts=5, dead_letter="dead", on_error=Backoff())
 IMMEDIATE = Policy(max_attempts=5, dead_letter="dead", on_error=Retry())
@@ -94,7 +97,6 @@ def link(request, monkeypatch):
 @pytest.mark.parametrize("policy", [POLICY, IMMEDIATE], ids=["backoff", "immediate"])
 @pytest.mark.parametrize("shape", [(1, 1), (16, 1), (2, 10)], ids=["serial", "concurrent", "batches"])
 @pytest.mark.parametrize("order", [(0, 0), (1.05, 500)], ids=["from the start", "midway"])
-@pytest.mark.slow
 @pytest.mark.costly
 async def test_two_hours_of_outage_dead_letter_only_the_bad_message(link, policy, shape, order, autojump_clock):
     (concurrency, size), (begins, bad_at) = shape, order
@@ -137,7 +139,6 @@ async def test_the_wait_doubles_and_then_the_concurrency_does(autojump_clock):
 @pytest.mark.parametrize("delays", [Native(), Copies()])
 @pytest.mark.parametrize("count", [1, 2, 7])
 @pytest.mark.parametrize("max_attempts", [1, 5])
-@pytest.mark.slow
 async def test_probing_uses_no_attempt_of_a_few_unlucky_messages(link, count, max_attempts, delays, autojump_clock):
     service, broker = Service([(0, 2 * HOUR)]), filled(*numbered(count))
     policy = attrs.evolve(IMMEDIATE, max_attempts=max_attempts)
@@ -151,7 +152,6 @@ async def test_probing_uses_no_attempt_of_a_few_unlucky_messages(link, count, ma
 @pytest.mark.parametrize(
     ("concurrency", "hours"), [(4, 0.5), *(pytest.param(each, 2, marks=pytest.mark.long) for each in (1, 4))]
 )
-@pytest.mark.slow
 @pytest.mark.costly
 async def test_a_service_that_keeps_relapsing_dead_letters_nothing(link, concurrency, hours, autojump_clock):
     """The messages that met the last outage are the first to meet the next. The queue never runs out of others."""
@@ -206,7 +206,6 @@ async def test_a_run_of_bad_messages_opens_the_breaker_only_once(concurrency, au
 @pytest.mark.parametrize(
     ("bad", "seconds", "minutes"), [(50, 0.1, 6), (50, 3, 12), pytest.param(200, 0.1, 60, marks=pytest.mark.long)]
 )
-@pytest.mark.slow
 async def test_probes_get_past_a_long_run_of_bad_messages(link, bad, seconds, minutes, autojump_clock):
     """Slow ones are back at the head before the rest have failed, and must not open the breaker again and again."""
     bodies, service = sorted(b"bad%d" % n for n in range(bad)), Service(seconds=seconds)
@@ -262,7 +261,6 @@ async def test_a_run_of_bad_messages_in_a_quiet_queue_delays_new_ones_little(aut
 
 
 @pytest.mark.parametrize("bad", [1, 3])
-@pytest.mark.slow
 @pytest.mark.costly
 async def test_bad_messages_at_the_head_do_not_hold_the_breaker_open(link, bad, autojump_clock):
     """All of these have failed, so none is an obvious probe."""

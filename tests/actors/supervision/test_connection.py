@@ -33,6 +33,7 @@ async def test_all_links_reattach_after_a_connection_failure(autojump_clock: Clo
         assert ledger.received == 5 + ledger.unsettled + ledger.unknown
 
 
+@pytest.mark.slow
 async def test_infrequent_connection_failures_never_stop_the_runtime(autojump_clock: Clock) -> None:
     broker, breaks = MemoryBroker(), sized(fast=30, full=80, long=300)
     async with open_runtime(Subscription(broker.queue("q"), answers())) as runtime:
@@ -44,6 +45,7 @@ async def test_infrequent_connection_failures_never_stop_the_runtime(autojump_cl
     assert acked(runtime) == breaks
 
 
+@pytest.mark.slow
 async def test_a_flapping_connection_gives_up_once(autojump_clock: Clock) -> None:
     """The error names the broker and is caused by the last failure. The links add no errors."""
     broker = MemoryBroker("far")

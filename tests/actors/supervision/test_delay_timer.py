@@ -150,6 +150,7 @@ async def test_a_failed_publish_is_retried_with_backoff(error: LinkBroken, autoj
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "delayed": 1, "owed": 1, "published": 1}
 
 
+@pytest.mark.slow
 async def test_the_copies_that_were_refused_follow_the_first_that_gets_through(autojump_clock: Clock) -> None:
     broker = ScriptedBroker()
     broker.errors = [PublishNotAccepted("full")] * 200
@@ -198,6 +199,7 @@ async def test_cancellation_publishes_all_copies_immediately(autojump_clock: Clo
     assert trio.current_time() < 6.0
 
 
+@pytest.mark.slow
 async def test_cancellation_retries_a_failed_copy_without_waiting_for_its_backoff(autojump_clock: Clock) -> None:
     broker = ScriptedBroker()
     queue = ScriptedQueue(broker, [b"x"])
@@ -243,6 +245,7 @@ async def test_a_drain_reconnects_to_publish_pending_copies(autojump_clock: Cloc
     assert ledger_counts(runtime.ledger("q")) == {"received": 3, "delayed": 3, "owed": 3, "published": 3}
 
 
+@pytest.mark.slow
 async def test_a_drain_publishes_the_copy_of_a_hanging_settlement(autojump_clock: Clock) -> None:
     for iteration in range(10):
         broker = ScriptedBroker()
@@ -255,6 +258,7 @@ async def test_a_drain_publishes_the_copy_of_a_hanging_settlement(autojump_clock
         assert (ledger.unknown, ledger.owed, ledger.published) == (1, 1, 1)
 
 
+@pytest.mark.slow
 async def test_waiting_copies_never_exceed_max_waiting(autojump_clock: Clock) -> None:
     broker = MemoryBroker()
     broker.fill("q", numbered(200))
@@ -340,6 +344,7 @@ async def test_copies_are_published_if_the_queue_reopens_within_the_close_timeou
     assert sorted(stored(broker, "q")) == numbered(3)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("longest_backoff")
 @pytest.mark.parametrize("back", [1.0, 9.4])
 @pytest.mark.parametrize("away", [10.0, 100.0, 300.0])

@@ -130,6 +130,7 @@ async def test_settlements_may_finish_after_the_grace_period(autojump_clock: Clo
     assert ledger_counts(runtime.ledger("q")) == {"received": 3, "acked": 3}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hanging", ["settling", "extending", "releasing", "detaching", "publishing", "closing", "all"])
 @pytest.mark.parametrize("settles", SettlementMode)
 async def test_a_drain_ends_in_bounded_time_whatever_hangs(
@@ -320,6 +321,7 @@ async def test_cancellation_ends_a_drain_immediately(autojump_clock: Clock) -> N
     assert ledger_counts(runtime.ledger("q")) == {"received": 2, "unsettled": 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", [0.0, 0.5, 1.0, 2.0, 3.7, 10.0])
 async def test_draining_a_busy_service_neither_loses_nor_duplicates_messages(
     moment: float, autojump_clock: Clock

@@ -50,6 +50,7 @@ USERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "second"), list(product(USERS, repeat=2)))
 @pytest.mark.parametrize(("delay", "seconds"), [(0, 20), (2, 2), (2, 20)], ids=["together", "inside", "outlasting"])
 async def test_overlapping_users_have_one_connection(first, second, delay, seconds, autojump_clock):
@@ -61,6 +62,7 @@ async def test_overlapping_users_have_one_connection(first, second, delay, secon
     assert (broker.connection_count, broker.is_open) == (1, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", range(12))
 async def test_a_runtime_can_start_at_any_step_of_a_call(steps, autojump_clock):
     broker = MemoryBroker()
@@ -181,6 +183,7 @@ async def test_a_broker_that_the_program_runs_itself_is_left_to_it(autojump_cloc
         assert (broker.connection_count, broker.is_open) == (1, True)
 
 
+@pytest.mark.slow
 async def test_users_can_leave_together(autojump_clock):
     broker = ScriptedBroker(closing=1)
 
@@ -215,6 +218,7 @@ async def inside(outer, broker, **options):
         yield running
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outer", ["nothing", "connected", "app", "runtime"])
 @pytest.mark.parametrize(("limit", "paused"), [(100, False), (100, True), (None, False)])
 async def test_a_runtime_reports_an_outage_and_applies_its_limits_inside_any_user(

@@ -62,6 +62,7 @@ def test_one_store_for_two_brokers_is_refused() -> None:
         Runtime(Subscription(one, answers()), Subscription(two, answers()))
 
 
+@pytest.mark.slow
 async def test_forwarding_to_a_closed_queue_is_retried_indefinitely(autojump_clock: Clock) -> None:
     """The delay doubles from 1 s to 60 s, with jitter over the upper half."""
     broker, storage = MemoryBroker(), MemoryBroker()
@@ -106,6 +107,7 @@ async def test_a_problem_ends_when_another_process_has_taken_the_row(autojump_cl
         assert not runtime.health().degraded
 
 
+@pytest.mark.slow
 async def test_a_row_is_released_while_its_broker_is_disconnected(autojump_clock: Clock) -> None:
     """Another process may be able to reach the broker."""
     broker, storage = MemoryBroker(), MemoryBroker()
@@ -125,6 +127,7 @@ async def test_a_row_is_released_while_its_broker_is_disconnected(autojump_clock
     assert ledger_counts(runtime.ledger("q")) == {"received": 1, "acked": 1}
 
 
+@pytest.mark.slow
 async def test_a_row_that_is_not_a_stored_copy_is_requeued_and_logged(
     autojump_clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -99,6 +99,7 @@ async def test_a_paused_subscription_recovers_from_an_outage_and_publishes_its_c
         assert (runtime.health().problems, len(source.broker.ready("q"))) == ((), 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [None, 10])
 @pytest.mark.parametrize("seed", range(4))
 async def test_random_pauses_use_no_attempts_or_restarts(seed, rate, autojump_clock):

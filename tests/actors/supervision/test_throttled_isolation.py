@@ -66,6 +66,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [0.05, 2, 20])
 async def test_isolation_keeps_to_the_rate(
     autojump_clock: Clock, ahead: int, concurrency: int, size: int, rate: float

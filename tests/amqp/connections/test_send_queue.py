@@ -16,7 +16,7 @@ from links.amqp.connections.send_queue import SendQueue
 from links.amqp.engine.events import Condition
 from links.errors import LinkBroken, PublishNotAccepted
 
-pytestmark = pytest.mark.amqp
+pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
 
 def brokers() -> tuple[EmbeddedBroker, AmqpBroker]:

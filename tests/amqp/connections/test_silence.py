@@ -12,7 +12,7 @@ from links.amqp import AmqpBroker, EmbeddedBroker
 from links.errors import LinkBroken
 from tests.support.amqp_fixtures import Handler
 
-pytestmark = pytest.mark.amqp
+pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
 
 class Line(trio.abc.Stream):

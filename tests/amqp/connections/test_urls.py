@@ -158,6 +158,7 @@ def test_url_must_be_a_str() -> None:
         parse(b"amqp://broker")  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @given(st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), min_size=1))
 def test_percent_encoded_text_round_trips(text: str) -> None:
     encoded = "".join(f"%{byte:02X}" for byte in text.encode())
@@ -165,6 +166,7 @@ def test_percent_encoded_text_round_trips(text: str) -> None:
     assert (target.user, target.password, target.vhost) == (text, text, text)
 
 
+@pytest.mark.slow
 @given(st.text("amqps:/@[]%?#1.x \n\u00e4"), st.text("amqps:/@[]%?#1.x \n\u00e4"))
 def test_arbitrary_malformed_url_raises_value_error_without_credentials(before: str, after: str) -> None:
     url = f"amqp://{before}hush7{after}@broker/?"

@@ -18,7 +18,7 @@ from tests.support.amqp_fixtures import Backend, ExitBlockError, Hanging, droppe
 from tests.support.amqp_trace import DISPOSITION, FLOW, Trace, Wire, ids
 from tests.support.waiting import PATIENCE, until
 
-pytestmark = pytest.mark.amqp
+pytestmark = [pytest.mark.amqp, pytest.mark.slow]
 
 RELEASED, ACCEPTED = int(State.RELEASED), int(State.ACCEPTED)
 BODIES = (b"a", b"b", b"c", b"d")

@@ -105,6 +105,7 @@ async def test_native_delays_are_refused_if_known_to_be_unsupported(
                 pass
 
 
+@pytest.mark.slow
 async def test_link_switches_to_the_broker_count_once_the_type_is_known(
     autojump_clock: trio.testing.MockClock, manage: FakeManagement
 ) -> None:
@@ -169,6 +170,7 @@ async def test_stream_is_detected_by_its_messages_if_the_lookup_fails(
     assert recorder.bodies == []
 
 
+@pytest.mark.slow
 async def test_repeated_lookup_failures_log_one_warning(
     autojump_clock: trio.testing.MockClock, manage: FakeManagement, caplog: pytest.LogCaptureFixture
 ) -> None:

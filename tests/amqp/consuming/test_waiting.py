@@ -31,6 +31,7 @@ async def handler(_: Delivery[bytes]) -> None:
 # --- held deliveries
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_held", [1, 3])
 @pytest.mark.parametrize("concurrency", [1, 4])
 async def test_no_more_are_held_than_max_held(
@@ -127,6 +128,7 @@ async def test_unconfirmed_publish_is_reported_as_degraded(autojump_clock: trio.
 # --- authentication failure on reconnect
 
 
+@pytest.mark.slow
 async def test_changed_password_is_reported_as_the_degraded_reason(autojump_clock: trio.testing.MockClock) -> None:
     """It replaces the earlier disconnect as the reason, and clears when the password is restored."""
     embedded = EmbeddedBroker(users={"anna": "old"}, anonymous=False)

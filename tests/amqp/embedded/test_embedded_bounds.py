@@ -59,6 +59,7 @@ async def test_oversized_message_is_refused(autojump_clock: trio.testing.MockClo
         assert broker.ready("q") == []
 
 
+@pytest.mark.slow
 async def test_write_buffer_is_bounded_with_large_messages(autojump_clock: trio.testing.MockClock) -> None:
     """The bound holds however much credit the client grants."""
     broker = EmbeddedBroker()
@@ -139,6 +140,7 @@ async def test_latest_dispositions_are_kept_for_inspection(autojump_clock: trio.
     assert broker.peers == []
 
 
+@pytest.mark.slow
 async def test_concurrent_connections_lose_no_messages(autojump_clock: trio.testing.MockClock) -> None:
     """Every message is eventually accepted, although clients fail deliveries and disconnect."""
     broker = EmbeddedBroker()

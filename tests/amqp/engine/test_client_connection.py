@@ -126,6 +126,7 @@ async def test_broker_close_reason_is_reported(autojump_clock: trio.testing.Mock
     assert str(env.ended[0]) == "amqp:connection:forced: by the operator"
 
 
+@pytest.mark.slow
 async def test_frozen_peer_is_detected_within_twice_the_idle_timeout(autojump_clock: trio.testing.MockClock) -> None:
     async with open_connection() as env:
         receiver = await env.receiver()

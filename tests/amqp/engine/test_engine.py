@@ -258,6 +258,7 @@ def test_teardown_sends_no_disposition_for_unsettled_deliveries(pair: Pair, how:
         assert outcomes == [delivered.numbers[1]]
 
 
+@pytest.mark.slow
 def test_received_payload_is_copied(pair: Pair) -> None:
     """Proton returns views of buffers that it reuses."""
     delivered = pair.delivered(20, lambda number: bytes([number]) * 1000)

@@ -57,6 +57,7 @@ async def test_drain_completes_if_no_credit_is_left(autojump_clock: trio.testing
         assert (len(receiver.arrived), [each.raw for each in env.broker.store.queue("orders")]) == (2, [b"z"])
 
 
+@pytest.mark.slow
 async def test_senders_wait_for_credit_in_fifo_order(autojump_clock: trio.testing.MockClock) -> None:
     async with open_connection() as env:
         sender = await env.sender()
@@ -94,6 +95,7 @@ async def test_send_cancelled_while_waiting_for_credit_sends_nothing(autojump_cl
         assert [each.raw for each in env.broker.store.queue("orders")][-2:] == [b"x", b"last"]
 
 
+@pytest.mark.slow
 async def test_settlements_are_coalesced(autojump_clock: trio.testing.MockClock) -> None:
     """Non-urgent writes are delayed for up to 2 ms, or until half of the credit is waiting to be granted."""
     async with open_connection() as env:
@@ -148,6 +150,7 @@ class SlowStream(StallingStream):
         return await self.stream.receive_some(1)
 
 
+@pytest.mark.slow
 async def test_confirmation_resumes_as_soon_as_a_drain_is_answered(autojump_clock: trio.testing.MockClock) -> None:
     """If the credit is already used up, the reply produces no event. Confirmation must not wait for a heartbeat."""
     async with open_connection(wrap=SlowStream) as env:
@@ -187,6 +190,7 @@ async def test_confirmation_raises_if_the_connection_is_lost_after_the_write(
         assert [each.raw for each in env.broker.store.queue("orders")] == [b"x"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_answered", [True, False])
 async def test_ending_an_unopened_session_does_not_affect_others(
     autojump_clock: trio.testing.MockClock, is_answered: bool

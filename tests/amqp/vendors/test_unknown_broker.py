@@ -23,6 +23,7 @@ def unidentified(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("links.amqp.consuming.link.time", SimpleNamespace(time=trio.current_time))
 
 
+@pytest.mark.slow
 async def test_heartbeats_do_not_confirm_a_lost_disposition(
     backend: Embedded, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -74,6 +75,7 @@ async def test_an_ack_is_recorded_only_within_the_lock(
     assert (runtime.ledger(name).acked, runtime.ledger(name).unknown) == (acked, unknown)
 
 
+@pytest.mark.slow
 async def test_health_shows_locks_that_keep_expiring(backend: Embedded, clock: Clock) -> None:
     name, broker = await backend.queue(), backend.broker()
     async with open_runtime(Subscription(broker.queue(name), Handler())) as runtime:

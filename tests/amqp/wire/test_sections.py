@@ -362,6 +362,7 @@ def test_malformed_message_is_undecodable_with_a_specific_error(raw: bytes, erro
         split(raw)
 
 
+@pytest.mark.slow
 def test_deep_nesting_and_many_sections_are_handled_without_recursion() -> None:
     size = sized(fast=20_000, full=100_000, long=1_000_000)
     deep = b"\x00" * size

@@ -44,6 +44,7 @@ outgoing_messages = st.builds(
 """Avoids proton's quirks: fields are C strings, empty means absent, and a missing content-type reads as "None" """
 
 
+@pytest.mark.slow
 @settings(database=None, max_examples=sized(fast=10, full=30, long=200))
 @given(outgoing_messages)
 def test_proton_reads_what_we_write(proton: Any, outgoing: OutgoingMessage) -> None:

@@ -22,6 +22,9 @@ from links.sql.model.operation import Lane, Merged, Operation
 from links.sql.model.session import Disconnected, Failure, Result, Row, Session, StatementFailed
 from links.sql.model.timing import TIMING
 
+pytestmark = pytest.mark.slow
+
+
 ROUND_TRIP = 0.002
 TABLES = [f"table_{number}" for number in range(12)]
 FIFO = TABLES[0]

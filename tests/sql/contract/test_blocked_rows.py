@@ -31,6 +31,9 @@ from tests.support.sql_variants import (
 )
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 ROLLBACK = "SELECT RAISE(ROLLBACK, 'not this one')"
 CLEAR_LEASE = "UPDATE jobs SET locked_until = NULL WHERE id = OLD.id AND locked_until IS NOT NULL"
 RELEASE, DELAY, MOVE = PutBack(count=False), Delay(900.0, count=False), MoveToTable("dead")

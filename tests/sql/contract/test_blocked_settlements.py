@@ -21,6 +21,9 @@ from tests.support.faulty_network import Direction, faulty_network
 from tests.support.sql_variants import Backend, backends, cases, linked, receive, record_calls, shorten_retry_delays
 from tests.support.waiting import PATIENCE, until
 
+pytestmark = pytest.mark.slow
+
+
 LOCK_GATES = "SELECT 1 FROM gates FOR UPDATE"
 
 

@@ -58,6 +58,7 @@ KINDS = ["unique", "replace", "keep_due", "cancel", "once", "return_id", "ahead"
 ON_MYSQL = [(f"{name} lease", kind) for name in ("mariadb", "mysql") for kind in ("unique", "ahead")]
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("setup", ["standard", "kept", "trigger"])
 async def test_concurrent_calls_have_the_results_that_they_would_have_alone(site, setup):
@@ -94,6 +95,7 @@ async def test_concurrent_calls_have_the_results_that_they_would_have_alone(site
     assert outcomes[0] == outcomes[1]
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.every_case
 @pytest.mark.parametrize("kind", ["unique", "replace", "keep_due", "cancel", "ahead"])

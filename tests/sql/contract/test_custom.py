@@ -175,6 +175,7 @@ async def linked(queue: SqlQueue[Any], policy: Policy = RETRY_LIMIT) -> AsyncGen
         yield link
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("jobs", VARIANTS, indirect=True)
 @pytest.mark.parametrize(
     ("outcome", "expected", "delay", "group"),

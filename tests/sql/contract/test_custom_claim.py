@@ -71,6 +71,7 @@ async def test_claim_chooses_the_row_and_fetch_supplies_the_payload(jobs: JobsTa
     assert jobs.rows("id, done IS NOT NULL") == [(1, False), (2, False), (3, True)]
 
 
+@pytest.mark.slow
 @all_variants
 async def test_the_claim_sent_with_a_settlement_uses_the_custom_statement(jobs: JobsTable) -> None:
     jobs.add(7)
@@ -140,6 +141,7 @@ async def test_an_empty_claim_fetches_nothing(jobs: JobsTable) -> None:
     assert jobs.degraded == []
 
 
+@pytest.mark.slow
 @all_variants
 @pytest.mark.parametrize(
     ("fetch", "why"),
@@ -440,6 +442,7 @@ async def test_a_statement_that_cannot_be_prepared_is_refused_on_attach(jobs: Jo
             pass
 
 
+@pytest.mark.slow
 @all_variants
 async def test_two_consumers_handle_each_row_once(jobs: JobsTable) -> None:
     jobs.add(60)

@@ -31,6 +31,7 @@ def create(backend: Backend, *roles: str, name: str = "jobs", fifo: bool = False
     return table
 
 
+@pytest.mark.slow
 @backends("lease", "row lock", long=())
 @pytest.mark.parametrize("roles", SUBSETS, ids="+".join)
 async def test_generated_tables_work_without_warnings(
@@ -96,6 +97,7 @@ async def test_rerunning_the_script_keeps_rows_and_creates_missing_objects(
     assert caplog.messages == []  # a missing index would be logged
 
 
+@pytest.mark.slow
 @backends("lease", long=())
 async def test_names_are_quoted(backend: Backend) -> None:
     """On MySQL, the index name of a table with a long name must also be shortened."""

@@ -217,6 +217,7 @@ async def test_a_failed_move_has_the_drivers_error_as_its_cause_and_affects_no_o
     assert backend.row()["attempt"] == 1
 
 
+@pytest.mark.slow
 @backends("lease")
 async def test_two_queues_with_overlapping_ids_share_a_dead_letter_table(backend: Backend) -> None:
     names, broker = ("mails", "faxes"), backend.broker()

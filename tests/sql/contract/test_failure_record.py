@@ -12,6 +12,9 @@ from settlement import DeadLetter, Delivery, Policy
 from tests.support.sql_variants import Backend, backends, serving, shorten_retry_delays
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 POLICY = Policy(max_attempts=5, dead_letter="dead", record_failure=True)
 
 

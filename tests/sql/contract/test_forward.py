@@ -161,6 +161,7 @@ def ids_of(messages: Sequence[Any]) -> list[bytes]:
     return [message.headers[ID] for message in messages]
 
 
+@pytest.mark.slow
 @pytest.mark.costly
 async def test_an_inbox_handles_follow_ups_that_have_their_causes_headers(tables: Any) -> None:
     broker, memory, seen, handled = tables.broker(), MemoryBroker(), InboxTable.standard("seen"), []
@@ -180,6 +181,7 @@ async def test_an_inbox_handles_follow_ups_that_have_their_causes_headers(tables
     assert sorted(handled) == [b"label", b"label", b"order", b"parcel", b"parcel"]
 
 
+@pytest.mark.slow
 @pytest.mark.sqlite
 @pytest.mark.parametrize(
     ("table", "body", "key"),
@@ -200,6 +202,7 @@ async def test_a_follow_up_has_one_id_of_its_own_unless_the_application_sets_it(
     assert cause.headers[ID] not in ids
 
 
+@pytest.mark.slow
 @pytest.mark.sqlite
 async def test_a_follow_up_keeps_its_id_when_it_is_replayed(broker: SqlBroker) -> None:
     (cause,) = await relayed(broker, FIRST, [OutgoingMessage(b"order")])
@@ -220,6 +223,7 @@ async def test_a_follow_up_keeps_its_id_when_it_is_replayed(broker: SqlBroker) -
     assert before == after != cause.headers[ID]
 
 
+@pytest.mark.slow
 @pytest.mark.sqlite
 @pytest.mark.parametrize("id_header", [ID, None], ids=["with id_header", "without"])
 @pytest.mark.parametrize("middle", ["memory", "row mode", "namesake"])

@@ -23,6 +23,9 @@ from tests.support.sql_databases import sessions
 from tests.support.sql_variants import backends
 from tests.support.waiting import PATIENCE, until
 
+pytestmark = pytest.mark.slow
+
+
 every_strategy = backends(long=("mysql row lock", "mysql advisory"))
 
 

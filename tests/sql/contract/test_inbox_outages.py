@@ -213,6 +213,7 @@ async def test_a_missing_database_is_refused_at_start_up(shop: Shop, tmp_path: A
         await shop.consume(shop.tracked(broker=SqlBroker(tmp_path / "missing.db")), b"a")
 
 
+@pytest.mark.slow
 @backends("sqlite lease")
 async def test_a_locked_file_waits(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_runtime(shop.subscription(shop.tracked())) as runtime:

@@ -32,6 +32,7 @@ def exact(shop: Shop, length: int = 20) -> str:
     return f"varchar({length})" + (f" COLLATE {collation}" if shop.backend.mysql else "")
 
 
+@pytest.mark.slow
 @every_database
 async def test_an_unsuitable_table_is_refused_at_start_up(shop: Shop) -> None:
     text = exact(shop)
@@ -112,6 +113,7 @@ async def test_a_collation_that_is_changed_later_skips_no_message(shop: Shop) ->
     assert (shop.notes(), shop.dead()) == (["A", "a"], [])
 
 
+@pytest.mark.slow
 @every_database
 @pytest.mark.parametrize("source", ["memory", "table"])
 @pytest.mark.every_case
@@ -160,6 +162,7 @@ async def until_purged(broker: SqlBroker, table: InboxTable, count: int, **optio
             count -= await broker.purge(table, older_than=0, **options)
 
 
+@pytest.mark.slow
 @every_database
 async def test_purge_deletes_old_records_in_batches(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Purge, "BATCH", 2)

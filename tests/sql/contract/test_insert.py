@@ -240,6 +240,7 @@ def lite(tmp_path: Path, request: pytest.FixtureRequest) -> Generator[sqlite3.Co
         yield connection
 
 
+@pytest.mark.slow
 @pytest.mark.sqlite
 @pytest.mark.parametrize("times", TIMES)
 @pytest.mark.parametrize("schema", ["", "main."])

@@ -33,6 +33,7 @@ def queue_of(backend: Backend, lease: float, row_mode: bool = False) -> SqlQueue
     return backend.broker().queue(table, claim=Lease(lease), group=backend.group)
 
 
+@pytest.mark.slow
 @cases(
     "table_options, row_mode",
     ("lease", {}, False),
@@ -161,6 +162,7 @@ async def test_a_release_is_retried_while_another_transaction_locks_the_row(back
             assert (again.delivery.body, again.delivery.attempt) == (b"unseen", 1)
 
 
+@pytest.mark.slow
 @backends("postgres lease", "sqlite lease")
 async def test_a_large_settlement_claims_nothing_for_the_rows_that_it_fails_to_settle(backend: Backend) -> None:
     """Such rows keep their slots. The first 250 are settled in a turn of their own."""

@@ -17,6 +17,7 @@ class Rejected(Exception):
     pass
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("options", [{}, {"size": 2}], ids=["single", "batch"])
 async def test_ended_blocks_hold_no_locks_and_are_still_undone_with_their_call(site, options):

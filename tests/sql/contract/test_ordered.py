@@ -23,6 +23,9 @@ from tests.support.sql_databases import run_script
 from tests.support.sql_variants import backends, cases, linked, receive, record_calls, settle, shorten_retry_delays
 from tests.support.waiting import PATIENCE, until
 
+pytestmark = pytest.mark.slow
+
+
 WORK = Table.standard("work", ordered=True)
 KEPT = attrs.evolve(WORK, group="queue", processed_at="done", dead_at="dead_at")
 POLICY = Policy(max_attempts=50, dead_letter="dead_work")

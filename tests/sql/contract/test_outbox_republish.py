@@ -32,6 +32,7 @@ def tables(request: pytest.FixtureRequest, tmp_path: Path) -> RecordTables:
     return made(request.param, tmp_path, request).create()
 
 
+@pytest.mark.slow
 async def test_unprocessed_records_are_republished_in_order(tables: RecordTables) -> None:
     """Records that are marked, too recent or for an unregistered name are skipped."""
     first = tables.outbox()
@@ -191,6 +192,7 @@ async def test_losing_the_lock_stops_republishing_after_the_current_page(tables:
     assert len(to.messages) == 100
 
 
+@pytest.mark.slow
 async def test_run_raises_a_failure_at_startup_and_logs_later_ones(tables: RecordTables, caplog: Any) -> None:
     outbox, to = tables.outbox(min_age=0), FakePublisher()
     orders = outbox.register("orders", to)
@@ -269,6 +271,7 @@ async def test_two_processes_send_each_record_once(tables: RecordTables, tmp_pat
     assert rows == [(str(number).encode(),) for number in range(130)]
 
 
+@pytest.mark.slow
 @pytest.mark.sqlite
 @settings(max_examples=sized(fast=5, full=15, long=100), derandomize=True)
 @given(

@@ -17,6 +17,8 @@ from tests.support.sql_variants import BACKENDS, ON_POSTGRES, Backend, serving
 from tests.support.sqlite_fixtures import Database
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 class Shop:
     """A queue table, an outbox that feeds it and a table of shipments, all in one database."""
@@ -114,7 +116,6 @@ async def test_a_drop_marks_after_the_rollback(shop: Shop) -> None:
 
 
 @pytest.mark.sqlite
-@pytest.mark.slow
 async def test_a_mark_that_hangs_changes_no_verdict_and_blocks_no_shutdown(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

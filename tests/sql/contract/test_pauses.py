@@ -23,6 +23,9 @@ from tests.support.sql_databases import dialect_of, holding, run_script, uncommi
 from tests.support.sql_variants import backends, record_calls
 from tests.support.waiting import PATIENCE, until
 
+pytestmark = pytest.mark.slow
+
+
 EMAILS = Job("emails", int)
 ORDERS = Job("orders", int)
 every_server = backends("postgres lease", "mariadb lease", "mysql lease")

@@ -17,6 +17,9 @@ from tests.support.sql_databases import application_connection, blocked, holding
 from tests.support.sql_variants import backends, record_calls, serving
 from tests.support.waiting import PATIENCE, until
 
+pytestmark = pytest.mark.slow
+
+
 each_database = backends("lease")
 NEVER = 600.0
 

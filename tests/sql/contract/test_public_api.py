@@ -75,6 +75,7 @@ def run_asyncio(main):
         return runner.run(main())
 
 
+@pytest.mark.slow
 def test_every_call_that_needs_trio_names_a_remedy_outside_it(sqlite: Backend) -> None:
     async def enter(block: Any) -> None:
         async with block:

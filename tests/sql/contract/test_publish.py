@@ -254,6 +254,7 @@ async def test_an_invalid_message_fails_only_its_own_publish(backend: Backend) -
 # --- publish_many
 
 
+@pytest.mark.slow
 @backends("lease", long=())
 async def test_publish_many_keeps_the_order_and_each_messages_optional_fields(
     variant: str, request: pytest.FixtureRequest
@@ -290,6 +291,7 @@ async def test_publish_many_stores_binary_headers(backend: Backend) -> None:
         assert [each.delivery.headers for each in await link.receive(3)] == headers
 
 
+@pytest.mark.slow
 @each_database
 async def test_a_check_violation_identifies_the_message_and_inserts_nothing(backend: Backend) -> None:
     """The batch is large enough to need several statements."""

@@ -150,6 +150,7 @@ async def test_purge_covers_all_groups_unless_one_is_given(make: BackendFactory)
         assert await broker.purge(backend.tables.table(), older_than=1.0) == 2
 
 
+@pytest.mark.slow
 async def test_rows_are_deleted_in_batches_of_a_thousand(make: BackendFactory) -> None:
     backend = make()
     backend.add(payload=b"first")
@@ -297,6 +298,7 @@ async def test_sqlite_ids_of_any_type_are_purged_and_invalid_times_are_kept(tmp_
     assert database.run("SELECT count(*) FROM jobs") == [(4,)]
 
 
+@pytest.mark.slow
 @pytest.mark.sqlite
 async def test_a_cancelled_purge_stops_between_batches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     database = Database(tmp_path / "q.db", marks=True).create()

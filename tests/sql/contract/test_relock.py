@@ -92,6 +92,7 @@ async def test_relocking_after_a_failed_settlement_compares_the_attempt(
     assert backend.row()["attempt"] == (1 if kept else 5)
 
 
+@pytest.mark.slow
 @backends("row lock", "advisory")
 @pytest.mark.parametrize(("limit", "short"), [(3, []), (4, [b"held"])], ids=["odd limit", "beside a short claim"])
 async def test_a_claim_is_handled_as_one_batch(backend: Backend, limit: int, short: list[bytes], monkeypatch) -> None:

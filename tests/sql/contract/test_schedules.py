@@ -15,6 +15,9 @@ from settlement import Backoff, OutgoingMessage, Policy
 from tests.support.own_tables import everywhere
 from tests.support.waiting import PATIENCE, until
 
+pytestmark = pytest.mark.slow
+
+
 WORK = Table.standard("work", unique_key=True)
 
 

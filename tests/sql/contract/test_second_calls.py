@@ -12,6 +12,9 @@ from tests.support.inbox_fixtures import every_database
 from tests.support.sql_variants import Backend, backends
 from tests.support.waiting import PATIENCE
 
+pytestmark = pytest.mark.slow
+
+
 POLICY = Policy(max_attempts=1, dead_letter="dead")
 
 

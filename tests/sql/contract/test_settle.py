@@ -24,6 +24,9 @@ from tests.support.sql_variants import (
 )
 from tests.support.wall_clock import now, since
 
+pytestmark = pytest.mark.slow
+
+
 SHAPES = [
     "plain",
     "marks",

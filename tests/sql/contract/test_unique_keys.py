@@ -97,6 +97,7 @@ async def test_a_cancel_that_never_gets_the_waiting_row_of_an_ordered_table_says
             await broker.publisher(table).cancel("key")
 
 
+@pytest.mark.slow
 @everywhere
 async def test_of_many_concurrent_publishers_exactly_one_gets_each_key(site):
     await site.create(WORK)
@@ -117,6 +118,7 @@ async def test_of_many_concurrent_publishers_exactly_one_gets_each_key(site):
     assert sorted(won) == sorted(map(str, range(25))) == sorted(body.decode() for body in site.bodies())
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("way", ["publisher", "transaction", "autocommit"])
 @pytest.mark.costly
@@ -247,6 +249,7 @@ async def test_a_row_whose_lease_has_expired_is_still_in_flight(site):
     assert site.bodies() == [b"running", b"new"]
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("grouped", [False, True])
 async def test_dead_letters_free_their_key_and_never_collide(site, grouped, caplog):

@@ -360,6 +360,7 @@ async def test_claim_failures_are_reported_and_retried_with_backoff(
     assert reports == [str(trouble)] * 3 + [None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trouble", [ConnectionBroken("full"), OperationFailed("no")])
 async def test_failing_claims_end_the_link_once_it_holds_no_row(trouble: Exception, autojump_clock: MockClock) -> None:
     server = Server([1])
@@ -587,6 +588,7 @@ async def test_the_limit_holds_if_it_is_not_a_multiple_of_the_batch_size(
     assert len(server.rows) == 20 - slots * most
 
 
+@pytest.mark.slow
 async def test_cancellation_at_any_step_closes_connections_and_gives_true_verdicts(autojump_clock: MockClock) -> None:
     for step in range(1, 60):
         server = Server([*range(6)])

@@ -153,6 +153,7 @@ def test_index_that_starts_with_the_group_is_preferred() -> None:
 # --- values
 
 
+@pytest.mark.slow
 @given(st.floats(0, 1e15, exclude_min=True), st.integers(0, 6))
 def test_a_delay_is_never_short(seconds: float, precision: int) -> None:
     """This holds at every column precision, up to the maximum delay."""
@@ -163,6 +164,7 @@ def test_a_delay_is_never_short(seconds: float, precision: int) -> None:
         assert stored >= now + min(seconds * 1_000_000, 10**17) - 1e-6 * seconds
 
 
+@pytest.mark.slow
 @given(st.datetimes(datetime(2000, 1, 1), datetime(2037, 1, 1), timezones=st.just(UTC)), st.integers(0, 6))  # noqa: DTZ001 -- a time zone is added
 def test_an_instant_is_never_early(due: datetime, precision: int) -> None:
     stored = column(precision=precision).time.instant(due)

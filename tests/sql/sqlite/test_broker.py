@@ -171,6 +171,7 @@ def test_an_unsupported_url_is_reported_by_scheme_only(scheme: str) -> None:
 # --- the table
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("columns", "table", "reason"),
     [

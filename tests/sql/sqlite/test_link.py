@@ -97,6 +97,7 @@ async def test_rows_are_ordered_by_priority_then_retry_after_then_id(tmp_path: P
         assert bodies(await link.receive(4)) == [b"2", b"1"]
 
 
+@pytest.mark.slow
 async def test_two_brokers_never_get_the_same_row(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(*[b"%d" % number for number in range(200)])

@@ -106,6 +106,7 @@ async def test_publish_fails_if_no_id_is_given_or_generated(tmp_path: Path) -> N
     assert database.rows() == []
 
 
+@pytest.mark.slow
 async def test_publish_is_not_accepted_after_a_lock_timeout(
     virtual_clock: VirtualClock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -44,6 +44,7 @@ async def settle(link: Link[Any], received: list[Received[Any]], verdicts: list[
 # --- a locked file
 
 
+@pytest.mark.slow
 async def test_a_settlement_waits_for_a_locked_file_while_the_lease_lasts(
     virtual_clock: VirtualClock, tmp_path: Path
 ) -> None:
@@ -63,6 +64,7 @@ async def test_a_settlement_waits_for_a_locked_file_while_the_lease_lasts(
     assert database.rows() == []
 
 
+@pytest.mark.slow
 async def test_a_settlement_stops_waiting_before_the_lease_expires(virtual_clock: VirtualClock, tmp_path: Path) -> None:
     """Half a second of the lease remains, the row stays claimed, and the error gives the actual wait."""
     database = Database(tmp_path / "q.db").create()
@@ -86,6 +88,7 @@ async def test_a_settlement_stops_waiting_before_the_lease_expires(virtual_clock
     assert database.rows() == []
 
 
+@pytest.mark.slow
 async def test_a_cancelled_settlement_waits_at_most_the_close_timeout(
     virtual_clock: VirtualClock, tmp_path: Path
 ) -> None:

@@ -115,6 +115,7 @@ async def settle(database: Database, how: str) -> None:
         await trio.sleep_forever()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", FILE_FAULTS)
 async def test_a_settlement_in_a_removed_file_breaks_the_connection(how: str, tmp_path: Path) -> None:
     database = Database(folder(tmp_path)).create()
@@ -240,6 +241,7 @@ def limit_growth(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SqliteSession, "_configure", limited)
 
 
+@pytest.mark.slow
 async def test_a_full_disk_confirms_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Publishes and moves fail, but the connection survives and settlements that need no space succeed."""
     database = Database(tmp_path / "q.db").create()

@@ -21,6 +21,7 @@ def connect(path):
     return closing(sqlite3.connect(path, isolation_level=None, timeout=0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["plain", "ordered", "fifo", "advisory"])
 async def test_an_idle_worker_takes_no_write_lock(tmp_path, monkeypatch, kind):
     path = tmp_path / "shop.db"
