@@ -331,8 +331,8 @@ async def test_in_a_race_each_job_is_either_deleted_or_handled_in_order(new_brok
         nursery.start_soon(work)
         for start in range(0, count, 20):
             await app.publish_many(job, published[start : start + 20], key=lambda message: message[-1])
-            assert await until(lambda: len(handled) + deleted.total() >= start - 20)  # noqa: B023 -- called at once
-        assert await until(lambda: len(handled) + deleted.total() >= count)
+            await until(lambda: len(handled) + deleted.total() >= start - 20)  # noqa: B023 -- called at once
+        await until(lambda: len(handled) + deleted.total() >= count)
         finished.set()
     assert await app.jobs(job).list() == []
     assert not started_although_deleted

@@ -54,7 +54,7 @@ async def test_a_record_is_not_republished_before_its_retry(tables, how):
 @pytest.mark.parametrize("max_interval", [None, 7200])
 async def test_a_record_waits_as_long_as_it_has_been_republished(tables, max_interval, monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: 0.0)
-    monkeypatch.setattr("links.sql.outbox.time", clock)
+    monkeypatch.setattr("links.sql.outbox.outbox.time", clock)
     outbox, publisher = tables.outbox(min_age=0, max_interval=max_interval), FakePublisher()
     outbox.register("orders", publisher)
     tables.fill(1)
