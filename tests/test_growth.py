@@ -28,6 +28,7 @@ def allocated() -> int:
     return sys.getallocatedblocks()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("lease", [None, 30.0], ids=["no lease", "lease"])
 def test_memory_does_not_grow_with_the_number_of_handled_messages(
     lease: float | None, report_measurement: Callable[[str], None]

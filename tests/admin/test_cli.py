@@ -312,6 +312,7 @@ def test_run_logs_failures_under_any_logging_configuration(setup, tmp_path):
         assert log.count("Traceback") == 1
 
 
+@pytest.mark.costly
 @pytest.mark.servers
 @pytest.mark.parametrize("setup", ["dictConfig", "disabled", "file"])
 def test_the_other_commands_show_warnings_under_any_logging_configuration(setup, tmp_path):
@@ -377,6 +378,7 @@ app = Subscription(broker.queue("orders"), {handler})
 """
 
 
+@pytest.mark.costly
 @pytest.mark.servers
 @pytest.mark.parametrize("handler", ["in_thread(hang)", "block", "block_in_c", "take_wakeup", "fork"])
 def test_the_third_signal_ends_the_process(handler, tmp_path):

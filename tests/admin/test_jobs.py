@@ -98,6 +98,7 @@ async def test_a_job_shows_what_its_handler_has_or_will_get(new_broker):
         assert job.headers == delivery.headers == {"tenant": b"\xff"}
 
 
+@pytest.mark.costly
 @pytest.mark.slow
 async def test_a_list_a_dry_run_and_a_deletion_select_what_the_filter_says(new_broker):
     random = Random(1)  # noqa: S311 -- seeded
@@ -205,6 +206,7 @@ async def test_a_running_job_is_deleted_only_on_request(new_broker):
         await runtime.wait_for("orders", acked=1)
 
 
+@pytest.mark.costly
 @pytest.mark.slow
 @on_databases
 @pytest.mark.parametrize(("ordered", "expected"), [(False, "dbac"), (True, "abcd")])

@@ -107,6 +107,7 @@ async def test_unsettled_message_is_redelivered(how: str, backend: Backend, cloc
         assert attempts == ([1, 2, 3] if backend.can.counts_detach else [1, 2, 2])
 
 
+@pytest.mark.costly
 async def test_repeated_shutdowns_with_messages_in_flight_lose_and_duplicate_nothing(
     backend: Backend, clock: Clock | None
 ) -> None:

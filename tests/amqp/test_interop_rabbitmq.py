@@ -79,6 +79,7 @@ async def test_rhea_receives_our_dead_letters_intact(rhea: Rhea, rabbit: Rabbit)
     assert theirs == {"n": 1, "name": "Zoë", "urgent": True, **copied}
 
 
+@pytest.mark.costly
 @shapes(version="4.3")
 async def test_queue_is_shared_with_rhea_and_proton(rhea: Rhea, rabbit: Rabbit) -> None:
     """Not run on RabbitMQ 4.0, where proton's clients miscount deliveries and receive excess and duplicate messages."""

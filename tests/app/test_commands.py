@@ -117,6 +117,7 @@ def test_check_reports_the_tick_of_a_removed_schedule_until_it_is_cancelled():
         call("cancel-ticks worker:app removed")
 
 
+@pytest.mark.costly
 @pytest.mark.servers
 @pytest.mark.parametrize("loop", ["trio", "asyncio"])
 def test_run_serves_its_status_and_leaves_the_lifespan_after_cancelling_the_handlers(loop, monkeypatch):

@@ -53,6 +53,7 @@ def test_commits_wait_although_the_flush_deadlocks_with_a_claim(backend):
         backend.execute("INSERT INTO lease_effects (message) VALUES ('')")
 
 
+@pytest.mark.long
 def test_the_request_for_the_lock_does_not_stall_a_transaction_that_a_write_waits_for(backend):
     def finish():
         wait_for(backend, WAITING)

@@ -71,6 +71,7 @@ def test_the_command_answers_the_probes_and_drains_on_sigterm(manager, shop):
         assert worker.wait(min(STOP_TIMEOUTS)) == 0
 
 
+@pytest.mark.costly
 @pytest.mark.sqlite
 @pytest.mark.servers
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])

@@ -279,6 +279,7 @@ def pool_program(request):
     return edited(POOL, "lifespan=lifespan", f"lifespan=lifespan, loop={request.param!r}")
 
 
+@pytest.mark.costly
 def test_ctrl_c_lets_a_step_in_the_pool_finish(pool_program, sql, tmp_path):
     sql("INSERT INTO make_pdf (body) VALUES ('1')")
     with worker(tmp_path, pool_program, WAITING_STEPS) as process:
@@ -292,6 +293,7 @@ def test_ctrl_c_lets_a_step_in_the_pool_finish(pool_program, sql, tmp_path):
     assert "Traceback" not in (tmp_path / "log").read_text()
 
 
+@pytest.mark.costly
 def test_a_broken_pool_stops_the_worker_and_counts_as_a_crash(pool_program, sql, tmp_path):
     sql("INSERT INTO make_pdf (body, attempt) VALUES ('1', 5)")
     for _ in ("the last attempt", "the extra try"):

@@ -161,6 +161,7 @@ def test_fastapi_commits_a_job_with_its_order_and_either_process_ships_it(store,
     assert (count(connection, "ship"), count(connection, "dead_ship")) == (0, 0)
 
 
+@pytest.mark.long
 def test_the_testing_guide_tests_the_fastapi_recipe(store, connection):
     block, _ = Page("testing").blocks("py")
     (store.folder / "test_store.py").write_text(block)

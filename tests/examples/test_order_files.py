@@ -86,6 +86,7 @@ def test_only_a_whole_file_counts_as_an_array(tmp_path: Path, content: bytes, li
     assert read_lines(tmp_path / "orders") == lines
 
 
+@pytest.mark.costly
 @pytest.mark.amqp
 @EITHER_FORMAT
 def test_amqp_orders_reads_both_orders(tmp_path: Path, content: str) -> None:
@@ -93,6 +94,7 @@ def test_amqp_orders_reads_both_orders(tmp_path: Path, content: str) -> None:
     assert "published 2 lines" in run("amqp_orders", tmp_path, content=content)
 
 
+@pytest.mark.costly
 @pytest.mark.pubsub
 @EITHER_FORMAT
 def test_pubsub_orders_reads_both_orders(tmp_path: Path, content: str) -> None:

@@ -143,6 +143,7 @@ def test_a_stall_is_reported(tmp_path: Path) -> None:
     assert output.splitlines()[-1] == "stalled: no progress for 0 s, and 10 messages never handled"
 
 
+@pytest.mark.costly
 @pytest.mark.sqlite
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_no_worker_outlives_the_example(number: signal.Signals, tmp_path: Path) -> None:

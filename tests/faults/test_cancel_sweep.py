@@ -83,4 +83,4 @@ def test_cancellation_at_any_step_loses_no_message(report_measurement: Callable[
 @pytest.mark.skipif(ACTION == "cancel", reason="SETTLEMENT_ACTION selects another action")
 @pytest.mark.parametrize("action", [ACTION] if ACTION else ["drain", *FAULTS])
 def test_drain_or_fault_at_any_step_loses_no_message(action: str, report_measurement: Callable[[str], None]) -> None:
-    SWEEP.inject(action, sized(fast=83, full=83, long=1), report_measurement)
+    SWEEP.inject(action, sized(fast=131, full=131, long=1), report_measurement)

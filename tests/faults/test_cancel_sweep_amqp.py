@@ -62,6 +62,7 @@ ACTIONS = [
 """test_amqp.py injects all of them at random, also in a plain run."""
 
 
+@pytest.mark.costly
 @pytest.mark.skipif(ACTION not in (None, "cancel"), reason="SETTLEMENT_ACTION selects another action")
 @pytest.mark.parametrize("quarter", range(4))
 def test_cancellation_at_any_step_loses_no_message(quarter: int, report_measurement: Callable[[str], None]) -> None:

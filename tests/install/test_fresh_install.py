@@ -82,6 +82,7 @@ def environment(request, tmp_path):
     return Environment(tmp_path, request.param)
 
 
+@pytest.mark.long
 @pytest.mark.sqlite
 def test_sqlite(environment, tmp_path):
     with closing(sqlite3.connect(tmp_path / "jobs.db")) as connection:

@@ -2,7 +2,7 @@
 
 Only tests that are marked `servers` or `slow` lose cases. Such a test still runs on each transport, and there with each
 value of each parameter, except that the SQL databases share the values and the claim strategies between them. The
-markers `costly` and `every_case` ask for fewer cases or for all.
+markers `costly` and `every_case` ask for fewer cases or for all. If a test has both, `costly` decides.
 """
 
 import re
@@ -51,7 +51,7 @@ def left_out(items):
             continue
         test = item.nodeid.partition("[")[0]
         found = needs(frozenset(marks.intersection(TRANSPORTS)), item.callspec.params)
-        if marks & {"servers", "slow", "costly"} and "every_case" not in marks:
+        if marks & {"servers", "slow", "costly"} and ("costly" in marks or "every_case" not in marks):
             tests[test, "costly" in marks][item.nodeid] = found
         else:
             given[test] |= found

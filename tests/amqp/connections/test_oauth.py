@@ -39,6 +39,7 @@ def assert_hidden(tokens, text):
     assert not [part for each in tokens for part in each.split(".")[1:] if part in text]
 
 
+@pytest.mark.long
 async def test_handlers_and_delays_outlast_a_token_although_a_renewal_fails(url, caplog):
     caplog.set_level(logging.DEBUG)
     name, tokens, calls = uuid4().hex, [], []

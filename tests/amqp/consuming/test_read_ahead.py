@@ -203,10 +203,10 @@ async def test_held_retries_let_other_jobs_pass_until_health_reports_their_limit
         assert (await depth(broker.queue(hooks.name))).ready >= 15
 
 
+@pytest.mark.costly
 @shapes("4.3", "classic")
 @pytest.mark.parametrize("overflow", [{}, {"x-dead-letter-exchange": "amq.direct"}], ids=["discards", "moves"])
 @pytest.mark.parametrize("limit", [{"x-max-length": 220}, {"x-max-length-bytes": 1_100_000}], ids=str)
-@pytest.mark.every_case
 async def test_a_replay_passes_more_through_a_bounded_queue_than_it_holds(rabbit, limit, overflow):
     broker = AmqpBroker(rabbit.url)
     hooks = Job(f"job-{uuid.uuid4().hex}", str)

@@ -99,6 +99,7 @@ def _allow(admin: PostgresTables, name: Any, allowed: str) -> None:
     admin.run("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = %s", name)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("claim", [Lease(30.0), RowLock(), AdvisoryLock("late-{id}")], ids=["lease", "row", "advisory"])
 async def test_two_brokers_share_a_table(database: str, claim: ClaimStrategy) -> None:
     tables = PostgresTables(database, leased=isinstance(claim, Lease)).create()

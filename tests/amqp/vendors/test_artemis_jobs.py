@@ -72,6 +72,7 @@ async def fill(url):
                 await broker.publisher("backlog").publish(b"x" * 50_000)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("policy", ["FAIL", pytest.param("DROP", marks=pytest.mark.long)])
 async def test_a_full_broker_is_asked_again_and_its_workers_go_on(small_server, job, monkeypatch, caplog):

@@ -154,10 +154,10 @@ COLUMNS = {
 }
 
 
+@pytest.mark.costly
 @backends("lease")
 @pytest.mark.parametrize("destination", ["broker", "table", "row-mode table"])
 @pytest.mark.parametrize("keeps_rows", [False, True])
-@pytest.mark.every_case
 async def test_a_row_returns_with_its_values_and_types(variant, destination, keeps_rows, request):
     backend = Backend.of(variant, 1, request)
     columns = backend.choose(**COLUMNS)

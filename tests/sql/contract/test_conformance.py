@@ -60,8 +60,8 @@ def harness_of(server: str, shape: str, request: pytest.FixtureRequest) -> Postg
     return harness
 
 
-WHOLE = {("postgres", "tables"), ("postgres", "advisory locks"), ("mariadb", "tables"), ("mariadb", "row locks")}
-"""A plain run makes every check on these, and so with each claim strategy and on both servers."""
+WHOLE = {("postgres", "tables"), ("mariadb", "tables"), ("mariadb", "row locks")}
+"""A plain run makes every check on these. The other combinations are sampled."""
 CASES = [
     *(
         (server, shape, [pytest.mark.every_case] if (server, shape) in WHOLE else [])

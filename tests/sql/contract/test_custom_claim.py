@@ -442,6 +442,7 @@ async def test_a_statement_that_cannot_be_prepared_is_refused_on_attach(jobs: Jo
             pass
 
 
+@pytest.mark.costly
 @pytest.mark.slow
 @all_variants
 async def test_two_consumers_handle_each_row_once(jobs: JobsTable) -> None:

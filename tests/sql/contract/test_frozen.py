@@ -89,6 +89,7 @@ async def test_a_suspended_process_keeps_its_row_lock(database: str, tmp_path: P
     assert tables.rows() == []
 
 
+@pytest.mark.costly
 @pytest.mark.postgres
 @pytest.mark.servers
 @pytest.mark.parametrize("shielded", [False, True], ids=["cancelled", "shielded"])

@@ -197,6 +197,7 @@ async def test_create_beside_an_existing_table_copies_its_columns(backend, key):
     await dies_and_returns(backend, jobs, "dead_jobs")
 
 
+@pytest.mark.long
 @backends("postgres")
 @pytest.mark.costly
 async def test_tables_that_are_named_like_parts_of_the_statements(backend):

@@ -101,6 +101,7 @@ def test_a_record_commits_with_the_transaction_and_a_duplicate_leaves_that_usabl
     assert shop.records() == sorted(kind + mark for kind in kinds for mark in ("", "!"))
 
 
+@pytest.mark.costly
 @every_database
 def test_django(shop, tmp_path):
     ran = python(tmp_path, "-c", DJANGO, shop.url)

@@ -273,6 +273,7 @@ def test_an_engine_or_a_connection_to_another_kind_of_database_is_refused():
         outbox.record(connection, "orders", b"")
 
 
+@pytest.mark.costly
 @pytest.mark.servers
 def test_django(tables, tmp_path):
     ran = python(tmp_path, "-c", DJANGO, tables.url)

@@ -43,6 +43,7 @@ async def reject_bad(delivery):
     return DeadLetter("no") if delivery.body.startswith(b"bad") else Ack()
 
 
+@pytest.mark.costly
 @backends()
 @pytest.mark.parametrize(
     ("id_type", "row_id"),

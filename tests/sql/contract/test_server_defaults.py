@@ -207,6 +207,7 @@ async def check_all(
 SIZES = pytest.mark.parametrize("size", ["together", pytest.param("each", marks=pytest.mark.long)])
 
 
+@pytest.mark.long
 @pytest.mark.mysql
 @SIZES
 @pytest.mark.parametrize("kind", KINDS)
@@ -241,6 +242,7 @@ async def test_mysql(kind: Any, size: str) -> None:
         await check_all([*allowed, "SESSION TRANSACTION READ ONLY"], size, set_globally, in_handler=True)
 
 
+@pytest.mark.costly
 @pytest.mark.postgres
 @SIZES
 @pytest.mark.parametrize("in_handler", [False, True], ids=["defaults", "handler"])

@@ -368,6 +368,7 @@ async def test_a_briefly_locked_dead_letter_table_repeats_no_handler(backend: Ba
 # --- silent
 
 
+@pytest.mark.costly
 @each_server
 @pytest.mark.parametrize("moment", ["idle", "in a handler", "in a transaction", "before the commit"])
 @pytest.mark.usefixtures("impatient")

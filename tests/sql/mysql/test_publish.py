@@ -93,6 +93,7 @@ async def test_trigger_error_is_reported_and_its_writes_are_rolled_back(mysql_da
     assert (tables.rows(), tables.run("SELECT COUNT(*) FROM audit")) == ([], [(0,)])
 
 
+@pytest.mark.costly
 async def test_message_larger_than_max_allowed_packet_is_rejected(mysql_database: str) -> None:
     """The publisher stays usable, and accepts a batch that exceeds the limit only in total."""
     tables = MysqlTables(mysql_database).create()

@@ -105,6 +105,7 @@ async def test_a_commit_that_the_demotion_overtakes_is_not_confirmed(url, monkey
             await app.publish_many(ORDERS, numbers)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("claim", [Lease(30), RowLock(), AdvisoryLock("order-{id}")], ids=["lease", "row", "advisory"])
 async def test_a_running_worker_commits_nothing_until_the_server_is_writable(url, claim, caplog):
     """Message 0 writes nothing, message 1 writes before the demotion, and message 2 after it."""
@@ -145,6 +146,7 @@ async def test_a_running_worker_commits_nothing_until_the_server_is_writable(url
     assert sorted(run(url, "SELECT * FROM shipped")) == [(1,), (2,)]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("grantee", ["worker", "outer_role", "inner_role", "inactive_role"])
 async def test_exactly_the_accounts_that_the_server_exempts_pay_for_checks(server, url, monkeypatch, grantee):
     mariadb = server.kind == "mariadb"

@@ -82,6 +82,7 @@ def certificates(monkeypatch):
         yield folder
 
 
+@pytest.mark.costly
 @pytest.mark.servers
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)

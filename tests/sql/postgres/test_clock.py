@@ -34,6 +34,7 @@ async def assert_clock_ahead(child: Child, report_measurement: Callable[[str], N
         report_measurement("libfaketime is not installed, so only Python's time module was shifted")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("lease", [30.0, None], ids=["lease", "row lock"])
 async def test_a_clock_ten_minutes_ahead_claims_nothing_early(
     lease: float | None, database: str, tmp_path: Path, report_measurement: Callable[[str], None]

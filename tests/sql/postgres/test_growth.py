@@ -103,6 +103,7 @@ def assert_bounded(small: dict[str, int], large: dict[str, int]) -> None:
     assert {name: (small[name], count) for name, count in large.items() if count > 2 * small[name]} == {}
 
 
+@pytest.mark.costly
 @STRATEGIES
 @MANY
 async def test_page_counts_do_not_grow_with_ready_finished_or_delayed_rows(

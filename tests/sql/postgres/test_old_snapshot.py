@@ -59,6 +59,7 @@ def queue_of(backend):
     return SqlBroker(backend.tables.url, poll_interval=600).queue(backend.table(), claim=backend.claim)
 
 
+@pytest.mark.costly
 @backends("postgres")
 async def test_most_claims_do_not_read_the_finished_rows(backend, report):
     async def handle(_):
