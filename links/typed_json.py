@@ -39,6 +39,7 @@ __all__ = ["from_json", "to_json"]
 T = TypeVar("T")
 
 _TEXT: Final = (bytes, bytearray, str)
+_DICT_VALUES: Final = dict[Any, Any].values
 _REPORTED_FIELDS: Final = 5
 """The most invalid fields that the error of a pydantic decoder names."""
 _EXACT: Final = frozenset({str, int, bool, type(None)})
@@ -422,7 +423,7 @@ def _same_in_bulk(sent: list[Any], received: list[Any], seen: set[int]) -> bool:
 
 def _same_members(sent: list[Any], received: list[Any], seen: set[int]) -> bool:
     """Compare the members of sent and decoded lists, tuples or dicts of one class in bulk. False proves nothing."""
-    ids = set(map(id, filter(None, sent)))
+    ids = set(map(id, filter(None, sent)))  # pyright: ignore[reportUnknownArgumentType]
     if not seen.isdisjoint(ids):  # Following a reference cycle would multiply the values each time round.
         return False
     seen.update(ids)
@@ -431,8 +432,8 @@ def _same_members(sent: list[Any], received: list[Any], seen: set[int]) -> bool:
     if isinstance(sent[0], dict):
         if _joined(sent) != _joined(received):  # Iterating over dicts yields their keys.
             return False
-        sent = list(map(dict.values, sent))
-        received = list(map(dict.values, received))
+        sent = list(map(_DICT_VALUES, sent))
+        received = list(map(_DICT_VALUES, received))
     return _same_in_bulk(_joined(sent), _joined(received), seen)
 
 

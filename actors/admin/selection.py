@@ -77,8 +77,9 @@ class Filter:
     state: JobState | None = None
 
     def __attrs_post_init__(self) -> None:
-        if isinstance(self.ids, Iterator):  # The check below would use it up.
-            object.__setattr__(self, "ids", frozenset(self.ids))
+        ids = self.ids
+        if isinstance(ids, Iterator):  # The check below would use it up.
+            object.__setattr__(self, "ids", frozenset[str](ids))
         if isinstance(self.ids, str) or not all(isinstance(each, str) for each in self.ids or ()):
             raise ValueError(f"ids must be a collection of strings, such as ['12'], not {self.ids!r}")
         for time in (self.since, self.before):

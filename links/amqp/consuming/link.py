@@ -342,6 +342,7 @@ class AmqpLink(Link[bytes]):
                 if self.on_drop is not None and settlement.plan.line is FinalStatus.DROPPED:
                     self.on_drop()
 
+        skipped: list[Arrival]
         if all_accepted:
             # At concurrency 1 no other disposition can share this write, and with reading ahead, credit seldom does.
             skipped = receiver.accept_all(arrivals, at_once=self.serial and self._ahead is not None)

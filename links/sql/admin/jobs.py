@@ -167,7 +167,7 @@ class TableJobs(JobBrowser):
             row = reads.row(values)
             received = self._reader.read(row, None)
             delivery = received.delivery
-            state = JOB_STATES[state_index]
+            state = JOB_STATES[int(state_index)]
             attempt = delivery.attempt
             if state == "running" and reads.attempt:
                 attempt = max(attempt - 1, 1)  # The claim has already counted this attempt in the row.

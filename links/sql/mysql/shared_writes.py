@@ -67,7 +67,7 @@ class MysqlSharedWrites(SharedWrites):
                     await self._insert_rows(session, schema, [rows[key] for key in new], once=None, returning=None)
                 if new and (ahead or schema.suppresses_writes):
                     after = (await session.execute(*holders)).rows
-                    written_in_time = {keys[position - 1] for position, is_due in after if not is_due}
+                    written_in_time: set[str] = {keys[position - 1] for position, is_due in after if not is_due}
                     if not written_in_time.issuperset(new):
                         raise StatementFailed("some of the concurrent writes need a transaction of their own")
             return {key: key not in used for key in keys}
