@@ -65,7 +65,10 @@ async def test_queue_table(variant: str, request: pytest.FixtureRequest, tmp_pat
     backend.add(*messages)
     await supervise(
         tmp_path,
-        *(url_of(backend), "jobs", "dead", variant.split()[1]),
+        url_of(backend),
+        "jobs",
+        "dead",
+        variant.split()[1],
         finished=lambda: not backend.rows(),
         crashed=lambda: backend.leased and set_to_past(backend, "locked_until"),
     )

@@ -247,8 +247,19 @@ def test_the_well_known_properties_are_headers() -> None:
     raw = section(
         0x73,
         amqp_list(
-            *(text(b"m"), b"\xa0\x01u", text(b"to"), none, text(b"back"), b"\x53\x05", b"\xa3\x0atext/plain", none),
-            *(b"\x83" + bytes(8), b"\x83" + bytes(7) + b"\x09", text(b"lane"), b"\x52\x03", text(b"answers")),
+            text(b"m"),
+            b"\xa0\x01u",
+            text(b"to"),
+            none,
+            text(b"back"),
+            b"\x53\x05",
+            b"\xa3\x0atext/plain",
+            none,
+            b"\x83" + bytes(8),
+            b"\x83" + bytes(7) + b"\x09",
+            text(b"lane"),
+            b"\x52\x03",
+            text(b"answers"),
         ),
     )
     sections = split(raw + DATA)

@@ -190,7 +190,10 @@ async def test_the_retry_limit_moves_the_row_to_the_dead_letter_table(backend: B
     for key, outcome in enumerate([Retry(), RetryAfter(5), DeadLetter()], 7):
         backend.run(
             "INSERT INTO jobs (id, payload, headers, lane, retry_after, attempt) VALUES (?, ?, ?, 'k', ?, 3)",
-            *(key, b"body", '{"a": "b"}', backend.from_seconds(1_000_000_000.25)),
+            key,
+            b"body",
+            '{"a": "b"}',
+            backend.from_seconds(1_000_000_000.25),
         )
         expected.append(claimed(backend, backend.row()))
         await deliver(backend, row_mode, outcome, policy=Policy(max_attempts=3, dead_letter="dead"))

@@ -78,7 +78,11 @@ async def test_only_due_unleased_unfinished_rows_are_claimed(times: str, tmp_pat
     ]:
         database.run(
             "INSERT INTO jobs (grp, retry_after, processed_at, locked_until, payload) VALUES (?, ?, ?, ?, ?)",
-            *(group, due, done, lease, payload),
+            group,
+            due,
+            done,
+            lease,
+            payload,
         )
     async with open_link(database.broker().queue(database.table(), group="mail")) as link:
         assert bodies(await link.receive(10)) == [b"null is due", b"due, and its lease has passed"]
