@@ -336,11 +336,11 @@ def test_memory_is_flat_over_messages_links_and_connections(pair: Pair) -> None:
             other.shuttle()
         assert not pair.client._reader.links
         assert not pair.server._reader.sent
+        # A process keeps the memory that it once needed, so garbage that piles up over rounds would look like a leak.
+        gc.collect()
 
     work()
-    gc.collect()
     before = resident()
     for _ in range(10):
         work()
-    gc.collect()
     assert resident() - before < 4_000_000
