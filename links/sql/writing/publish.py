@@ -83,7 +83,7 @@ class Insert(Operation):
         """The part of an error that says which of several messages was rejected, such as ", message 2 of 5"."""
         size = sum([len(new.message.body) for new in messages])
         self.monitored = size < MAX_MERGED_BYTES
-        shapes: tuple[Hashable, ...] = ()
+        shapes: tuple[tuple[object, ...], ...] = ()
         kind = self._merges_as() if len(messages) == 1 and self.monitored else None
         if kind is not None:
             message, when, _ = messages[0]
