@@ -1,4 +1,4 @@
-"""Print the DDL of several shapes of queue table, inbox, outbox and job, without its comments.
+"""Print the DDL of several shapes of queue table, inbox, outbox and job, and of the pauses, without its comments.
 
 PYTHONPATH=. python tests/compat/generated_ddl.py DIALECT > tests/compat/ddl/DIALECT.sql
 """
@@ -61,6 +61,7 @@ def generate(dialect: str) -> str:
     scripts = {shape: table.ddl(dialect) for shape, table in TABLES.items()}
     scripts |= {shape: Outbox(table, broker).ddl() for shape, table in OUTBOXES.items()}
     scripts |= {shape: job_ddl(broker, job) for shape, job in JOBS.items()}
+    scripts["paused jobs"] = broker.pauses().ddl(dialect)
     lines = []
     for shape, script in scripts.items():
         code = (line.partition("--")[0].rstrip() for line in script.splitlines())

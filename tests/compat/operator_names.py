@@ -9,6 +9,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import chdir
+from functools import cache
 
 import click
 import httpx  # noqa: ASYNC127 -- the client that the tests lock
@@ -16,12 +17,13 @@ import trio
 from click.testing import CliRunner
 from prometheus_client import CollectorRegistry
 
+import actors
 from actors import Schedule, Subscription, open_runtime
 from actors.cli.commands import command
 from actors.monitoring.metrics import Metrics
 from actors.monitoring.status import StatusApp
 from links.sql import SqlBroker, Table
-from settlement import DeadLetter, Policy
+from settlement import DeadLetter, Policy, RetryAfter
 
 JOBS = Table.standard("jobs", unique_key=True)
 ROUTES = ("/", "/live", "/ready", "/metrics", "/status.json")
@@ -38,6 +40,23 @@ async def stop(delivery):
 def app(handler=stop) -> Subscription:
     policy = Policy(max_attempts=2, dead_letter="dead_jobs", record_failure=True)
     return Subscription(SqlBroker("sqlite:///db").queue(JOBS), handler, policy=policy)
+
+
+async def fail(delivery):
+    raise KeyError("sku")
+
+
+def shop():
+    """Return an `App` that can be paused, and whose one job always fails."""
+    broker = SqlBroker("sqlite:///db")
+    application = actors.App(broker, pauses=broker.pauses())
+    application.handle(orders_job(), on_error=RetryAfter(3600))(fail)
+    return application
+
+
+@cache
+def orders_job():
+    return actors.Job("orders", int)
 
 
 def keys(prefix: str, value: object) -> Iterator[str]:
@@ -59,8 +78,8 @@ def arguments(prefix: str, parent: click.Command) -> Iterator[str]:
         yield from arguments(f"{prefix} {name}", child)
 
 
-def output(name: str, *options: str) -> Iterator[str]:
-    result = CliRunner().invoke(command, [*name.split(), "__main__:app", "--json", *options], catch_exceptions=False)
+def output(name: str, *options: str, target: str = "__main__:app") -> Iterator[str]:
+    result = CliRunner().invoke(command, [*name.split(), target, "--json", *options], catch_exceptions=False)
     for prefix, text in ((name, result.stdout), ("diagnostics", result.stderr)):
         yield from keys(f"key {prefix}:", [json.loads(line) for line in text.splitlines()])
 
@@ -90,6 +109,28 @@ async def monitored() -> list[str]:
     return names
 
 
+async def leave_a_retry() -> None:
+    application = shop()
+    async with application.open(create=True) as runtime:
+        await application.publish(orders_job(), 1)
+        await runtime.wait_for("orders", delayed=1, within=30)
+
+
+def output_about_jobs() -> Iterator[str]:
+    """Yield the JSON keys of the commands that pause a job, or that look at its waiting messages."""
+    trio.run(leave_a_retry)
+    for line in (
+        ["pause", "-s", "orders"],
+        ["stats"],
+        ["resume", "-s", "orders"],
+        ["jobs list"],
+        ["jobs show", "1"],
+        ["jobs run-now", "--id", "1"],
+        ["jobs delete", "--id", "1", "--yes"],
+    ):
+        yield from output(*line, target="__main__:shop")
+
+
 def main() -> None:
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
         names = {*arguments("trio-settlement", command), *output("check"), *output("create"), *trio.run(monitored)}
@@ -97,6 +138,8 @@ def main() -> None:
             names.update(output(*line))
         if "cancel-ticks" in command.commands:  # since a6c91892
             names.update(output("cancel-ticks", "yearly"))
+        if "jobs" in command.commands:  # since version 0.4.0
+            names.update(output_about_jobs())
         names.update(output("run"))  # until it handles the replayed message
     sys.stdout.writelines(f"{name}\n" for name in sorted(names))
 

@@ -8,7 +8,8 @@ Never regenerate the dump of a release with newer code. The tests import the tab
 Format 1 is what 3d93e6e writes. Format 2, from e3fbd54, adds standard tables, `dead_at`, failure records, outbox
 receipts and the broker of a stored delay. Format 3, from 7aeceff, adds inbox records, the ids that `forward` makes,
 unique keys, priorities, ordered tables and schedule ticks. Format 4, from a6c91892, adds what an `App` stores: the
-tables of its jobs, their JSON bodies, dead letters and ticks.
+tables of its jobs, their JSON bodies, dead letters and ticks. Format 5, from version 0.4.0, adds the cause of a retry
+and the table of paused jobs.
 """
 
 import sqlite3
@@ -358,6 +359,31 @@ async def write_waiting_jobs(url: str, database: sqlite3.Connection) -> None:
     database.commit()
 
 
+# --- format 5
+
+
+def charges_job():
+    return actors.Job("charges", str)
+
+
+async def write_retry_causes(url: str, database: sqlite3.Connection) -> None:
+    async def fail(delivery):
+        raise ValueError(REASON)
+
+    job = charges_job()
+    app = actors.App(SqlBroker(url))
+    app.handle(job, on_error=RetryAfter(CENTURY))(fail)
+    async with app.open(create=True) as runtime:
+        await app.publish(job, "declined", headers=HEADERS, key="k")
+        await runtime.wait_for("charges", delayed=1, within=30)
+
+
+async def write_pauses(url: str, database: sqlite3.Connection) -> None:
+    pauses = SqlBroker(url).pauses()
+    database.executescript(pauses.ddl("sqlite"))
+    await pauses.pause(shop_jobs().exports)
+
+
 def main() -> None:
     writers = [write_queue_rows, write_outbox_records, write_stored_delays]
     if hasattr(Table, "standard"):
@@ -366,6 +392,8 @@ def main() -> None:
         writers += [write_inbox_records, write_keys_and_priorities, write_ordered_rows, write_ticks]
     if hasattr(actors, "App"):
         writers += [write_failed_jobs, write_waiting_jobs]
+    if hasattr(SqlBroker, "pauses"):
+        writers += [write_retry_causes, write_pauses]
     with tempfile.TemporaryDirectory() as folder, closing(sqlite3.connect(Path(folder, "db"))) as database:
         for write in writers:
             trio.run(write, f"sqlite:///{folder}/db", database)

@@ -355,3 +355,10 @@ CREATE TABLE IF NOT EXISTS `dead_jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj` (
     `headers` JSON NULL,
     `body` LONGBLOB NOT NULL
 ) ENGINE=InnoDB;
+
+-- paused jobs
+CREATE TABLE IF NOT EXISTS `paused_jobs` (
+    `job` VARCHAR(255) CHARACTER SET utf8mb4 COLLATE /*!80017 utf8mb4_0900_bin */ /*M! utf8mb4_nopad_bin */ NOT NULL,
+    `paused_at` DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+    PRIMARY KEY (`job`)
+) ENGINE=InnoDB;

@@ -445,3 +445,10 @@ CREATE TABLE IF NOT EXISTS "dead_jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj" (
     "headers" jsonb,
     "body" bytea NOT NULL
 );
+
+-- paused jobs
+CREATE TABLE IF NOT EXISTS "paused_jobs" (
+    "job" text COLLATE "C" NOT NULL,
+    "paused_at" timestamptz NOT NULL DEFAULT now(),
+    PRIMARY KEY ("job")
+);

@@ -355,3 +355,10 @@ CREATE TABLE IF NOT EXISTS dead_jjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjjj (
     headers TEXT,
     body BLOB NOT NULL
 );
+
+-- paused jobs
+CREATE TABLE IF NOT EXISTS paused_jobs (
+    job TEXT NOT NULL,
+    paused_at REAL NOT NULL DEFAULT (julianday('now') * 86400.0 - 210866760000.0),
+    PRIMARY KEY (job)
+) WITHOUT ROWID;
