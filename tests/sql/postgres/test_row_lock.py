@@ -244,8 +244,16 @@ async def test_closing_releases_all_rows_and_connections(database: str) -> None:
     await until(lambda: tables.run(f"SELECT count(*) {LIBRARY_SESSIONS}") == [(0,)], within=30)
 
 
-async def test_a_settlement_that_exceeds_the_close_timeout_is_unknown(database: str) -> None:
+async def test_a_cancelled_settlement_that_exceeds_the_close_timeout_is_unknown(
+    database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An uncommitted foreign-key reference blocks the DELETE."""
+
+    async def cancel_when_blocked(scope: trio.CancelScope) -> None:
+        await until(lambda: tables.run("SELECT 1 FROM pg_locks WHERE NOT granted"))
+        scope.cancel()
+
+    monkeypatch.setattr(TIMING, "statement", 3600)  # Only the close timeout is to end the wait.
     tables = create_tables(database)
     tables.run("CREATE TABLE notes (job bigint REFERENCES jobs)")
     tables.add(b"a")
@@ -254,7 +262,8 @@ async def test_a_settlement_that_exceeds_the_close_timeout_is_unknown(database: 
         (received,) = await receive_exactly(link, 1)
         with psycopg.connect(database) as other:
             other.execute(b"INSERT INTO notes SELECT id FROM jobs")
-            with trio.fail_after(PATIENCE):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(cancel_when_blocked, nursery.cancel_scope)
                 (verdict,) = await link.settle([order(queue, received, Ack())])
         assert isinstance(verdict, SettlementUnknown)
     assert len(tables.rows()) == 1
