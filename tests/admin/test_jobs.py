@@ -269,7 +269,10 @@ async def test_an_error_says_what_earlier_batches_have_changed(monkeypatch):
 
 
 async def test_a_cancelled_deletion_ends_and_says_so_if_the_server_does_not_answer(autojump_clock, monkeypatch):
-    monkeypatch.setattr(MemoryJobs, "change", lambda *_, **__: trio.sleep_forever())
+    async def never_answer(*_, **__):
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(MemoryJobs, "change", never_answer)
     reports = []
     async with publishing(MemoryBroker()) as app:
         await app.publish_many(ORDERS, ["a", "b"])

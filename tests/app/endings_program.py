@@ -88,7 +88,7 @@ async def exit_now():
 
 async def asynchronous(delivery):
     ending = begin(delivery)
-    await anyio.sleep(0)
+    await anyio.lowlevel.checkpoint()
     if ending == "drained":
         await anyio.sleep_forever()
     if ending.startswith("late "):

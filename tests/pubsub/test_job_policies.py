@@ -38,7 +38,9 @@ def shop(embedded, address):
 async def test_a_default_changes_only_a_policy_that_an_earlier_version_wrote(
     shop, caplog, *, before, options, denied, after, warning
 ):
-    shop.handle(lambda _: trio.lowlevel.checkpoint(), **options)
+    async def succeed(delivery): ...
+
+    shop.handle(succeed, **options)
     shop.set_policy(*before)
     shop.add_queue(options.get("dead_letter", "orders.dead"))
     shop.embedded.faults.denied = {denied}
@@ -71,7 +73,10 @@ async def test_dead_letters_and_their_tools_use_the_operators_topic(embedded, ad
 
 
 async def test_a_drain_at_the_delivery_limit_says_what_becomes_of_the_message(shop, caplog):
-    shop.handle(lambda _: trio.sleep_forever(), isolate_crashes=False)
+    async def hang(delivery):
+        await trio.sleep_forever()
+
+    shop.handle(hang, isolate_crashes=False)
     shop.set_policy(5, "audit")
     await shop.publish([7])
     for deploy in range(5):

@@ -169,7 +169,7 @@ async def serving(server):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(executor.run)
         try:
-            with trio.fail_after(100):
+            with trio.fail_after(100):  # noqa: ASYNC100 -- the checkpoints are in the caller's block
                 yield executor
         finally:
             executor.abort(trio.current_time())
