@@ -112,7 +112,7 @@ class AmqpLink(Link[bytes]):
         self._ahead: ReadAhead | None = None
         self._slot_freed = trio.lowlevel.ParkingLot()
         self._replenished = True
-        """False if a link that reads ahead has granted no credit since its latest settlement."""
+        """False if the link has granted no credit since its latest settlement."""
         self._may_lock = may_lock
         """Whether the broker may put expiring locks on messages, as Azure Service Bus does."""
         self._lock_losses = LockLosses()
@@ -366,7 +366,7 @@ class AmqpLink(Link[bytes]):
                 if settlement.plan.line is FinalStatus.ACKED:
                     acked += 1
             self._ahead.pace.record(acked, trio.current_time())
-            self._replenished = False
+        self._replenished = False
         self._top_up(self.limit - len(in_flight), most=len(settlements))
 
         verdicts: list[Verdict] = [None] * len(arrivals)
@@ -497,8 +497,8 @@ class AmqpLink(Link[bytes]):
         confirm_by = self._confirm_by
         self._confirm_by = math.inf
         # Only new credit distinguishes the echo from the reply to an earlier flow.
-        if not self._replenished:
-            self._top_up(math.inf, postpone=False)
+        if not self._replenished and self._ahead is not None:
+            self._top_up(math.inf, postpone=False)  # A link that reads ahead may have postponed a small grant.
         # With a timeout of 0, the receiver begins a session instead of requesting an echo.
         echo_timeout = math.inf if self._supports_echo and self._replenished else 0.0
         with trio.move_on_after(CONFIRM_TIMEOUT):

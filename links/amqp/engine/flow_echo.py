@@ -2,7 +2,8 @@
 
 A flow from the peer counts as the reply if its *limit* (delivery-count + link-credit) is at least that of the request.
 The peer learns the limit from local flows, and dispositions are written before the flow that replenishes their credit.
-A reply to an earlier flow with a lower limit therefore does not count, while an unsolicited flow can.
+A reply to an earlier flow with a lower limit therefore does not count, while an unsolicited flow can. If no credit was
+granted after a disposition, an earlier flow has the same limit, so only a `SessionBarrier` can confirm it.
 
 RabbitMQ keeps only the latest flow of a link while the queue processes the previous one, which can lose an echo flag.
 Every flow on a link therefore sets the flag while an echo is pending.

@@ -346,9 +346,29 @@ async def test_no_reply_to_an_earlier_flow_can_confirm_a_settlement_whose_credit
             (received,) = await link.receive(1)
             await link.settle([Settlement(received, source.decide(Ack(), received.delivery, Policy()))])
             await link.proved()
-            frames = backend.trace(DISPOSITION, FLOW, BEGIN, ours=True)
-            last = max(index for index, each in enumerate(frames) if each.code == DISPOSITION)
-            assert frames[-1].code == BEGIN or limit(frames[last:], frames[last]) > limit(frames[:last], frames[last])
+            assert has_unmistakable_request(backend)
+
+
+@on_brokers("4.3-quorum")
+async def test_no_reply_to_an_earlier_flow_can_confirm_a_settlement_whose_credit_was_granted_before(backend):
+    """A subscription asks for further messages while a delivery waits for its retry copy."""
+    name = await backend.queue()
+    broker = backend.broker()
+    source = broker.queue(name)
+    async with broker.connect(), source.attach("q", never_lost, 5, limit=1) as link:
+        await broker.publisher(name).publish_many([b"waits", b"next"])
+        (waiting,) = await link.receive(1)
+        await link.receive(1)
+        await link.settle([Settlement(waiting, source.decide(Ack(), waiting.delivery, Policy()))])
+        await link.proved()
+        assert has_unmistakable_request(backend)
+
+
+def has_unmistakable_request(backend):
+    """Return whether the client has raised the link's limit or begun a session since its latest disposition."""
+    frames = backend.trace(DISPOSITION, FLOW, BEGIN, ours=True)
+    last = max(index for index, each in enumerate(frames) if each.code == DISPOSITION)
+    return frames[-1].code == BEGIN or limit(frames[last:], frames[last]) > limit(frames[:last], frames[last])
 
 
 def limit(frames, disposition):
