@@ -209,13 +209,32 @@ def shares_turns(world: World, consumer: Consumer, since: float) -> bool:
     )
 
 
+def further_turns(world: World, consumer: Consumer, since: float) -> int:
+    """Count the times that a subscription can have got in line again, behind an isolation that began meanwhile.
+
+    If it gets an ordinary message on its turn, that turn is over, and the next suspect needs a new one.
+    """
+    received = {each.received for each in consumer.visits.values() if world.is_suspect(each) and each.received > since}
+    begun_elsewhere = [
+        visit
+        for other in world.consumers.values()
+        if other is not consumer
+        for visit in other.visits.values()
+        if world.is_suspect(visit) and visit.started is not None and visit.started > since
+    ]
+    return min(len(received), len(begun_elsewhere))
+
+
 def overdue(world: World, consumer: Consumer, since: float, extra: float = 0) -> bool:
     """Whether no handler has started for longer than the batch's wait and the rate limit explain."""
     options, since = consumer.worker.options, max(since, consumer.last_start)
     allowed = SOON + extra + (options.wait if options.size > 1 else 0) + options.size / (options.rate or math.inf)
-    return world.next_time - since > allowed and (
-        world.next_time - since > allowed + TURN or not shares_turns(world, consumer, since)
-    )
+    excess = world.next_time - since - allowed
+    if excess <= 0:
+        return False
+    if not shares_turns(world, consumer, since):
+        return True
+    return excess > TURN * (1 + further_turns(world, consumer, since))
 
 
 @check("idle")

@@ -103,7 +103,7 @@ def test_a_key_that_is_ignored_is_found(monkeypatch: pytest.MonkeyPatch) -> None
     [
         *(draw(seed, keys=seed % 3 == 2, jobs=True) for seed in (545, 600, 718)),
         *(draw(seed, inbox=seed % 5 == 4, keys=True) for seed in (174, 1626)),
-        *map(draw, (3596, 4622, 4810, 4950)),
+        *map(draw, (1160, 3596, 4622, 4810, 4950)),
     ],
     ids=lambda history: str(history.seed),
 )
