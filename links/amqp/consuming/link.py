@@ -499,8 +499,10 @@ class AmqpLink(Link[bytes]):
         # Only new credit distinguishes the echo from the reply to an earlier flow.
         if not self._replenished and self._ahead is not None:
             self._top_up(math.inf, postpone=False)  # A link that reads ahead may have postponed a small grant.
+        # After a stop, the receiver begins a session in addition to the echo, so an earlier reply cannot mislead it.
+        wants_echo = self._replenished or (self._stopped and self._ahead is None)
         # With a timeout of 0, the receiver begins a session instead of requesting an echo.
-        echo_timeout = math.inf if self._supports_echo and self._replenished else 0.0
+        echo_timeout = math.inf if self._supports_echo and wants_echo else 0.0
         with trio.move_on_after(CONFIRM_TIMEOUT):
             await self._receiver.proved(echo_timeout)
             if time.time() >= confirm_by:
