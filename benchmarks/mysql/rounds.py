@@ -60,7 +60,12 @@ def execute(url: str, *statements: str) -> Rows:
 
 def ordinary_account(administrator_url: str) -> str:
     """Create an account like an application's, and return its URL. An administrator pays for `read_only` checks."""
-    execute(administrator_url, "CREATE USER bench@'%' IDENTIFIED BY 'secret'", "GRANT ALL ON bench.* TO bench@'%'")
+    execute(
+        administrator_url,
+        "CREATE USER bench@'%' IDENTIFIED BY 'secret'",
+        "GRANT ALL ON bench.* TO bench@'%'",
+        "GRANT ALL ON firm.* TO bench@'%'",  # Each round of firm-queue creates this database anew.
+    )
     parts = urlsplit(administrator_url)
     return parts._replace(netloc=f"bench:secret@{parts.hostname}:{parts.port}", path="/bench").geturl()
 

@@ -1,6 +1,6 @@
 """`payload-memory-DATABASE[-VARIANT]`: the growth of a consumer's peak memory, against the bytes in flight.
 
-The figure hardly varies, so there is one round, in a new process. A table takes up to 240 MB.
+There is one round, in a new process. With leases the figure hardly varies. A table takes up to 240 MB.
 """
 
 from __future__ import annotations
