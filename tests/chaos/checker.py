@@ -402,8 +402,10 @@ def work_resumes(case):
 
 def reports_are_true(case):
     episode = case.episode
+    # A worker can reach a starting server before the lab sees that it is up.
+    isolated_until = min(episode.server_starting, episode.healed)
     for worker in episode.isolates:
-        overdue = [each for each in case.samples(episode.injected + NOTICE, episode.healed) if each.worker == worker]
+        overdue = [each for each in case.samples(episode.injected + NOTICE, isolated_until) if each.worker == worker]
         if any(each.clean for each in overdue):
             reason = f"Health was clean after {NOTICE:.0f} s without a server."
             yield Miss("reports", reason, f"worker {worker}")

@@ -186,6 +186,7 @@ def failover(lab):
 
 def kill_server(lab):
     _under_held_handlers(lab, lab.backend.kill, LONG)
+    lab.episode.server_starting = time.monotonic()
     lab.backend.start()
 
 

@@ -99,6 +99,8 @@ class Episode:
     isolates: tuple = ()
     """The workers that cannot use the server at all between `injected` and `healed`."""
     server_down: bool = False
+    server_starting: float = math.inf
+    """When the lab began to start a killed server again."""
     service_down: bool = False
     """Whether the handlers' downstream service is down between `injected` and `healed`."""
     refused: tuple = (0.0, 0.0)

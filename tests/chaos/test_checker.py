@@ -179,6 +179,14 @@ def test_a_planted_false_ready_is_found(server_down, ready, degraded, false):
     assert cell.seconds_to_show == (5 if degraded else None)
 
 
+@pytest.mark.parametrize(("clean_from", "missed"), [(HEALED - 6, ["reports"]), (HEALED - 4, [])])
+def test_health_may_be_clean_only_once_a_killed_server_is_starting(clean_from, missed):
+    story = Story(isolates=("a",), server_down=True, server_starting=HEALED - 5)
+    story.health(INJECTED, clean_from, ready=False, degraded=True)
+    story.health(clean_from, HEALED)
+    assert story.missed() == missed
+
+
 def test_a_problem_that_outlasts_its_cause_is_found():
     story = Story()
     story.health(INJECTED, ENDED, degraded=True)
