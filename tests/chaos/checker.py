@@ -172,6 +172,9 @@ class Case:
         if self.configuration.delays != "Copies" or not calls or calls[-1].outcome != "RetryAfter":
             return False
         published = max(calls[-1].end + DELAY, self.episode.refused[1]) + SETTLING
+        if calls[-1].worker in self.episode.unanswered and published > self.episode.injected:
+            # The first copy on a connection waits for the broker to attach its link.
+            published = max(published, self.episode.healed)
         return self.exited(calls[-1].process, calls[-1].end, published)
 
     def exited(self, process, start, end):

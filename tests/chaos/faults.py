@@ -287,7 +287,7 @@ FAULTS = dict(
         _fault("kill-during-drain", kill_during_drain, interrupts=A),
         _fault("freeze", freeze, interrupts=A),
         _fault("rolling-update", rolling_update, gentle=True, interrupts=WORKERS),
-        _fault("machine-lost", lose_machine, "network", interrupts=A, invisible=True),
+        _fault("machine-lost", lose_machine, "network", interrupts=A, invisible=True, unanswered=A),
         _fault("reset", reset, "network", interrupts=WORKERS),
         _fault("reset-after-commit", reset_after_commit, "network", interrupts=A),
         _fault("delay", delay, "network", gentle=True),

@@ -98,6 +98,8 @@ class Episode:
     """The workers whose deliveries the fault may cut short."""
     isolates: tuple = ()
     """The workers that cannot use the server at all between `injected` and `healed`."""
+    unanswered: tuple = ()
+    """The workers that get no reply from the server between `injected` and their death."""
     server_down: bool = False
     server_starting: float = math.inf
     """When the lab began to start a killed server again."""

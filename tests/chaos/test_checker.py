@@ -92,6 +92,18 @@ def test_only_a_copy_that_waited_in_a_killed_process_may_be_lost(name, killed, d
     assert (cell.lost, cell.lost_as_documented, not cell.misses) == (1, documented, documented)
 
 
+@pytest.mark.parametrize(
+    ("due", "unanswered", "missed"),
+    [(INJECTED + 1, ("a",), []), (INJECTED - 2, ("a",), ["nothing lost"]), (INJECTED + 1, (), ["nothing lost"])],
+)
+def test_an_overdue_copy_may_be_lost_only_if_its_worker_got_no_replies(due, unanswered, missed):
+    story = Story("copies", interrupts=("a",), unanswered=unanswered)
+    story.publish("m", kind=RETRY)
+    story.call("m", due - DELAY, "RetryAfter")
+    story.history.exits.append(Exit("a-1", INJECTED + 5))
+    assert story.missed() == missed
+
+
 @pytest.mark.parametrize(("called", "missed"), [(INJECTED + 5, []), (HEALED - 2, ["progress"])])
 def test_a_consumer_that_waits_until_it_can_publish_is_found(called, missed):
     story = Story("hold", refused=(INJECTED, HEALED - 1))
