@@ -7,7 +7,7 @@ import psutil
 
 from tests.chaos.faults import Fault
 from tests.chaos.lab import EVERYONE, WORKERS
-from tests.chaos.messages import MIX
+from tests.chaos.messages import BAD, MIX
 from tests.chaos.network import Proxy
 
 PERIOD = 20.0
@@ -38,8 +38,7 @@ class Soak:
         lab.inject()
         start = time.monotonic()
         for number in range(1, self.rounds + 1):
-            resting = any(number in (each - 1, each) for each in _compared(self.rounds))
-            lab.publish("use", kinds=() if resting else MIX)
+            lab.publish("use", kinds=_kinds(number, self.rounds))
             lab.wait(start + number * PERIOD - time.monotonic())
             for role, child in lab.children.items():
                 process, tasks = psutil.Process(child.process.pid), lab.tasks.get(child.name, 0)
@@ -66,6 +65,17 @@ def _compared(rounds):
     first of the two rounds finishes the backlog, and its reconnect closes the connections that this needed.
     """
     return max(2 * rounds // 5, 1), rounds
+
+
+def _kinds(number, rounds):
+    """Return the kinds of message to publish in round `number` of `rounds`."""
+    compared = _compared(rounds)
+    if number in compared or number + 1 in compared:
+        return ()
+    if number + 2 in compared:
+        # If only bad messages were left, a breaker would stay open, and the tasks of its links would not be counted.
+        return tuple(kind for kind in MIX if kind != BAD)
+    return MIX
 
 
 def judge(usage):
