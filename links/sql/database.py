@@ -127,7 +127,9 @@ class Database:
     ) -> T:
         """Call a function with a publishing session. Return its result or raise a `LinkError` that starts with `doing`.
 
-        The function is repeated after a conflict, so it must not do that itself.
+        The function is repeated after a conflict, so it must not do that itself. On SQLite it can be repeated even
+        after it has returned, if another operation of the same transaction fails. It must therefore return its
+        progress, and leave it to the caller to record that.
         """
         call = Call(lambda session: retrying(session, partial(function, session)), idempotent=idempotent)
         return await self.result_of(call, Lane(table, max_connections=2, may_only_read=True), doing)

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 import attrs
@@ -160,27 +161,11 @@ class TableBrowser(Browser):
             later += f" OR ({first.ref} = {first.bound(f'{name}0')} AND {key.ref} > {key.bound(f'{name}1')})"
         return f"({later})"
 
-    async def _next_page(self, session: Session) -> list[Received[Any]]:
-        """Read the next page of dead letters, or return an empty list at the end.
-
-        The call may be repeated, so a page's ids leave `_upcoming` only after the last statement has returned.
-        """
-        while "last0" in self._bounds:  # each round passes at least one id
-            if not self._upcoming:
-                after = self._beyond("after") if "after0" in self._bounds else None
-                query = self._sorted("ASC", _SORTED, after, f"NOT {self._beyond('last')}")
-                rows = (await session.execute(query, self._bounds)).rows
-                if not rows:
-                    break
-                self._bounds |= {f"after{index}": value for index, value in enumerate(rows[-1])}
-                self._upcoming.extend(dict.fromkeys(row[-1] for row in rows))
-            position = {self._upcoming[index]: index for index in range(min(_PAGE, len(self._upcoming)))}
-            page = await self._select(session, [*position])
-            for _ in position:
-                self._upcoming.popleft()
-            if page:
-                return sorted(page, key=lambda each: position.get(each.token.row.id, 0))
-        return []
+    async def _sort_next(self, session: Session) -> Sequence[Sequence[Any]]:
+        """Return the sort values of the dead letters that follow those sorted so far, or nothing at the end."""
+        after = self._beyond("after") if "after0" in self._bounds else None
+        query = self._sorted("ASC", _SORTED, after, f"NOT {self._beyond('last')}")
+        return (await session.execute(query, self._bounds)).rows
 
     async def _select(self, session: Session, ids: list[Any], lock: str = "") -> list[Received[Any]]:
         reads = self._reads
@@ -196,7 +181,23 @@ class TableBrowser(Browser):
         return page
 
     async def read(self, wanted: int) -> Sequence[Received[Any]]:
-        return await self._dead.call(self._next_page, f"cannot read {self._dead.name!r}")
+        """Read the next page of dead letters, or return an empty list at the end."""
+        doing = f"cannot read {self._dead.name!r}"
+        # The position advances only between calls, because `call` may repeat a function that has already returned.
+        while "last0" in self._bounds:  # each round passes at least one id
+            if not self._upcoming:
+                rows = await self._dead.call(self._sort_next, doing)
+                if not rows:
+                    break
+                self._bounds |= {f"after{index}": value for index, value in enumerate(rows[-1])}
+                self._upcoming.extend(dict.fromkeys(row[-1] for row in rows))
+            position = {self._upcoming[index]: index for index in range(min(_PAGE, len(self._upcoming)))}
+            page = await self._dead.call(partial(self._select, ids=[*position]), doing)
+            for _ in position:
+                self._upcoming.popleft()
+            if page:
+                return sorted(page, key=lambda each: position.get(each.token.row.id, 0))
+        return []
 
     def moves_to(self, target: QueueAdmin) -> bool:
         return isinstance(target, Rows) and self._dead.database.dialect.names_same_tables(target.database.dialect)
@@ -205,9 +206,9 @@ class TableBrowser(Browser):
         await self.move(batch, None)
 
     async def move(self, batch: Sequence[Received[Any]], target: Any) -> None:
-        async def transaction(session: Session) -> None:
+        async def transaction(session: Session) -> set[str | None]:
             try:
-                await self._change(session, batch, target)
+                return await self._change(session, batch, target)
             except (StatementFailed, PublishNotAccepted, ValueError) as error:
                 if isinstance(error, StatementFailed) and not error.failure & (Failure.BAD_ROW | Failure.DUPLICATE):
                     raise
@@ -217,7 +218,8 @@ class TableBrowser(Browser):
                     text += _KEY_TAKEN.format(target.table.name)
                 raise NotApplied(text) from error
 
-        await (target or self._dead).call(transaction, f"table {self._dead.table.name!r}", idempotent=False)
+        doing = f"table {self._dead.table.name!r}"
+        self._renumbered |= await (target or self._dead).call(transaction, doing, idempotent=False)
         if target is not None:
             target.database.published(target.table.name, target.group)
 
@@ -264,8 +266,11 @@ class TableBrowser(Browser):
         if not (await session.execute(query, {"group": self._dead.group, "ids": ids})).rows:
             raise _Gone("another connection has replayed or deleted the row")
 
-    async def _change(self, session: Session, batch: Sequence[Received[Any]], target: Rows | None) -> None:
-        """Replay a batch of dead letters to `target`, or delete it if that is None, in one transaction."""
+    async def _change(self, session: Session, batch: Sequence[Received[Any]], target: Rows | None) -> set[str | None]:
+        """Replay a batch of dead letters to `target`, or delete it if that is None, in one transaction.
+
+        Returns the partition keys of the rows that get new ids.
+        """
         fingerprint = await self._refresh(session, target)
         dead = self._reads
         schema = self._reads.schema
@@ -297,7 +302,7 @@ class TableBrowser(Browser):
             if await self._catalog.fingerprint(session, self._tables(target)) != fingerprint:
                 # A column may have been left behind.
                 raise StatementFailed("a table was altered during the transaction", Failure.CONFLICT)
-        self._renumbered |= renumbered
+        return renumbered
 
     def _copies_rows(self) -> bool:
         """Return whether the dead letters are rows of the queue's shape, rather than messages in another format."""
