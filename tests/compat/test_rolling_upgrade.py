@@ -63,8 +63,9 @@ each_order = pytest.mark.parametrize("workers", ["release first", "current first
 class WorkerProcess:
     """Calls the methods of `worker.Worker` in a process that imports the library from `root`."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, *dependencies: Path) -> None:
         self._root = root
+        self._path = os.pathsep.join(map(str, [root, *dependencies]))
         self._process: subprocess.Popen[bytes] | None = None
 
     def __getattr__(self, method: str) -> Any:
@@ -74,7 +75,7 @@ class WorkerProcess:
         if self._process is None:
             self._process = subprocess.Popen(
                 [sys.executable, Path(__file__).with_name("worker.py")],
-                env={**os.environ, "PYTHONPATH": str(self._root)},
+                env={**os.environ, "PYTHONPATH": self._path},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
             )
@@ -106,7 +107,9 @@ def process_of() -> Iterator[Callable[[str | None], WorkerProcess]]:
         @cache
         def process(release: str | None) -> WorkerProcess:
             root = ROOT if release is None else unpack(release)
-            return stack.enter_context(closing(WorkerProcess(root)))
+            # 3d93e6e calls a private method that newer versions of psycopg lack. tests/run installs 3.2 here.
+            dependencies = [Path(sys.prefix) / "psycopg32"] if release == "3d93e6e" else []
+            return stack.enter_context(closing(WorkerProcess(root, *dependencies)))
 
         yield process
 
