@@ -278,13 +278,20 @@ class Worker:
         """Return the time of each tick that the app has handled."""
         return self._calls
 
-    async def replay_notes(self, job):
+    async def replay_notes(self, url, job):
         """Replay a job's dead letters, and return the text and the cause of each."""
         from actors.admin import DeadLetters  # noqa: PLC0415 -- 3d93e6e lacks it
 
-        dead = DeadLetters(self._app.subscription(self._jobs[job]))
-        found = [[self._jobs[job].decode(each.body).text, each.failure.reason] for each in await dead.list()]
-        await dead.replay()
+        async def unused(_delivery):
+            raise AssertionError("this app does not consume")
+
+        # This needs a broker of its own. On SQLite, a6c91892 can skip dead letters while its broker is also writing.
+        app = actors.App(SqlBroker(url))
+        app.handle(self._jobs[job])(unused)
+        async with app.open(consume=False):
+            dead = DeadLetters(app.subscription(self._jobs[job]))
+            found = [[self._jobs[job].decode(each.body).text, each.failure.reason] for each in await dead.list()]
+            await dead.replay()
         return found
 
     # --- reports
