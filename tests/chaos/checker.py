@@ -173,7 +173,8 @@ class Case:
             return False
         published = max(calls[-1].end + DELAY, self.episode.refused[1]) + SETTLING
         if calls[-1].worker in self.episode.unanswered and published > self.episode.injected:
-            # The first copy on a connection waits for the broker to attach its link.
+            # The first copy on a connection waits for the broker to attach its link. The history does not
+            # show which copy is the first, so this excuses every copy that came due while its worker got no replies.
             published = max(published, self.episode.healed)
         return self.exited(calls[-1].process, calls[-1].end, published)
 
