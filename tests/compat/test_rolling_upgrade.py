@@ -455,7 +455,7 @@ async def test_an_app_of_several_jobs_is_handed_over(backend: Backend, workers: 
     backend.run("UPDATE entries SET due = ?", past)
     assert second.next() == ["entries", "held", 2]
     assert second.next() == ["entries", "next \N{SNOWMAN}", 1]
-    assert second.replay_notes(url=url_of(backend), job="emails") == [["bounced", "out of stock"]]
+    assert second.replay_emails(url=url_of(backend)) == [["bounced", "out of stock"]]
     assert second.next() == ["emails", "bounced", 1]
     await until(lambda: len(second.ticks()) >= earlier + 2, TIMEOUT)
     ticks += second.stop()
@@ -480,10 +480,7 @@ def test_rows_with_the_cause_of_a_retry_are_shared(backend: Backend, workers: li
         return call
 
     def replay(worker: WorkerProcess) -> list[Any]:
-        worker.open_failing_app(url=url_of(backend), consume=False)
-        replayed = worker.replay_notes(url=url_of(backend), job="emails")
-        worker.stop()
-        return replayed
+        return worker.replay_emails(url=url_of(backend))
 
     def stored(table: str) -> list[str]:
         column = "headers::text" if backend.postgres else "headers"

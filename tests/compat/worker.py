@@ -260,7 +260,7 @@ class Worker:
     async def publish_note(self, job, text, **options):
         return await self._app.publish(self._jobs[job], Note(text), **options)
 
-    async def open_failing_app(self, url, *, reason="", consume=True):
+    async def open_failing_app(self, url, *, reason):
         """Run a job that fails three times, an hour apart. It reports `[attempt, headers]` and copies its message."""
 
         async def handle(delivery):
@@ -272,14 +272,14 @@ class Worker:
         self._jobs = {"emails": actors.Job("emails", Note)}
         self._app = actors.App(SqlBroker(url, poll_interval=0.03), close_timeout=30.0)
         self._app.handle(self._jobs["emails"], max_attempts=3, on_error=RetryAfter(3600))(handle)
-        self._runtime = await self._stack.enter_async_context(self._app.open(consume=consume))
+        self._runtime = await self._stack.enter_async_context(self._app.open())
 
     async def ticks(self):
         """Return the time of each tick that the app has handled."""
         return self._calls
 
-    async def replay_notes(self, url, job):
-        """Replay a job's dead letters, and return the text and the cause of each."""
+    async def replay_emails(self, url):
+        """Replay the dead letters of the job `emails`, and return the text and the cause of each."""
         from actors.admin import DeadLetters  # noqa: PLC0415 -- 3d93e6e lacks it
 
         async def unused(_delivery):
@@ -287,10 +287,11 @@ class Worker:
 
         # This needs a broker of its own. On SQLite, a6c91892 can skip dead letters while its broker is also writing.
         app = actors.App(SqlBroker(url))
-        app.handle(self._jobs[job])(unused)
+        emails = actors.Job("emails", Note)
+        app.handle(emails)(unused)
         async with app.open(consume=False):
-            dead = DeadLetters(app.subscription(self._jobs[job]))
-            found = [[self._jobs[job].decode(each.body).text, each.failure.reason] for each in await dead.list()]
+            dead = DeadLetters(app.subscription(emails))
+            found = [[emails.decode(each.body).text, each.failure.reason] for each in await dead.list()]
             await dead.replay()
         return found
 
