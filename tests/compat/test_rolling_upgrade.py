@@ -38,7 +38,9 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.servers
 
-RELEASES = ("3d93e6e", "e3fbd54", "7aeceff", "a6c91892")
+RELEASES = ("3d93e6e", "e3fbd54", "7aeceff", "a6c91892", "0f9a1884")
+UPGRADED_FROM = "a6c91892"
+"""The release before the current version. The other releases are tried only under `--long`."""
 SEVERAL_POLLS = 0.2
 
 
@@ -46,7 +48,7 @@ def pairs(databases: list[Any], releases: tuple[str, ...] = RELEASES) -> pytest.
     """Parametrize the fixtures `backend` and `release`."""
     cases = []
     for release, each in itertools.product(releases, databases):
-        long = release != RELEASES[-1]
+        long = release != UPGRADED_FROM
         cases.append(pytest.param(*each.values, release, marks=[*each.marks, *[pytest.mark.long] * long]))
     return pytest.mark.parametrize(("backend", "release"), cases, indirect=["backend"])
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from actors import App, Job, Schedule, Subscription, connected, open_runtime
-from actors.admin import DeadLetters
+from actors.admin import DeadLetters, Filter
 from links.memory import MemoryBroker
 from links.sql import Outbox, OutboxPublisher, SqlBroker, Table, forward
 from settlement import Delivery, FailFast, Letter, Policy, Stored
@@ -29,6 +29,7 @@ from tests.compat.stored_data import (
     RECEIPTS,
     REFUND,
     billed,
+    charges_job,
     consumers,
     job_table,
     schedule_digests,
@@ -46,6 +47,9 @@ DUMPS = {path.stem: path for path in sorted((Path(__file__).parent / "data").glo
 format_2 = pytest.mark.parametrize("database", [name for name in DUMPS if name != "3d93e6e"], indirect=True)
 format_3 = pytest.mark.parametrize("database", sorted(DUMPS.keys() - {"3d93e6e", "e3fbd54"}), indirect=True)
 format_4 = pytest.mark.parametrize("database", sorted(DUMPS.keys() - {"3d93e6e", "e3fbd54", "7aeceff"}), indirect=True)
+format_5 = pytest.mark.parametrize(
+    "database", sorted(DUMPS.keys() - {"3d93e6e", "e3fbd54", "7aeceff", "a6c91892"}), indirect=True
+)
 SHOP = shop_jobs()
 
 
@@ -375,3 +379,39 @@ async def test_an_app_publishes_the_same_ticks_as_the_release(
     async with app.open():
         await until(lambda: len(ticks()) == 2)
     assert ticks() == stored
+
+
+@format_5
+async def test_the_cause_of_a_retry_reaches_the_operator_but_not_the_handler(broker: SqlBroker) -> None:
+    job = charges_job()
+    app = App(broker)
+    seen = recording(app, job)
+    (waiting,) = await app.jobs(job).list()
+    assert waiting.state == "retrying"
+    assert waiting.failure.error_type == "ValueError"
+    assert REASON in waiting.failure.reason
+    assert waiting.failure.attempts == 1
+    assert waiting.failure.time.year == 2020
+
+    await app.jobs(job).run_now(Filter(ids=[waiting.id]))
+    async with app.open():
+        await until(lambda: seen)
+    assert seen == [("declined", HEADERS, "k", 2)]
+
+
+@format_5
+async def test_a_paused_job_waits_until_it_is_resumed(broker: SqlBroker) -> None:
+    pauses = broker.pauses()
+    paused = await pauses.paused()
+    assert {name: since.year for name, since in paused.items()} == {"Data-Exports": 2020}
+
+    app = App(broker, pauses=pauses)
+    exports = recording(app, SHOP.exports)
+    texts = recording(app, SHOP.texts)
+    async with app.open():
+        await until(lambda: len(texts) == 2)
+    assert exports == []
+
+    assert await pauses.resume(SHOP.exports)
+    async with app.open():
+        await until(lambda: len(exports) == 2)
