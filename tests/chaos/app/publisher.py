@@ -22,6 +22,7 @@ class Streams:
         self._process, self._numbers = process, count(1)
         self._fault, self._kinds, self._padding = None, (), 0
         self._flowing, self._finishing = set(), False
+        self._interval = INTERVAL
 
     def begin(self, fault):
         self._fault, self._flowing, self._finishing = fault, set(self._process.routes), False
@@ -30,6 +31,10 @@ class Streams:
     def use(self, kinds, padding=0):
         """Choose from these kinds, and pad half of the messages. Without kinds, publish nothing."""
         self._kinds, self._padding = kinds, padding
+
+    def slow_down(self, factor):
+        """Wait this many times as long as usual between two bursts."""
+        self._interval = INTERVAL * factor
 
     def finish(self):
         """End each stream once a further plain message is confirmed."""
@@ -46,7 +51,7 @@ class Streams:
         async with connection:
             self._process.journal.write("connected", configuration=configuration.name)
             while True:
-                await trio.sleep(INTERVAL * chance.uniform(0.5, 1.5))
+                await trio.sleep(self._interval * chance.uniform(0.5, 1.5))
                 if configuration in self._flowing and self._kinds:
                     fault, last = self._fault, self._finishing
                     confirmed = await self._publish_burst(configuration, route, chance)
