@@ -1,6 +1,8 @@
 """A settlement whose connection is cut on either side of its commit is atomic, and its verdict is true.
 
 The cuts are timed by counting requests and by watching the table, so they do not depend on the library's statements.
+The broker's other connections are kept quiet. One of their requests could trigger a cut while the server is committing,
+when the table is still unchanged although it is too late to prevent the commit.
 """
 
 from __future__ import annotations
@@ -30,8 +32,10 @@ APPLIED = {"ack": (0, 0, 0), "transaction": (0, 1, 0), "move": (0, 0, 1)}
 
 
 @pytest.fixture(autouse=True)
-def _notes_and_quick_reconnects(backend: Backend, monkeypatch: pytest.MonkeyPatch) -> None:
+def _notes_and_timing(backend: Backend, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TIMING, "reconnect_interval", 0.0)
+    for check_of_connections in ("heartbeat", "silence", "costly_silence"):
+        monkeypatch.setattr(TIMING, check_of_connections, 3600.0)
     backend.run("CREATE TABLE notes (body varchar(50))")
 
 
@@ -58,7 +62,8 @@ async def settle_with_cut(backend: Backend, kind: str, lose: str, when: Callable
             network.cut()
 
     async with faulty_network(url.hostname, url.port) as network:
-        queue = SqlBroker(network.url(url.geturl()), poll_interval=3600.0).queue(backend.table(), claim=backend.claim)
+        broker = SqlBroker(network.url(url.geturl()), poll_interval=3600.0, listen_notify=False)
+        queue = broker.queue(backend.table(), claim=backend.claim)
         async with linked(queue, Policy(dead_letter="dead"), lost=lambda *_: None) as link:
             (received,) = await receive(link)
             if kind == "transaction":
