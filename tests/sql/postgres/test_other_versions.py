@@ -31,6 +31,7 @@ SELECTION = ["-m", "postgres and not long", "-k", "not slow_handler"]
 def run_test_file(binaries: Path, name: str) -> None:
     """Run one file of ``tests/sql`` on a new server. All files together could exceed the timeout on a slow machine."""
     # conda-forge's version 12 has no time zone data, and would choose a name that psycopg warns about.
+    # The server knows GMT without that data, but not UTC.
     with server(binaries, max_connections="200", full_page_writes="off", timezone="GMT") as url:
         # The output is left for pytest to capture, so that it shows the seed and the last test after a timeout too.
         result = subprocess.run(
