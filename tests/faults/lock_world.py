@@ -46,7 +46,8 @@ class WorkItem:
     """One delivery that was passed to a handler.
 
     `holder` identifies the owner of the lock. `call` is the number of the handler's note, or 0 if it wrote none.
-    `aborted` is true if a failed statement ended the handler transaction.
+    `aborted` is true if a failed statement ended the handler transaction. `acked_writes` is true if the handler wrote
+    a note and then acknowledged the delivery.
     """
 
     delivery: Delivery[bytes]
@@ -55,6 +56,7 @@ class WorkItem:
     key: int
     call: int = 0
     aborted: bool = False
+    acked_writes: bool = False
     status: FinalStatus | None = None
 
 
@@ -129,6 +131,7 @@ class LockWorld(TableWorld):
             outcome = Ack() if state.finishing else await self.answer()
         finally:
             self.end(state, items)
+        items[0].acked_writes = bool(items[0].call) and isinstance(outcome, Ack | None)
         self.count_outcome(state, outcome)
         return outcome
 

@@ -165,7 +165,10 @@ class ServerLockWorld(LockWorld):
         ((spent,),) = self.run(
             f"SELECT COALESCE(sum(attempt - 1), 0) FROM ({left}SELECT attempt FROM {source}{dead_rows}) a"  # noqa: S608
         )
-        recorded = total["retried"] + total["delayed"]
+        # If the server refuses an ack, as in a deadlock, the handler's writes are rolled back. That is not the
+        # message's fault, so it is delayed without using an attempt.
+        refused_acks = sum(item.acked_writes and item.status is FinalStatus.DELAYED for item in self.items.values())
+        recorded = total["retried"] + total["delayed"] - refused_acks
         assert recorded <= spent <= recorded + total["unknown"], f"{recorded} recorded, {spent} attempts used, {total}"
 
     def verify_batches(self) -> None:
