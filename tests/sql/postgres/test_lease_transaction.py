@@ -42,7 +42,7 @@ def notes(tables: PostgresTables) -> list[bytes]:
     return [row[0] for row in tables.run("SELECT body FROM notes ORDER BY body")]
 
 
-def backends(tables: PostgresTables, which: str = "true") -> int:
+def session_count(tables: PostgresTables, which: str = "true") -> int:
     ((count,),) = tables.run(f"SELECT count(*) FROM pg_stat_activity WHERE {OURS} AND {which}")  # noqa: S608
     return int(count)
 
@@ -96,7 +96,7 @@ async def test_a_lost_lease_cancels_the_handler_and_nothing_is_written(tables: P
     queue = tables.broker().queue(tables.table(), claim=Lease(3.0))
     async with open_runtime(Subscription(queue, handler), grace=0.3) as runtime:
         await until(lambda: runtime.ledger("jobs").superseded)
-        await until(lambda: not backends(tables, "state = 'idle in transaction'"))
+        await until(lambda: not session_count(tables, "state = 'idle in transaction'"))
     assert cancelled == [False], "the handler should be cancelled before its connection closes"
     assert (notes(tables), tables.row()["attempt"]) == ([], 9)
 
@@ -201,7 +201,7 @@ async def test_a_commit_with_a_lost_reply_is_unknown(tables: PostgresTables, *, 
                 await write(received.delivery)
 
                 async def disturb() -> None:
-                    await until(lambda: backends(tables, "state = 'active' AND query ~ '; COMMIT;'"), within=30)
+                    await until(lambda: session_count(tables, "state = 'active' AND query ~ '; COMMIT;'"), within=30)
                     if cut:
                         network.cut()
                     else:
@@ -211,7 +211,7 @@ async def test_a_commit_with_a_lost_reply_is_unknown(tables: PostgresTables, *, 
                 (verdict,) = await link.settle(finish([received]))
                 assert isinstance(verdict, SettlementUnknown)
                 gate.close()
-                await until(lambda: not backends(tables, "query ~ '; COMMIT;'"), within=30)
+                await until(lambda: not session_count(tables, "query ~ '; COMMIT;'"), within=30)
                 committed = [b"a"] if cut else []
                 assert (notes(tables), len(tables.rows())) == (committed, 1 - len(committed))
 
@@ -226,7 +226,7 @@ async def test_a_commit_that_exceeds_the_close_timeout_is_unknown(tables: Postgr
         with trio.fail_after(10):
             (verdict,) = await link.settle(finish([received]))
         assert isinstance(verdict, SettlementUnknown)
-        await until(lambda: not backends(tables, "query ~ '; COMMIT;'"), within=30)
+        await until(lambda: not session_count(tables, "query ~ '; COMMIT;'"), within=30)
         assert (notes(tables), len(tables.rows())) == ([], 1)
 
 
@@ -378,8 +378,8 @@ async def test_no_connection_outlives_the_link(tables: PostgresTables) -> None:
             async with transaction(third.delivery) as third_one:
                 assert third_one.info.backend_pid != free.info.backend_pid
             assert list(await link.settle(finish([third]))) == [None]
-            assert backends(tables) == 4
-        await until(lambda: backends(tables) == 2)
+            assert session_count(tables) == 4
+        await until(lambda: session_count(tables) == 2)
         with pytest.raises((TransactionUsageError, psycopg.OperationalError)):
             await connection.execute("SELECT 1")
         await context.__aexit__(None, None, None)
@@ -410,11 +410,11 @@ async def test_opening_a_transaction_fails_if_the_delivery_is_settled_meanwhile(
 
         nursery.start_soon(late)
         await begins.wait()
-        assert backends(tables) == 3
+        assert session_count(tables) == 3
         assert list(await link.settle(finish([received]))) == [None]
         settled.set()
     assert (notes(tables), tables.rows()) == ([], [])
-    await until(lambda: backends(tables) == 0)
+    await until(lambda: session_count(tables) == 0)
 
 
 # --- fault injection
