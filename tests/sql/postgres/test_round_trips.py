@@ -13,6 +13,7 @@ import trio
 from actors.testing import make_delivery
 from links.sql import AdvisoryLock, Inbox, InboxTable, Lease, RowLock, SqlBroker, transaction
 from links.sql.model.timing import TIMING
+from links.sql.postgres.listener import Listener
 from settlement import Ack, Delivery, RetryAfter
 from settlement.sql import ClaimStrategy
 from tests.support.postgres_tables import PostgresTables
@@ -27,7 +28,10 @@ CYCLES = 5
 
 @asynccontextmanager
 async def counting_proxy(url: str) -> AsyncGenerator[tuple[str, list[bytes]], None]:
-    """Yield the URL of a proxy, and a list of the Query and Sync messages, each of which ends a round trip."""
+    """Yield the URL of a proxy, and a list of the Query and Sync messages, each of which ends a round trip.
+
+    The listener and the periodic checks are suspended meanwhile, because their requests can come at any time.
+    """
     requests: list[bytes] = []
     parts = urlsplit(url)
 
@@ -57,7 +61,11 @@ async def counting_proxy(url: str) -> AsyncGenerator[tuple[str, list[bytes]], No
     async with trio.open_nursery() as nursery:
         (listener,) = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
         address = f"{parts.netloc.rpartition('@')[0]}@127.0.0.1:{listener.socket.getsockname()[1]}"
-        yield parts._replace(netloc=address, query="sslmode=disable&gssencmode=disable").geturl(), requests
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Listener, "run", lambda _: trio.sleep_forever())
+            for interval in ("schema_cache", "heartbeat", "silence", "costly_silence"):
+                patch.setattr(TIMING, interval, 3600.0)
+            yield parts._replace(netloc=address, query="sslmode=disable&gssencmode=disable").geturl(), requests
         nursery.cancel_scope.cancel()
 
 
@@ -71,9 +79,8 @@ async def counting_proxy(url: str) -> AsyncGenerator[tuple[str, list[bytes]], No
     ids=str,
 )
 async def test_round_trips_per_settle_and_claim(
-    database: str, monkeypatch: pytest.MonkeyPatch, strategy: ClaimStrategy, expected: int, size: int
+    database: str, strategy: ClaimStrategy, expected: int, size: int
 ) -> None:
-    monkeypatch.setattr(TIMING, "schema_cache", 3600.0)
     tables = PostgresTables(database, leased=isinstance(strategy, Lease)).create()
     tables.run("INSERT INTO jobs (payload) SELECT 'a' FROM generate_series(1, 200)")
     async with counting_proxy(database) as (url, requests):
@@ -95,12 +102,8 @@ async def write(delivery: Delivery[bytes]) -> None:
 
 
 @pytest.mark.parametrize(("shape", "expected"), [("deletes", 4), ("marks", 4), ("has a trigger", 6)])
-async def test_round_trips_per_handler_transaction(
-    database: str, monkeypatch: pytest.MonkeyPatch, shape: str, expected: int
-) -> None:
+async def test_round_trips_per_handler_transaction(database: str, shape: str, expected: int) -> None:
     """The claim, BEGIN, the handler's statement, and the acknowledgement with COMMIT and the cleaning."""
-    monkeypatch.setattr(TIMING, "schema_cache", 3600.0)
-    monkeypatch.setattr(TIMING, "heartbeat", 3600.0)
     tables = PostgresTables(database, leased=True, marks=shape == "marks").create()
     tables.run("CREATE TABLE notes (id text)")
     tables.run("INSERT INTO jobs (payload) SELECT 'a' FROM generate_series(1, 200)")
@@ -121,9 +124,8 @@ async def test_round_trips_per_handler_transaction(
     assert 200 - len(unfinished) == len(tables.run("SELECT id FROM notes")) == WARM_UP + CYCLES
 
 
-async def test_an_inbox_adds_two_round_trips(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_inbox_adds_two_round_trips(database: str) -> None:
     """BEGIN with the record, and COMMIT with the cleaning."""
-    monkeypatch.setattr(TIMING, "heartbeat", 3600.0)
     table = InboxTable.standard("seen")
     PostgresTables(database).run(f"CREATE TABLE notes (id text); {table.ddl('postgresql')}")
     async with counting_proxy(database) as (url, requests), (broker := SqlBroker(url)).connect():
