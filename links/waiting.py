@@ -5,27 +5,30 @@ from __future__ import annotations
 import enum
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, Final, Literal, TypeAlias, get_args
 
 import attrs
 
 from settlement.failures import FailureRecord
 
-JobState: TypeAlias = Literal["ready", "scheduled", "retrying", "running"]
+JobState: TypeAlias = Literal["ready", "scheduled", "retrying", "running", "finished"]
 JOB_STATES: Final[tuple[JobState, ...]] = get_args(JobState)
+EARLIEST_REAL_TIME: Final = datetime(2000, 1, 1, tzinfo=UTC)
+"""The earliest due time that counts as a real time. An earlier one, such as 0, only means "at once"."""
 
 
 @attrs.frozen
 class WaitingJob:
-    """A snapshot of a job that has not finished.
+    """A snapshot of a job that has not finished, or whose finished row its table keeps.
 
     Attributes:
         id: The row or message id, as in `Delivery.id` and the log.
         state: `"running"` if a worker has claimed the job, even if it still waits for a free handler. Otherwise,
-            `"ready"` if it is due. A job that is not due is `"retrying"` if it has used an attempt, and `"scheduled"`
-            if it has not. A row under a row lock or an advisory lock is shown as ready.
-        attempt: The number that the handler has, or will get.
+            `"ready"` if it is due. A job that is not due is `"retrying"` if it has used an attempt or has a failure
+            record, and `"scheduled"` otherwise. A row under a row lock or an advisory lock is shown as ready. A
+            `"finished"` job was acknowledged, dropped or deleted, and only a filter for that state selects it.
+        attempt: The number that the handler has, will get, or had last.
         due: When the job became or will become due, if the queue stores that.
         key: The ordering or partition key, if any.
         unique_key: The unique key, if any.
@@ -34,6 +37,7 @@ class WaitingJob:
         failure: Why the job's latest attempt failed, if that was recorded. A crash leaves no record, and neither does a
             worker that uses row locks or advisory locks.
         unreadable: Why the body or headers cannot be parsed, or None.
+        finished_at: When the job finished, if it has.
     """
 
     id: str
@@ -46,6 +50,7 @@ class WaitingJob:
     headers: Mapping[str, bytes]
     failure: FailureRecord | None
     unreadable: str | None = None
+    finished_at: datetime | None = None
 
 
 def latest_failure(stored: FailureRecord | None, attempt: int) -> FailureRecord | None:
@@ -73,6 +78,14 @@ class JobQuery:
     unique_key: str | None
     state: JobState | None
     contains: bytes
+
+
+def no_finished_jobs(queue: str) -> ValueError:
+    """Return the error for a query for the finished jobs of a queue that does not keep them."""
+    return ValueError(
+        f"{queue!r} keeps no finished jobs, as a table with a processed_at column would; look in the log of workers "
+        "that run with --log-jobs"
+    )
 
 
 class JobChange(enum.Enum):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from actors.admin.dead_letter_pass import DeadLetterPass
 from actors.admin.link_browser import BATCH, browsing
@@ -15,8 +15,12 @@ from actors.admin.selection import DeadMessage, Filter, checked_filter
 from actors.subscription import AnySubscription, in_flight_limit
 from links.abc import Broker, QueueAdmin, Source, log, log_fields
 from links.runtime import on_either_loop
+from links.waiting import HasWaitingJobs
 from settlement.outcomes import Duration, seconds
 from settlement.policy import positive
+
+_ONLY_FOR_JOBS: Final = ("state", "unique_key", "due_since", "due_before", "schedule")
+"""The conditions of a `Filter` that cannot apply to dead letters."""
 
 
 async def _warnings(dead: QueueAdmin, target: QueueAdmin, *, replay: bool, origins: bool = True) -> Sequence[str]:
@@ -31,6 +35,12 @@ async def _warnings(dead: QueueAdmin, target: QueueAdmin, *, replay: bool, origi
 
 def _broker_of(dead_letters: DeadLetters) -> Broker:
     return dead_letters._subscription.source.broker  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+async def are_read_in_place(dead_letters: DeadLetters) -> bool:
+    """Internal. Return whether the dead letters can be read without side effects, as in a table."""
+    async with dead_letters._located() as (dead, _):  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        return isinstance(dead, HasWaitingJobs)
 
 
 class DeadLetters:
@@ -193,7 +203,7 @@ class DeadLetters:
         Cancellation:
             The batch that is being deleted gets up to five seconds to finish. `progress` then gets the final counts.
         """
-        return await self._run("read" if dry_run else "delete", select, limit, rate, progress)
+        return await self._run("count" if dry_run else "delete", select, limit, rate, progress)
 
     def _warn(self, text: str) -> None:
         log.warning("%s: %s", self._subscription.name, text, extra=log_fields(self._subscription.name))
@@ -201,7 +211,7 @@ class DeadLetters:
     @on_either_loop(_broker_of)
     async def _run(
         self,
-        action: Literal["read", "rehearse", "replay", "delete"],
+        action: Literal["read", "count", "rehearse", "replay", "delete"],
         select: Filter,
         limit: int | None,
         rate: float | None,
@@ -209,14 +219,20 @@ class DeadLetters:
         *,
         visit: Callable[[DeadMessage], object] = ignore,
     ) -> Report:
-        """Make one pass over the dead letters, and return its report. `"rehearse"` is the dry run of a replay."""
-        select = checked_filter(select)
-        if select.state is not None or select.unique_key is not None:
-            raise ValueError(
-                "state and unique_key select only waiting jobs; nothing was changed. Select dead letters by id, cause "
-                "or content"
-            )
+        """Make one pass over the dead letters, and return its report.
+
+        `"count"` is the dry run of a deletion, and `"rehearse"` is that of a replay.
+        """
+        select = checked_filter(select, for_change=action != "read")
+        for name in _ONLY_FOR_JOBS:
+            if getattr(select, name) is not None:
+                raise ValueError(
+                    f"{name} selects only waiting jobs; nothing was changed. Select dead letters by id, cause or "
+                    "content"
+                )
         most = check_limits(limit, rate)
+        if select.ids is not None and not select.ids:
+            return Report(total=0)  # Reading a broker's queue in vain could use up attempts.
         async with self._located() as (dead, target):
             for warning in await _warnings(dead, target, replay=action == "replay"):
                 if warning not in self._warned:
@@ -242,7 +258,7 @@ class DeadLetters:
                 if action == "rehearse" and browser.moves_to(target):
                     current.dry_run = True
                     await current.run(current.move, None)
-                elif action in ("read", "rehearse"):
+                elif action in ("read", "count", "rehearse"):
                     await current.run(None, None)
                 elif action == "delete":
                     await current.run(partial(current.atomically, browser.remove), rate)

@@ -12,7 +12,7 @@ import trio
 
 from actors.admin.passes import Pass, Report, check_limits, ignore
 from actors.admin.queues import reaching, responding
-from actors.admin.selection import Filter, checked_filter, needs_whole_job, query_of
+from actors.admin.selection import Filter, checked_filter, lacks_due_time, needs_whole_job, query_of
 from actors.subscription import AnySubscription
 from links.abc import Broker, log, log_fields
 from links.runtime import on_either_loop
@@ -40,7 +40,7 @@ class Jobs:
     ordered table. Any other reads through the table in short statements.
 
     A running schedule publishes its next tick again if that is missing. So deleting the tick does not skip it, and
-    running it now makes an extra run, unless the table keeps its finished rows.
+    running it now makes an extra run with the next tick's message, unless the table keeps its finished rows.
 
     Every method raises `ValueError` for a filter that cannot apply to the queue, and for a queue on AMQP or Pub/Sub.
     Nothing is changed then. It raises `LinkError` if the database fails. The methods work under trio and under asyncio.
@@ -154,7 +154,9 @@ class Jobs:
         visit: Callable[[WaitingJob], object] = ignore,
     ) -> Report:
         """Make one pass over the waiting jobs, and return its report. If `change` is None, the pass only reads."""
-        select = checked_filter(select)
+        select = checked_filter(select, for_change=change is not None)
+        if change is not None and select.state == "finished":
+            raise ValueError("finished jobs can only be listed; nothing was changed. Publish a job to run it again")
         most = check_limits(limit, rate)
         source = self._subscription.source
         admin = _admin_of(self._subscription)
@@ -236,13 +238,20 @@ class _JobPass(Pass[Any]):
         if self.loads:
             job = self.loaded[job_id]
             if not self.select.matches(job):
-                has_failed = job.attempt > 1
-                if has_failed and self.select.undecided(job):
-                    self.report.undecided += 1
+                self._count_if_undecided(job)
                 return False
             self.visit(job)
         self.report.matched += 1
         return True
+
+    def _count_if_undecided(self, job: WaitingJob) -> None:
+        """Count a job in the report if it was left out only because it lacks a failure record or a due time."""
+        if not self.select.undecided(job):
+            return
+        if job.attempt > 1 or lacks_due_time(self.select, job):
+            self.report.undecided += 1
+        else:
+            self.report.not_failed += 1
 
     def _name(self, job_id: Any) -> str:
         return self.browser.name(job_id)
@@ -251,8 +260,8 @@ class _JobPass(Pass[Any]):
         gaps = [self.browser.incomplete]
         if self.report.undecided:
             gaps.append(
-                f"left out {self.report.undecided} jobs that have used an attempt but have no failure record, as after "
-                "a crash; select them by state, id or content"
+                f"left out {self.report.undecided} jobs that have no due time, or that have used an attempt but have "
+                "no failure record, as after a crash; select them by state, id or content"
             )
         return gaps
 

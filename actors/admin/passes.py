@@ -45,6 +45,8 @@ class Report:
         errors: The causes of the first 100 failures.
         incomplete: Why some may have been missed, or None. Reaching `limit` does not set this.
         undecided: How many were left out only because they lack the failure record or time that the filter needs.
+        not_failed: How many waiting jobs were left out only because the filter concerns failures, and they have had
+            none.
     """
 
     total: int | None = None
@@ -56,6 +58,7 @@ class Report:
     errors: list[str] = attrs.Factory(list[str])
     incomplete: str | None = None
     undecided: int = 0
+    not_failed: int = 0
 
 
 def ignore(_value: object) -> None:

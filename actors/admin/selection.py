@@ -5,14 +5,17 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from datetime import datetime
-from typing import Any, Final
+from functools import wraps
+from typing import Any, Final, TypeVar
 
 import attrs
 
-from links.waiting import JOB_STATES, JobQuery, JobState, WaitingJob
+from actors.schedule import ticks_by_name
+from links.waiting import EARLIEST_REAL_TIME, JOB_STATES, JobQuery, JobState, WaitingJob
 from settlement.delivery import NO_HEADERS
 from settlement.failures import FailureRecord
 
+T = TypeVar("T")
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGNORECASE)
 
 
@@ -41,9 +44,30 @@ class DeadMessage:
     failed_at: datetime | None = None
 
 
+def _recording_conditions(cls: type[T]) -> type[T]:
+    """Make `Filter` store in `_given` the names of the conditions that were passed to it.
+
+    Their values cannot tell, because a caller's missing value is None, and so are the defaults.
+    """
+    initialize = cls.__init__
+
+    @wraps(initialize)
+    def initialize_and_record(self: T, *positional: Any, **arguments: Any) -> None:
+        initialize(self, *positional, **arguments)
+        object.__setattr__(self, "_given", tuple(name for name in arguments if name != "any_origin"))
+
+    cls.__init__ = initialize_and_record  # type: ignore[method-assign,assignment]  # This is the decorator's purpose.
+    return cls
+
+
+@_recording_conditions
 @attrs.frozen(kw_only=True)
 class Filter:
     """Conditions that must all hold. A message without a failure record or time fails those that need one.
+
+    `Filter()` selects everything. A condition that is None does not apply, and neither does an empty `contains` or
+    `headers`. So that a missing value cannot select a whole queue, the calls that change messages raise `ValueError`
+    for a filter that was given conditions, if none of them applies or the only one is an empty `reason`.
 
     Raises:
         ValueError: `ids` is not a collection of strings, a time has no zone, or `state` is unknown.
@@ -60,7 +84,11 @@ class Filter:
         where: This function returns True for the `DeadMessage` or `WaitingJob`.
         any_origin: Also select dead letters that are recorded as coming from another source.
         unique_key: The job has this unique key. Only for waiting jobs.
-        state: The job is `"ready"`, `"scheduled"`, `"retrying"` or `"running"`. Only for waiting jobs.
+        state: The job is `"ready"`, `"scheduled"`, `"retrying"` or `"running"`. Only for waiting jobs. `"finished"`
+            lists the rows that a table with a `processed_at` column has kept.
+        due_since: `WaitingJob.due` is not before this. Only for waiting jobs.
+        due_before: `WaitingJob.due` is before this. Only for waiting jobs.
+        schedule: The job is a tick of the schedule with this name. Only for waiting jobs.
     """
 
     ids: Collection[str] | None = None
@@ -75,6 +103,10 @@ class Filter:
     any_origin: bool = False
     unique_key: str | None = None
     state: JobState | None = None
+    due_since: datetime | None = None
+    due_before: datetime | None = None
+    schedule: str | None = None
+    _given: tuple[str, ...] = attrs.field(default=(), init=False, eq=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         ids = self.ids
@@ -82,9 +114,10 @@ class Filter:
             object.__setattr__(self, "ids", frozenset[str](ids))
         if isinstance(self.ids, str) or not all(isinstance(each, str) for each in self.ids or ()):
             raise ValueError(f"ids must be a collection of strings, such as ['12'], not {self.ids!r}")
-        for time in (self.since, self.before):
+        for name in ("since", "before", "due_since", "due_before"):
+            time = getattr(self, name)
             if time is not None and (not isinstance(time, datetime) or time.utcoffset() is None):
-                raise ValueError(f"since and before must be datetimes with a time zone, not {time!r}")
+                raise ValueError(f"{name} must be a datetime with a time zone, not {time!r}")
         if self.state is not None and self.state not in JOB_STATES:
             raise ValueError(f"state must be one of {', '.join(JOB_STATES)}, not {self.state!r}")
 
@@ -99,9 +132,11 @@ class Filter:
         return self._lacks(message) and self._may_match(message)
 
     def _lacks(self, message: DeadMessage | WaitingJob) -> bool:
-        """Return whether a message lacks a failure record or a failure time that the conditions need."""
+        """Return whether a message lacks a failure record, a failure time or a due time that the conditions need."""
         needs_record = self.error_type is not None or self.reason is not None
         if needs_record and message.failure is None:
+            return True
+        if lacks_due_time(self, message):
             return True
         needs_time = self.since is not None or self.before is not None
         return needs_time and _time(message) is None
@@ -118,12 +153,12 @@ class Filter:
             if self.reason is not None and self.reason not in failure.reason:
                 return False
 
-        time = _time(message)
-        if time is not None:
-            if self.since is not None and time < self.since:
-                return False
-            if self.before is not None and time >= self.before:
-                return False
+        if _is_outside(_time(message), self.since, self.before):
+            return False
+        if _is_outside(_due_time(message), self.due_since, self.due_before):
+            return False
+        if self.schedule is not None and not _is_tick_of(self.schedule, message):
+            return False
 
         return (
             self.contains in message.body
@@ -134,20 +169,42 @@ class Filter:
         )
 
 
-def checked_filter(select: Filter) -> Filter:
-    """Return a filter with its ids as a set. Raises `TypeError` if it or its `contains` has the wrong type."""
+def checked_filter(select: Filter, *, for_change: bool) -> Filter:
+    """Return a filter with its ids as a set.
+
+    Raises:
+        TypeError: It or its `contains` has the wrong type.
+        ValueError: It is `for_change`, and selects everything although it was given conditions.
+    """
     if not isinstance(select, Filter):
         raise TypeError(f"select must be a Filter, such as Filter(ids=['12']), not {select!r}")
     if not isinstance(select.contains, bytes | bytearray | memoryview):
         raise TypeError(f"contains must be bytes, such as b'lamp', not {select.contains!r}; nothing was changed")
+    given = select._given  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    if for_change and given and has_no_condition(select):
+        raise ValueError(
+            f"the filter has no value for {', '.join(given)}, so it would select the whole queue; nothing was changed. "
+            "Pass a value, or pass Filter() without arguments to select everything"
+        )
     if select.ids is None:
         return select
     return attrs.evolve(select, ids=frozenset(select.ids))
 
 
+def has_no_condition(select: Filter) -> bool:
+    """Return whether a filter names nothing. An empty `reason` is part of every reason, so it does not count."""
+    return attrs.evolve(select, any_origin=False, reason=select.reason or None) == Filter()
+
+
+def lacks_due_time(select: Filter, message: DeadMessage | WaitingJob) -> bool:
+    """Return whether a filter selects by due time, and a message has none."""
+    needs_due_time = select.due_since is not None or select.due_before is not None
+    return needs_due_time and _due_time(message) is None
+
+
 def query_of(select: Filter) -> JobQuery:
     """Return the conditions that a server can apply to waiting jobs. Raises `TypeError` for a value's wrong type."""
-    for name in ("key", "unique_key", "error_type", "reason"):
+    for name in ("key", "unique_key", "error_type", "reason", "schedule"):
         value = getattr(select, name)
         if not isinstance(value, str | None):
             raise TypeError(f"{name} must be a string, not {value!r}; nothing was changed")
@@ -175,6 +232,28 @@ def _time(message: DeadMessage | WaitingJob) -> datetime | None:
     if time is None and message.failure is not None:
         time = message.failure.time
     return time if time and time.tzinfo else None
+
+
+def _due_time(message: DeadMessage | WaitingJob) -> datetime | None:
+    """Return when a job became or will become due. A time that only means "at once" does not tell its age."""
+    if isinstance(message, DeadMessage) or message.due is None or message.due < EARLIEST_REAL_TIME:
+        return None
+    return message.due
+
+
+def _is_outside(time: datetime | None, since: datetime | None, before: datetime | None) -> bool:
+    """Return whether a time is known, and is earlier than `since` or no earlier than `before`."""
+    if time is None:
+        return False
+    if since is not None and time < since:
+        return True
+    return before is not None and time >= before
+
+
+def _is_tick_of(schedule: str, message: DeadMessage | WaitingJob) -> bool:
+    if isinstance(message, DeadMessage) or message.unique_key is None:
+        return False
+    return schedule in ticks_by_name([message.unique_key])
 
 
 def _spellings(message_id: str) -> list[str]:

@@ -14,7 +14,7 @@ import trio
 
 from actors.admin import DeadMessage, Filter, Report, WaitingJob
 from actors.admin.passes import ignore
-from actors.cli.filters import filter_of
+from actors.cli.filters import Selection, filter_of
 from actors.cli.signals import escalating
 from actors.cli.summary import Group, Summary
 from actors.cli.terminal import BROKER, FAILED, INCOMPLETE, Terminal, escape
@@ -58,6 +58,7 @@ class Action(NamedTuple):
         name: The command's name, which is also its `action` in JSON.
         verb: As in "Would delete".
         past: As in "Deleted 3".
+        question: As in "Permanently delete 3 jobs?".
         failed: As in "2 failed".
         would_fail: As in "2 would fail", in a dry run.
     """
@@ -65,6 +66,7 @@ class Action(NamedTuple):
     name: str
     verb: str
     past: str
+    question: str
     failed: str = "failed"
     would_fail: str = "would fail"
 
@@ -137,7 +139,7 @@ class Browsing:
             terminal.line(line)
         return 0
 
-    def change(self, method: Operation, action: Action) -> int:
+    def change(self, method: Operation, action: Action, selection: Selection) -> int:
         """Change the selected messages and write the counts, also if a signal or an error ends the pass."""
         options = self.options
         latest: Report | None = None
@@ -147,7 +149,7 @@ class Browsing:
             latest = report
 
         operation = partial(
-            method, filter_of(options), limit=options["limit"], rate=options["rate"], dry_run=options["dry_run"]
+            method, selection.select, limit=selection.limit, rate=options["rate"], dry_run=options["dry_run"]
         )
         title = "Reading" if options["dry_run"] else action.verb.capitalize()
         try:
@@ -164,9 +166,12 @@ class Browsing:
                 self._conclude(latest)
             raise
 
+        # After a count, the pass stops at the last message that was counted, and may not meet the same gaps.
+        if selection.incomplete and selection.incomplete not in (report.incomplete or ""):
+            report.incomplete = "; ".join(filter(None, (report.incomplete, f"while counting, {selection.incomplete}")))
         self._write_counts(report, action)
         code = self._conclude(report)
-        expected = len(set(options["ids"]))
+        expected = len(selection.select.ids or ())
         if options["limit"]:
             expected = min(expected, options["limit"])
         if report.matched < expected:
@@ -200,6 +205,12 @@ class Browsing:
             )
         if report.foreign:
             terminal.note("info", f"left out {report.foreign} from other queues; --any-origin includes them")
+        if report.not_failed and (self.options.get("since") or self.options.get("before")):
+            terminal.note(
+                "info",
+                f"left out {report.not_failed} jobs that have not failed, because --since and --before concern "
+                "failures; --due-since and --due-before select by age",
+            )
         if report.total is None and not report.scanned:
             terminal.note("info", "nothing arrived; messages that a killed process held can take a minute to return")
         if report.incomplete:

@@ -9,10 +9,23 @@ from typing import Any, Final
 import click
 import trio
 
-from actors.admin import DeadLetters, DeadMessage, Filter
+from actors.admin import DeadLetters, DeadMessage
+from actors.admin.dead_letters import are_read_in_place
+from actors.admin.selection import has_no_condition
 from actors.cli.application import Application, consumed_names, load, subscriptions_of, with_application
-from actors.cli.browsing import Action, Browsing, View, body_cell, cause_cell, choose, list_each, time_cell
-from actors.cli.filters import CHANGES, FILTERS, LISTING, SUBSCRIPTION, YES, StrictCommand, filter_of, with_options
+from actors.cli.browsing import Action, Browsing, Operation, View, body_cell, cause_cell, choose, list_each, time_cell
+from actors.cli.consent import WHOLE_QUEUE, Consent, Count, consent_for, count_by_depth, count_by_dry_run, get_consent
+from actors.cli.filters import (
+    CHANGES,
+    FILTERS,
+    LISTING,
+    SUBSCRIPTION,
+    YES,
+    Selection,
+    StrictCommand,
+    selection_of,
+    with_options,
+)
 from actors.cli.terminal import Terminal
 from actors.subscription import AnySubscription
 from links.abc import Source
@@ -28,8 +41,8 @@ _FILTERS = (
     *FILTERS,
     click.option("--any-origin", is_flag=True, help="Include dead letters that came from other queues."),
 )
-_REPLAY: Final = Action("replay", "replay", "Replayed")
-_DELETE: Final = Action("delete", "delete", "Deleted")
+_REPLAY: Final = Action("replay", "replay", "Replayed", "Replay")
+_DELETE: Final = Action("delete", "delete", "Deleted", "Permanently delete")
 
 
 def _row(message: DeadMessage) -> Sequence[object]:
@@ -57,9 +70,12 @@ def _defaults(application: Application) -> Sequence[AnySubscription]:
 
 
 def _open(
-    terminal: Terminal, application: Application, options: dict[str, Any], action: str = "read"
-) -> tuple[Browsing, DeadLetters]:
-    """Choose the subscription, and locate its dead letters. Warn and ask first, while no connection is open."""
+    terminal: Terminal, application: Application, options: dict[str, Any], action: str
+) -> tuple[Browsing, DeadLetters, bool]:
+    """Choose the subscription, locate its dead letters, and warn of the side effects of an action on them.
+
+    The last result says whether there was a warning. No connection stays open, so the caller can ask a question.
+    """
     subscriptions = subscriptions_of(application)
     subscription = choose(subscriptions, options["name"], _defaults(application))
     source: Any = None
@@ -74,16 +90,56 @@ def _open(
         warnings += trio.run(_shared_destination_warnings, subscription, subscriptions)
     for warning in warnings:
         terminal.note("warning", warning)
+    return Browsing(terminal, subscription.name, _VIEW, options), letters, bool(warnings)
 
-    if action == "delete" and not options["yes"]:
-        total = trio.run(letters.count)
-        everything = filter_of(options) == Filter() and not options["limit"]
-        which = "ALL" if everything else "the selected"
-        stored = "" if total is None else f" ({total} stored)"
-        terminal.confirm(f"Permanently delete {which} dead letters of {subscription.name!r}{stored}?")
-    elif warnings and not options["yes"]:
+
+def _open_to_read(terminal: Terminal, application: Application, options: dict[str, Any]) -> tuple[Browsing, Operation]:
+    """Locate the dead letters, and ask if reading them has side effects. Return what shows and what scans them."""
+    browsing, letters, has_warned = _open(terminal, application, options, "read")
+    if has_warned and not options["yes"]:
         terminal.confirm("Continue?")
-    return Browsing(terminal, subscription.name, _VIEW, options), letters
+    return browsing, letters.scan
+
+
+def _change(terminal: Terminal, application: Application, options: dict[str, Any], action: Action) -> int:
+    """Replay or delete the selected dead letters, once the operator has agreed. Return the exit code."""
+    selection = selection_of(options)
+    select = selection.select
+    browsing, letters, has_warned = _open(terminal, application, options, "read" if options["dry_run"] else action.name)
+    method = letters.delete if action is _DELETE else letters.replay
+    if options["dry_run"] and has_warned and not options["yes"]:
+        terminal.confirm("Continue?")
+
+    why_wide = WHOLE_QUEUE if has_no_condition(select) and not options["everything"] else None
+    consent = consent_for(browsing, is_wide=why_wide is not None, needs_yes=action is _DELETE or has_warned)
+    if consent is not Consent.GIVEN:
+        # A broker's queue is read twice only for a question that precedes a deletion, which cannot be undone.
+        may_read = consent is Consent.ASK and action is _DELETE and terminal.can_ask
+        count = _count(browsing, letters, method, selection, may_read=may_read)
+        get_consent(browsing, consent, action, select, count, why_wide=why_wide)
+        selection = count.selection
+    return browsing.change(method, action, selection)
+
+
+def _count(
+    browsing: Browsing, letters: DeadLetters, method: Operation, selection: Selection, *, may_read: bool
+) -> Count:
+    """Count the selected dead letters as exactly as their transport allows.
+
+    On a broker, reading can use up attempts or hide messages for a while, and stops at `--max-held`. So the broker's
+    own count is preferred where it applies, and the messages are otherwise read only if `may_read` is set.
+    """
+    if trio.run(are_read_in_place, letters):
+        return count_by_dry_run(browsing, method, selection)
+    if has_no_condition(selection.select):
+        depth = trio.run(letters.count)
+        if depth is not None:
+            return count_by_depth(selection, depth)
+    if not may_read:
+        return Count(selection)
+    if trio.run(partial(letters.warnings, origins=False)):
+        browsing.terminal.confirm("Read the dead letters, in order to count them?")
+    return count_by_dry_run(browsing, method, selection)
 
 
 async def _shared_destination_warnings(
@@ -110,8 +166,12 @@ def dead() -> None:
     """List, show, replay and delete dead letters.
 
     Without a terminal, delete needs --yes. The others need it only after a warning of a side effect, such as when
-    reading on a broker uses up delivery attempts.
+    reading on a broker uses up delivery attempts. To change all dead letters, pass --all. Without that or a filter, a
+    command that does not ask warns and waits for ten seconds.
     """
+
+
+dead.command_class = StrictCommand
 
 
 @dead.command("list")
@@ -124,8 +184,8 @@ def list_command(terminal: Terminal, application: Application, **options: Any) -
     """
 
     def list_one(name: str | None) -> int:
-        browsing, letters = _open(terminal, application, {**options, "name": name})
-        return browsing.list(letters.scan)
+        browsing, scan = _open_to_read(terminal, application, {**options, "name": name})
+        return browsing.list(scan)
 
     names = [each.name for each in _defaults(application) if each.policy.dead_letter is not None]
     if options["name"] is not None or options["source"] is not None or len(names) <= 1:
@@ -139,8 +199,8 @@ def list_command(terminal: Terminal, application: Application, **options: Any) -
 @with_options(*_ACCESS)
 def show(terminal: Terminal, application: Application, *, message_id: str, **options: Any) -> int:
     """Show one dead letter in full."""
-    browsing, letters = _open(terminal, application, options)
-    return browsing.show(letters.scan, message_id)
+    browsing, scan = _open_to_read(terminal, application, options)
+    return browsing.show(scan, message_id)
 
 
 @dead.command()
@@ -148,11 +208,10 @@ def show(terminal: Terminal, application: Application, *, message_id: str, **opt
 @with_options(*CHANGES, *_FILTERS, *_ACCESS)
 def replay(terminal: Terminal, application: Application, **options: Any) -> int:
     """Return dead letters to their queue, at attempt 1."""
-    browsing, letters = _open(terminal, application, options, "read" if options["dry_run"] else "replay")
-    return browsing.change(letters.replay, _REPLAY)
+    return _change(terminal, application, options, _REPLAY)
 
 
-@dead.command(cls=StrictCommand)  # The others destroy nothing, so they keep accepting what earlier releases did.
+@dead.command()
 @with_application
 @with_options(*CHANGES, *_FILTERS, *_ACCESS)
 def delete(terminal: Terminal, application: Application, **options: Any) -> int:
@@ -160,5 +219,4 @@ def delete(terminal: Terminal, application: Application, **options: Any) -> int:
 
     Without a terminal, this needs --yes.
     """
-    browsing, letters = _open(terminal, application, options, "read" if options["dry_run"] else "delete")
-    return browsing.change(letters.delete, _DELETE)
+    return _change(terminal, application, options, _DELETE)

@@ -5,20 +5,37 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, TypeVar
 
+import attrs
 import click
 
 from actors.admin import Filter
+from actors.admin.selection import has_no_condition
+from links.waiting import JOB_STATES
 
 F = TypeVar("F", bound=Callable[..., Any])
 _SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+_PLAIN_CONDITIONS: Final = (
+    "error_type",
+    "reason",
+    "since",
+    "before",
+    "key",
+    "any_origin",
+    "unique_key",
+    "state",
+    "due_since",
+    "due_before",
+    "schedule",
+)
+"""The options whose values are passed to `Filter` unchanged, under the same names."""
 
 
 def _time(text: str) -> datetime:
-    """Parse the value of `--since` or `--before`: an age such as `2h`, or an ISO time, which is in UTC by default."""
+    """Parse the value of an option such as `--since`: an age such as `2h`, or an ISO time, by default in UTC."""
     try:
         if match := re.fullmatch(r"(\d+)([smhd])", text):
             number, unit = match.groups()
@@ -40,6 +57,25 @@ def _text(text: str) -> str:
     if not text:  # It is probably an unset shell variable.
         raise click.BadParameter("an empty text would select everything")
     return text
+
+
+def _schedule_name(text: str) -> str:
+    if not text:
+        raise click.BadParameter("give the name of a schedule")
+    return text
+
+
+def _id_list(path: str) -> frozenset[str]:
+    """Read the value of `--ids-from`: a file with one id on each line, or standard input for `-`."""
+    try:
+        with click.open_file(path, "rb") as file:
+            text = file.read().decode("utf-8-sig")
+    except OSError as error:
+        raise click.BadParameter(f"cannot read {path!r}: {error.strerror}") from None
+    except UnicodeDecodeError:
+        raise click.BadParameter("the ids must be text in UTF-8, with one id on each line") from None
+    ids = {line.strip() for line in text.splitlines()}
+    return frozenset(ids - {""})
 
 
 class StrictCommand(click.Command):
@@ -72,6 +108,14 @@ SUBSCRIPTION = click.option(
 YES = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 FILTERS = (
     click.option("--id", "ids", multiple=True, metavar="ID", help="This id. Repeatable."),
+    click.option(
+        "--ids-from",
+        "id_lists",
+        type=_id_list,
+        multiple=True,
+        metavar="FILE",
+        help="The ids on the lines of this file, or of standard input for -. An empty list selects nothing.",
+    ),
     click.option("--error-type", metavar="CLASS", help="This recorded exception class."),
     click.option("--reason", type=_text, metavar="TEXT", help="The recorded reason contains this."),
     click.option("--since", type=_time, metavar="TIME", help="Failed since this age (2h) or ISO time (UTC)."),
@@ -80,35 +124,76 @@ FILTERS = (
     click.option("--header", "headers", type=_header, multiple=True, metavar="NAME=VALUE", help="Repeatable."),
     click.option("--key", help="This ordering or partition key."),
 )
+JOB_FILTERS = (
+    click.option("--state", type=click.Choice(JOB_STATES), help="Only jobs in this state."),
+    click.option("--unique-key", metavar="KEY", help="This unique key."),
+    click.option("--schedule", type=_schedule_name, metavar="NAME", help="The ticks of this schedule."),
+    click.option("--due-before", type=_time, metavar="TIME", help="Due before this age (3h) or ISO time (UTC)."),
+    click.option("--due-since", type=_time, metavar="TIME", help="Due since this age or time, or not due yet."),
+    *FILTERS,
+)
 LISTING = (
     click.option("--summary", is_flag=True, help="Count them in groups instead of listing each."),
     click.option("--limit", type=click.IntRange(0), help="The most to select; 0 for all.  [default: 100 in a list]"),
 )
 CHANGES = (
+    click.option("--all", "everything", is_flag=True, help="The whole queue, instead of a filter."),
     click.option("--limit", type=click.IntRange(1), help="The most to select."),
     click.option("--rate", type=float, help="The most per second."),
     click.option("--dry-run", is_flag=True, help="Only count what would be selected."),
 )
 
 
+@attrs.frozen(kw_only=True)
+class Selection:
+    """The messages that a command is to change.
+
+    Attributes:
+        select: Their conditions.
+        limit: The most to change.
+        incomplete: Why counting them may have missed some, which are then not changed either.
+    """
+
+    select: Filter
+    limit: int | None
+    incomplete: str | None = None
+
+
+def selection_of(options: Mapping[str, Any]) -> Selection:
+    """Build the selection of a command that changes messages."""
+    select = filter_of(options)
+    if options["everything"] and not has_no_condition(select):
+        raise click.UsageError("--all means the whole queue, so use either that or a filter; nothing was changed")
+    return Selection(select=select, limit=options["limit"])
+
+
 def filter_of(options: Mapping[str, Any]) -> Filter:
     """Build the filter from a command's options."""
+    # A filter refuses to change anything if it is passed only None, so absent options are left out.
+    conditions = {name: options[name] for name in _PLAIN_CONDITIONS if options.get(name) is not None}
+    if options["ids"] or options["id_lists"]:
+        conditions["ids"] = frozenset(options["ids"]).union(*options["id_lists"])
+    if options["headers"]:
+        conditions["headers"] = _headers(options["headers"])
+
     texts = [os.fsencode(text) for text in options["contains"]]
 
     def contains_all(message: Any) -> bool:
         return all(text in message.body for text in texts)
 
-    return Filter(
-        ids=frozenset(options["ids"]) or None,
-        error_type=options["error_type"],
-        reason=options["reason"],
-        since=options["since"],
-        before=options["before"],
-        contains=texts[0] if texts else b"",
-        where=contains_all if len(texts) > 1 else None,
-        headers=dict(options["headers"]),
-        key=options["key"],
-        any_origin=options.get("any_origin", False),
-        unique_key=options.get("unique_key"),
-        state=options.get("state"),
-    )
+    if texts:
+        conditions["contains"] = texts[0]
+    if len(texts) > 1:
+        conditions["where"] = contains_all
+    return Filter(**conditions)
+
+
+def _headers(pairs: Sequence[tuple[str, bytes]]) -> dict[str, bytes]:
+    headers: dict[str, bytes] = {}
+    for name, value in pairs:
+        if headers.setdefault(name, value) != value:
+            raise click.UsageError(
+                f"--header {name} can be given only once, because all conditions must hold; run one command for each "
+                "value"
+            )
+    return headers

@@ -2,28 +2,43 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+import attrs
 import click
 
-from actors.admin import Filter, Jobs, WaitingJob
+from actors.admin import Filter, Jobs, Report, WaitingJob
+from actors.admin.selection import has_no_condition
 from actors.admin.ticks import queue_identity, tick_queues
 from actors.cli.application import Application, inventory_of, subscriptions_of, with_application
-from actors.cli.browsing import Action, Browsing, View, body_cell, cause_cell, choose, list_each, run_pass, time_cell
-from actors.cli.filters import CHANGES, FILTERS, LISTING, SUBSCRIPTION, YES, StrictCommand, filter_of, with_options
+from actors.cli.browsing import Action, Browsing, View, body_cell, cause_cell, choose, list_each, time_cell
+from actors.cli.consent import WHOLE_QUEUE, Consent, consent_for, count_by_dry_run, get_consent
+from actors.cli.filters import (
+    CHANGES,
+    JOB_FILTERS,
+    LISTING,
+    SUBSCRIPTION,
+    YES,
+    StrictCommand,
+    selection_of,
+    with_options,
+)
 from actors.cli.terminal import USAGE, Terminal
 from actors.subscription import AnySubscription
-from links.waiting import JOB_STATES
 
-_FILTERS = (
-    click.option("--state", type=click.Choice(JOB_STATES), help="Only jobs in this state."),
-    click.option("--unique-key", metavar="KEY", help="This unique key."),
-    *FILTERS,
+_RUN_NOW: Final = Action("run-now", "bring forward", "Brought forward", "Bring forward", "skipped", "would be skipped")
+_DELETE: Final = Action("delete", "delete", "Deleted", "Permanently delete", "skipped", "would be skipped")
+_FINDS_SCHEDULED: Final = (
+    "the filter also selects jobs that are scheduled for later, whose due times will be lost; choose with "
+    "--state retrying, --state scheduled, --id or --unique-key"
 )
-_RUN_NOW: Final = Action("run-now", "bring forward", "Brought forward", "skipped", "would be skipped")
-_DELETE: Final = Action("delete", "delete", "Deleted", "skipped", "would be skipped")
+_HANDLERS_GO_ON: Final = (
+    "deleting a running job does not stop it at once: an async handler is cancelled when its worker next renews the "
+    "lease, and a def handler runs to its end and has its effects, unless you kill its worker"
+)
 
 
 def _row(job: WaitingJob) -> Sequence[object]:
@@ -36,6 +51,7 @@ def _fields(job: WaitingJob) -> Sequence[tuple[str, object]]:
         ("State", job.state),
         ("Attempt", job.attempt),
         ("Due (UTC)", time_cell(job.due)),
+        ("Finished (UTC)", time_cell(job.finished_at)),
         ("Key", job.key),
         ("Unique key", job.unique_key),
         ("Unreadable", job.unreadable),
@@ -53,23 +69,19 @@ _HEADINGS: Final = ("ID", "State", "Attempt", "Due (UTC)", "Latest failure", "Bo
 _VIEW: Final = View("job", _HEADINGS, _row, _fields, skip_level="warning")  # Workers routinely get to some jobs first.
 
 
-def _warn_of_schedule(terminal: Terminal, application: Application, subscription: AnySubscription) -> None:
-    """Warn if a schedule publishes to the subscription's queue, because it restores a tick that is gone."""
+def _schedules_of(application: Application, subscription: AnySubscription) -> list[str]:
+    """Name a schedule that publishes to the subscription's queue. The list is empty if there is none."""
     own_places = [queue_identity(queue) for _, queue in tick_queues([subscription])]
-    for name, queue in tick_queues(inventory_of(application).schedules):
-        if queue_identity(queue) in own_places:
-            terminal.note(
-                "warning",
-                f"schedule {name!r} publishes its next tick again if that is deleted or has run early, so the tick "
-                "still runs at its time; to prevent that, first deploy without the schedule",
-            )
+    queues = tick_queues(inventory_of(application).schedules)
+    return [name for name, queue in queues if queue_identity(queue) in own_places]
 
 
 @click.group()
 def jobs() -> None:
     """List, show, hasten and delete the waiting jobs of queue tables.
 
-    Without a terminal, delete needs --yes, and so does run-now without a filter.
+    Without a terminal, delete needs --yes, and so does run-now for the whole queue. To change the whole queue, pass
+    --all. Without that or a filter, a command that does not ask warns and waits for ten seconds.
     """
 
 
@@ -78,7 +90,7 @@ jobs.command_class = StrictCommand
 
 @jobs.command("list")
 @with_application
-@with_options(SUBSCRIPTION, *LISTING, *_FILTERS)
+@with_options(SUBSCRIPTION, *LISTING, *JOB_FILTERS)
 def list_command(terminal: Terminal, application: Application, **options: Any) -> int:
     """List unfinished jobs, or count them by state and cause.
 
@@ -110,48 +122,95 @@ def list_command(terminal: Terminal, application: Application, **options: Any) -
 @click.argument("job_id", metavar="ID")
 @with_options(SUBSCRIPTION)
 def show(terminal: Terminal, application: Application, *, job_id: str, **options: Any) -> int:
-    """Show one job in full, with its latest failure."""
+    """Show one job in full, with its latest failure.
+
+    A finished job is shown too, if its table has a processed_at column.
+    """
     subscription = choose(subscriptions_of(application), options["name"])
-    advice = "; it may have finished or become a dead letter"
-    return Browsing(terminal, subscription.name, _VIEW, options).show(Jobs(subscription).scan, job_id, advice)
+    scan = partial(_scan_also_finished, Jobs(subscription))
+    advice = "; it may have finished or become a dead letter, so try `dead show`, and search the workers' logs"
+    return Browsing(terminal, subscription.name, _VIEW, options).show(scan, job_id, advice)
+
+
+async def _scan_also_finished(queue: Jobs, visit: Callable[[WaitingJob], object], select: Filter, **how: Any) -> Report:
+    """Scan a queue's unfinished jobs. If none is selected, scan the finished ones that its table keeps."""
+    report = await queue.scan(visit, select, **how)
+    if not report.matched:
+        with suppress(ValueError):  # The queue keeps no finished jobs. The first scan has checked all else.
+            return await queue.scan(visit, attrs.evolve(select, state="finished"), **how)
+    return report
 
 
 @jobs.command("run-now")
 @with_application
-@with_options(SUBSCRIPTION, *CHANGES, *_FILTERS, YES)
+@with_options(SUBSCRIPTION, *CHANGES, *JOB_FILTERS, YES)
 def run_now(terminal: Terminal, application: Application, **options: Any) -> int:
     """End the delay of jobs, and put them before the backlog.
 
-    They keep their attempts and priorities. In an ordered or FIFO table, they wait for their turn. Without a filter,
-    this asks first, and needs --yes if there is no terminal.
+    They keep their attempts and priorities. In an ordered or FIFO table, they wait for their turn. For the whole queue,
+    this asks first. It also asks if it finds scheduled jobs other than by --id, --unique-key or --state scheduled.
     """
     subscription = choose(subscriptions_of(application), options["name"])
-    _warn_of_schedule(terminal, application, subscription)
-    if filter_of(options) == Filter() and not (options["yes"] or options["dry_run"]):
-        which = f"the first {options['limit']}" if options["limit"] else "ALL"
-        terminal.confirm(f"Run {which} jobs of {subscription.name!r} now, even those that are scheduled for later?")
-    return Browsing(terminal, subscription.name, _VIEW, options).change(Jobs(subscription).run_now, _RUN_NOW)
+    browsing = Browsing(terminal, subscription.name, _VIEW, options)
+    method = Jobs(subscription).run_now
+    selection = selection_of(options)
+    select = selection.select
+    for name in _schedules_of(application, subscription):
+        terminal.note(
+            "warning",
+            f"schedule {name!r} publishes its next tick again if that has run early, so its message runs twice; to "
+            "repeat an earlier tick, use `trio-settlement publish`",
+        )
+
+    is_whole_queue = has_no_condition(select)
+    if is_whole_queue:
+        why_wide = None if options["everything"] else WHOLE_QUEUE
+    elif select.ids is None and select.unique_key is None and select.state is None:
+        why_wide = _FINDS_SCHEDULED
+    else:
+        why_wide = None
+    consent = consent_for(browsing, is_wide=why_wide is not None, needs_yes=is_whole_queue)
+    if consent is not Consent.GIVEN:
+        count = count_by_dry_run(browsing, method, selection)
+        if is_whole_queue or count.states["scheduled"]:
+            get_consent(browsing, consent, _RUN_NOW, select, count, why_wide=why_wide)
+        selection = count.selection
+    return browsing.change(method, _RUN_NOW, selection)
 
 
 @jobs.command()
 @with_application
-@click.option("--running", is_flag=True, help="Also delete running jobs, whose async handlers are then cancelled.")
-@with_options(SUBSCRIPTION, *CHANGES, *_FILTERS, YES)
-def delete(terminal: Terminal, application: Application, *, running: bool, **options: Any) -> int:
+@click.option("--even-running", is_flag=True, help="Do not skip those of the selected jobs that are running.")
+@click.option("--running", is_flag=True, hidden=True)  # The earlier name, which reads like a filter.
+@with_options(SUBSCRIPTION, *CHANGES, *JOB_FILTERS, YES)
+def delete(terminal: Terminal, application: Application, *, even_running: bool, running: bool, **options: Any) -> int:
     """Permanently delete jobs, after asking.
 
     Without a terminal, this needs --yes. A job that is running, or starts meanwhile, is skipped and reported.
     """
     subscription = choose(subscriptions_of(application), options["name"])
-    method = partial(Jobs(subscription).delete, running=running)
-    select = filter_of(options)
-    if select.state == "running" and not running:
-        raise click.UsageError("running jobs are deleted only with --running; nothing was deleted")
-    _warn_of_schedule(terminal, application, subscription)
-    if not (options["yes"] or options["dry_run"]):
-        rehearsal = partial(method, select, limit=options["limit"], rate=options["rate"], dry_run=True)
-        report = run_pass(terminal, "Counting", rehearsal)
-        which = "ALL" if select == Filter() and not options["limit"] else "the selected"
-        count = report.matched - report.failed
-        terminal.confirm(f"Permanently delete {which} jobs of {subscription.name!r} ({count} at present)?")
-    return Browsing(terminal, subscription.name, _VIEW, options).change(method, _DELETE)
+    browsing = Browsing(terminal, subscription.name, _VIEW, options)
+    even_running = even_running or running
+    method = partial(Jobs(subscription).delete, running=even_running)
+    selection = selection_of(options)
+    select = selection.select
+    if select.state == "running" and not even_running:
+        raise click.UsageError("running jobs are deleted only with --even-running; nothing was deleted")
+    for name in _schedules_of(application, subscription):
+        terminal.note(
+            "warning",
+            f"schedule {name!r} publishes its next tick again if that is deleted, so the tick still runs at its time; "
+            "to prevent that, first deploy without the schedule",
+        )
+    if even_running:
+        terminal.note("warning", _HANDLERS_GO_ON)
+
+    why_wide = WHOLE_QUEUE if has_no_condition(select) and not options["everything"] else None
+    consent = consent_for(browsing, is_wide=why_wide is not None, needs_yes=True)
+    if consent is not Consent.GIVEN:
+        count = count_by_dry_run(browsing, method, selection)
+        if count.states["running"] and not even_running:
+            terminal.note("info", "jobs that are still running will be skipped")
+        get_consent(browsing, consent, _DELETE, select, count, why_wide=why_wide)
+        selection = count.selection
+    return browsing.change(method, _DELETE, selection)

@@ -9,6 +9,7 @@ import traceback
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import UTC, datetime
+from time import sleep
 from typing import Final
 
 import click
@@ -107,9 +108,22 @@ class Terminal(logging.Handler):
         except Exception:  # noqa: BLE001 -- logging must not raise
             self.handleError(record)
 
+    @property
+    def can_ask(self) -> bool:
+        """Whether someone can answer a question."""
+        return sys.stdin is not None and sys.stdin.isatty()
+
+    def wait(self, seconds: float) -> None:
+        """Leave time for Ctrl-C before a change."""
+        try:
+            sleep(seconds)
+        except KeyboardInterrupt:
+            self.note("warning", "stopped before anything was changed")
+            raise
+
     def confirm(self, question: str) -> None:
         """Exit unless the user agrees. Without a terminal, there is nobody to ask."""
-        if not sys.stdin.isatty():
+        if not self.can_ask:
             raise click.UsageError(f"{question} There is no terminal to ask, so nothing was done; pass --yes")
         if not click.confirm(escape(question), err=True):
             sys.exit(FAILED)

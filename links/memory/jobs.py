@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import Any
 
@@ -20,6 +20,7 @@ from links.waiting import (
     JobState,
     WaitingJob,
     latest_failure,
+    no_finished_jobs,
 )
 
 
@@ -27,6 +28,8 @@ class MemoryJobs(JobBrowser):
     """The `JobBrowser` of an in-memory queue. Its ids are the stored messages themselves."""
 
     def __init__(self, store: MemoryStore, query: JobQuery) -> None:
+        if query.state == "finished":
+            raise no_finished_jobs(store.name)
         for text in query.ids or ():
             if not text.isdecimal():
                 raise ValueError(f"{text!r} cannot be an id in {store.name!r}, which has numbers; nothing was changed")
@@ -44,6 +47,13 @@ class MemoryJobs(JobBrowser):
         """Return the seconds until each delayed message is due."""
         now = trio.current_time()
         return {message: due - now for due, _, message in self._store.delayed}
+
+    def _time_after(self, delay: float) -> datetime:
+        """Return the broker's time after a delay in seconds, but no later time than a `datetime` can hold."""
+        try:
+            return self._store.broker.current_time() + timedelta(seconds=delay)
+        except OverflowError:
+            return datetime.max.replace(tzinfo=UTC)
 
     def _running(self) -> set[MemoryMessage]:
         return {message for link in self._store.links for message in link.unsettled.values()}
@@ -64,6 +74,7 @@ class MemoryJobs(JobBrowser):
         running = self._running()
         jobs: dict[MemoryMessage, WaitingJob] = {}
         for message in messages:
+            failure = latest_failure(message.failure, message.attempt)
             due = None
             state: JobState
             if message in running:
@@ -71,8 +82,8 @@ class MemoryJobs(JobBrowser):
             elif message in ready:
                 state = "ready"
             elif message in delays:
-                state = "retrying" if message.attempt > 1 else "scheduled"
-                due = self._store.broker.current_time() + timedelta(seconds=delays[message])
+                state = "retrying" if message.attempt > 1 or failure is not None else "scheduled"
+                due = self._time_after(delays[message])
             else:
                 continue
             jobs[message] = WaitingJob(
@@ -84,7 +95,7 @@ class MemoryJobs(JobBrowser):
                 unique_key=message.unique_key,
                 body=message.body,
                 headers=dict(message.headers),
-                failure=latest_failure(message.failure, message.attempt),
+                failure=failure,
             )
         return jobs
 

@@ -1,6 +1,5 @@
 """The `trio-settlement` command."""
 
-import io
 import json
 import os
 import pty
@@ -19,7 +18,7 @@ from links.abc import Depth
 from links.sql import Table
 from links.sql.admin.queue_admin import TableAdmin
 from settlement import Ledger
-from tests.support.command import call, objects, sql, started
+from tests.support.command import Keyboard, call, objects, sql, started
 from tests.support.manual_pages import Page
 from tests.support.programs import ROOT, python
 from tests.support.waiting import until
@@ -89,9 +88,11 @@ def test_message_text_is_escaped(line):
         ("dead list shop:app -s absent", 2, "one of: orders"),
         ("dead list shop:app --since soon", 2, "30m"),
         ("dead list shop:app --from shop:app", 2, "must name a source"),
-        ("dead replay shop:app --rate nan", 2, "rate"),
+        ("dead replay shop:app --all --rate nan", 2, "rate"),
         ("dead delete shop:app", 2, "--yes"),
         ("dead delete shop:app --yes --contains ''", 2, "empty"),
+        ("dead delete shop:app --yes --ids-from absent.txt", 2, "cannot read 'absent.txt'"),
+        ("dead list shop:app -s orders -s mail", 2, "only once"),
         ("dead show shop:app 9", 1, "no dead letter"),
         ("dead replay shop:app --id 9", 1, "--id"),
     ],
@@ -103,7 +104,7 @@ def test_mistakes(line, code, text):
 
 def test_a_refused_message_makes_the_result_incomplete():
     sql("CREATE TRIGGER no BEFORE INSERT ON orders WHEN NEW.id = 2 BEGIN SELECT RAISE(ABORT, 'closed'); END")
-    assert call("dead replay shop:app", 4).stdout == "Replayed 1 of 2 examined; 1 failed.\n"
+    assert call("dead replay shop:app --all", 4).stdout == "Replayed 1 of 2 examined; 1 failed.\n"
 
 
 @pytest.mark.parametrize("condition", ["--since 1h", "--error-type OSError"])
@@ -118,7 +119,7 @@ def test_a_sign_of_sharing_is_shown_and_only_changes_need_consent(monkeypatch):
         return f"{target.name} shares {dead.name}"
 
     monkeypatch.setattr(TableAdmin, "origin_warning", origin_warning)
-    for action, code in (("replay", 2), ("delete", 2), ("replay --yes", 0)):
+    for action, code in (("replay", 2), ("delete", 2), ("replay --all --yes", 0)):
         assert len(sql("SELECT 1 FROM dead_orders")) == 2
         assert "orders shares dead_orders" in call(f"dead {action} shop:app", code).stderr
     call("dead list shop:app")
@@ -136,8 +137,8 @@ def test_a_terminal_gets_a_question_and_a_progress_bar(answer, code, left, monke
             while chunk := terminal.read(4096):
                 screen += chunk
         assert process.wait() == code
-    assert b"delete ALL dead letters of 'orders' (2 stored)?" in screen
-    assert (b"2/2" in screen, len(sql("SELECT 1 FROM dead_orders"))) == (not left, left)
+    assert b"delete ALL 2 dead letters of 'orders'?" in screen
+    assert (b"Delete " in screen, len(sql("SELECT 1 FROM dead_orders"))) == (not left, left)
 
 
 SLOW = """
@@ -424,7 +425,7 @@ def test_run_counts_the_queues_unless_told_not_to(target, interval, tmp_path):
 @pytest.mark.servers
 def test_a_signal_cancels_a_replay():
     sql("INSERT INTO dead_orders (body) VALUES ('sofa')")
-    with started("dead replay shop:app --rate 0.001", stderr=subprocess.PIPE) as process:
+    with started("dead replay shop:app --all --rate 0.001", stderr=subprocess.PIPE) as process:
         trio.run(until, lambda: sql("SELECT 1 FROM orders"))
         process.terminate()
         assert process.wait() == 143
@@ -433,9 +434,5 @@ def test_a_signal_cancels_a_replay():
 
 @pytest.mark.parametrize(("answer", "code", "left"), [("y\n", 0, 0), ("n\n", 1, 2), ("", 130, 2)])
 def test_a_terminal_is_asked_before_dead_letters_are_deleted(answer, code, left):
-    class Keyboard(io.BytesIO):
-        def isatty(self):
-            return True
-
     call("dead delete shop:app", code, Keyboard(answer.encode()))
     assert sql("SELECT count(*) FROM dead_orders") == [(left,)]

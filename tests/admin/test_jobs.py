@@ -1,5 +1,7 @@
 """`app.jobs` on every database and in memory."""
 
+import copy
+import inspect
 import itertools
 from collections import Counter
 from contextlib import asynccontextmanager
@@ -15,8 +17,8 @@ from links.errors import OperationFailed
 from links.memory import MemoryBroker
 from links.memory.jobs import MemoryJobs
 from links.memory.log import replay
-from links.sql import SqlBroker
-from settlement import RetryAfter
+from links.sql import SqlBroker, Table
+from settlement import DeadLetter, RetryAfter
 from tests.support.broker_urls import broker_at
 from tests.support.sql_databases import MARKS, url_of
 from tests.support.sql_variants import Backend
@@ -142,6 +144,74 @@ async def test_a_list_a_dry_run_and_a_deletion_select_what_the_filter_says(new_b
             )
             assert limit or report.scanned == report.total
             assert [job.id for job in await jobs.list()] == [job.id for job in before if job.id not in expected]
+
+
+async def test_a_job_that_failed_without_using_an_attempt_is_retrying(new_broker):
+    app = App(new_broker())
+
+    @app.handle(ORDERS, on_error=RetryAfter(LATER, counted=False))
+    async def ship(_delivery):
+        raise OSError("too many requests")
+
+    async with app.open(create=True) as runtime:
+        await app.publish(ORDERS, "campaign", delay=LATER, headers={"note": b'"x-retry-cause": {'})
+        await app.publish(ORDERS, "receipt")
+        await runtime.wait_for("orders", delayed=1)
+    assert await messages(app.jobs(ORDERS), Filter(state="retrying")) == ["receipt"]
+    assert await messages(app.jobs(ORDERS), Filter(state="scheduled")) == ["campaign"]
+
+
+@on_databases
+async def test_a_table_that_keeps_finished_jobs_lists_them_on_request(new_broker):
+    roles = ("id", "payload", "headers", "attempt", "retry_after", "locked_until", "processed_at")
+    job = Job("orders", str, table=Table("orders", generated="id", **{role: role for role in roles}))
+    app = App(new_broker())
+
+    @app.handle(job)
+    async def ship(_delivery): ...
+
+    async with app.open(create=True) as runtime:
+        await app.publish(job, "lamp")
+        await app.publish(job, "sofa", delay=LATER)
+        await runtime.wait_for("orders", acked=1)
+    [lamp] = await app.jobs(job).list(Filter(state="finished"))
+    assert (lamp.body, lamp.state, lamp.attempt) == (b'"lamp"', "finished", 1)
+    assert abs(lamp.finished_at - datetime.now(UTC)) < timedelta(minutes=2)
+    assert [(each.body, each.finished_at) for each in await app.jobs(job).list()] == [(b'"sofa"', None)]
+    assert await app.jobs(job).show(lamp.id) is None
+
+
+async def test_a_job_that_is_due_after_the_last_year_of_the_calendar_is_listed():
+    async with publishing(MemoryBroker()) as app:
+        await app.publish(ORDERS, "lamp", delay=10_000 * 366 * 86400)
+        [job] = await app.jobs(ORDERS).list()
+    assert (job.state, job.due.year) == ("scheduled", 9999)
+
+
+async def test_a_filter_whose_conditions_have_no_values_changes_nothing():
+    app = App(MemoryBroker())
+    conditions = inspect.signature(Filter).parameters.keys() - {"any_origin"}
+    empty = {"contains": b"", "headers": {}}
+    filters = [Filter(**{name: empty.get(name)}) for name in conditions]
+    filters += [Filter(reason=""), Filter(key=None, unique_key=None, any_origin=True), copy.copy(Filter(ids=None))]
+
+    @app.handle(ORDERS)
+    async def ship(_delivery):
+        return DeadLetter()
+
+    async with app.open() as runtime:
+        await app.publish(ORDERS, "lamp")
+        await app.publish(ORDERS, "sofa", delay=LATER)
+        await runtime.wait_for("orders", dead_lettered=1)
+        jobs = app.jobs(ORDERS)
+        dead = app.dead_letters(ORDERS)
+        for change in (jobs.delete, jobs.run_now, dead.delete, dead.replay):
+            for select, dry_run in itertools.product(filters, (False, True)):
+                with pytest.raises(ValueError, match=r"has no value for .* nothing was changed"):
+                    await change(select, dry_run=dry_run)
+        assert [job.state for job in await jobs.list(Filter(key=None))] == ["scheduled"]
+        assert (await jobs.delete(Filter(key=None, state="scheduled"))).done == 1
+        assert (await dead.delete(Filter(any_origin=True))).done == 1
 
 
 async def test_a_lookup_examines_no_other_job(new_broker):

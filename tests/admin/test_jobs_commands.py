@@ -79,8 +79,8 @@ def test_a_cause_is_not_shown_after_an_attempt_that_left_no_record():
 @pytest.mark.parametrize("command", ["delete", "run-now"])
 def test_a_change_warns_that_a_schedule_restores_its_tick(tmp_path, command):
     (tmp_path / "shop.py").write_text(SHOP + "app.schedule(ORDERS, 3600, 'restock')")
-    assert "publishes its next tick again" in call(f"jobs {command} shop:app -s orders --yes").stderr
-    assert call(f"jobs {command} shop:app -s mail --yes").stderr == ""
+    assert "publishes its next tick again" in call(f"jobs {command} shop:app -s orders --all --yes").stderr
+    assert call(f"jobs {command} shop:app -s mail --all --yes").stderr == ""
 
 
 def test_summaries():
@@ -116,16 +116,19 @@ def test_mistakes_change_nothing():
     before = sql("SELECT * FROM orders")
     for line, code, text in [
         ("delete shop:app --yes", 2, "one of: orders, mail"),
-        ("delete shop:app -s orders", 2, "delete ALL jobs of 'orders' (3 at present)"),
-        ("delete shop:app -s orders --contains red", 2, "(2 at present)"),
+        ("delete shop:app -s orders", 2, "delete ALL 3 jobs of 'orders' (1 scheduled, 2 retrying)?"),
+        ("delete shop:app -s orders --contains red", 2, "delete 2 jobs"),
         ("delete shop:app -s orders --yes --contains ''", 2, "empty"),
         ("delete shop:app -s orders --yes --id 1 --id 2x", 2, "'2x' cannot be an id"),
         (f"delete shop:app -s orders --yes --id {2**70}", 2, "cannot be an id"),
         ("delete shop:app -s orders --yes --key \udcff", 2, "cannot be a key"),
-        ("delete shop:app -s orders --yes --state running", 2, "--running"),
+        ("delete shop:app -s orders --yes --state running", 2, "--even-running"),
         ("delete shop:app -s orders --yes --id 99", 1, "--id"),
         ("delete shop:app -s mail --yes --unique-key order-7", 2, "no unique_key column"),
         ("run-now shop:app -s orders", 2, "--yes"),
+        ("delete shop:app -s orders --yes --all --contains red", 2, "either that or a filter"),
+        ("delete shop:app -s orders --yes --state finished", 2, "can only be listed"),
+        ("list shop:app -s orders --state finished", 2, "--log-jobs"),
         ("list shop:app --id x", 2, "cannot be an id"),
         ("show shop:app -s orders 3", 1, "finished or become a dead letter"),
     ]:
@@ -141,7 +144,7 @@ def test_an_early_interrupt_says_that_nothing_was_changed(tmp_path, monkeypatch)
     monkeypatch.setattr("links.sql.admin.queue_admin.TableAdmin.browse_jobs", interrupt)
     (tmp_path / "slow_shop.py").write_text("raise KeyboardInterrupt")
     for module in ("shop", "slow_shop"):
-        assert "before anything was changed" in call(f"jobs delete {module}:app -s mail --yes", 130).stderr
+        assert "before anything was changed" in call(f"jobs delete {module}:app -s mail --all --yes", 130).stderr
 
 
 @pytest.mark.parametrize(("group", "table"), [("jobs", "mail"), ("dead", "dead_mail")])
@@ -151,7 +154,7 @@ async def test_an_interrupted_deletion_reports_exactly_what_it_did(group, table)
 
     sql(f"INSERT INTO {table} (body) SELECT x'00' FROM json_each(?)", json.dumps([0] * 5000))  # noqa: S608 -- the same
     before = count()
-    with started(f"{group} delete shop:app -s mail --yes --json --rate 100", stdout=subprocess.PIPE) as process:
+    with started(f"{group} delete shop:app -s mail --all --yes --json --rate 100", stdout=subprocess.PIPE) as process:
         await until(lambda: count() < before)
         process.send_signal(signal.SIGINT)
         report = json.loads(process.stdout.read())
@@ -160,14 +163,67 @@ async def test_an_interrupted_deletion_reports_exactly_what_it_did(group, table)
     assert "run the command again" in report["incomplete"]
 
 
+def test_an_age_of_failures_says_which_option_selects_by_waiting_time():
+    result = call("jobs list shop:app -s mail --before 0s")
+    assert "No jobs match" in result.stdout
+    assert "left out 1 jobs that have not failed" in result.stderr
+    assert "--due-before" in result.stderr
+    assert [each["body"] for each in objects("jobs list shop:app -s mail --due-before 2100-01-01")] == ['"hello"']
+
+
+def test_a_due_time_that_means_at_once_is_no_age():
+    sql("UPDATE mail SET due = 0")
+    assert "have no due time" in call("jobs delete shop:app -s mail --due-before 3h --yes", 4).stderr
+    assert sql("SELECT count(*) FROM mail") == [(1,)]
+
+
+def test_a_question_gives_the_time_that_an_option_stands_for():
+    question = call("dead delete shop:app --before 2100-01-01T01:00+01:00", 2).stderr
+    assert "delete 2 dead letters of 'orders' that failed before 2100-01-01 00:00:00 UTC?" in question
+
+
 @pytest.mark.parametrize(
-    "options", ["-s mail", "--state ready --state retrying", "--unique-key a --unique-key order-7"]
+    ("line", "announced"),
+    [
+        ("jobs delete shop:app -s orders --running --yes", "ALL 3 jobs of 'orders' (1 scheduled, 2 retrying) in 10 s"),
+        ("jobs run-now shop:app -s orders --contains red", "2 jobs of 'orders' (1 scheduled, 1 retrying) in 10 s"),
+        ("dead delete shop:app --yes", "ALL 2 dead letters of 'orders' in 10 s"),
+        ("dead replay shop:app --limit 1", "1 dead letter of 'orders' in 10 s"),
+    ],
 )
-def test_an_option_with_one_value_cannot_be_repeated(options):
-    assert "only once" in call(f"jobs delete shop:app --yes {options} -s orders", 2).output
-    assert sql("SELECT count(*) FROM orders") == [(3,)]
+def test_ctrl_c_during_the_wait_changes_nothing(line, announced, monkeypatch):
+    def press_ctrl_c(seconds):
+        assert seconds == 10
+        signal.raise_signal(signal.SIGINT)
+
+    monkeypatch.setattr("actors.cli.terminal.sleep", press_ctrl_c)
+    before = sql("SELECT * FROM orders") + sql("SELECT * FROM dead_orders")
+    errors = call(line, 130).stderr
+    assert announced in errors
+    assert "--all" in errors or "--state scheduled" in errors
+    assert "before anything was changed" in errors
+    assert sql("SELECT * FROM orders") + sql("SELECT * FROM dead_orders") == before
 
 
-def test_no_dead_letter_is_deleted_by_only_the_last_of_two_ages():
-    assert "only once" in call("dead delete shop:app --yes --before 30d --before 0s", 2).output
-    assert len(objects("dead list shop:app")) == 2
+def test_the_ids_of_a_pipeline():
+    line = "jobs delete shop:app -s orders --ids-from - --yes"
+    assert call(line, stdin="").stdout == "Deleted 0 of 0 examined.\n"
+    assert call(line, stdin="\ufeff1\r\n\r\n 2 \r\n").stdout == "Deleted 2 of 2 examined.\n"
+    assert "--id" in call(line, 1, stdin="1\n").stderr
+    assert sql("SELECT unique_key FROM orders") == [("order-7",)]
+
+
+def test_a_finished_job_is_shown_if_its_table_keeps_it(tmp_path):
+    table = "Table('mail', id='id', payload='body', locked_until='locked_until', processed_at='processed_at')"
+    source = SHOP.replace('Job("mail", str)', f"Job('mail', str, table={table})")
+    (tmp_path / "shop.py").write_text(f"from links.sql import Table\n{source}")
+    sql("ALTER TABLE mail ADD processed_at TEXT")
+    sql("UPDATE mail SET processed_at = '2026-01-31 12:00:00'")
+    shown = " ".join(call("jobs show shop:app -s mail 1").stdout.split())
+    assert "State finished" in shown
+    assert "Finished (UTC) 2026-01-31 12:00:00" in shown
+    assert "found no job" in call("jobs show shop:app -s mail 2", 1).stderr
+
+
+def test_the_earlier_name_of_even_running_is_not_offered():
+    assert "--running" not in call("jobs delete --help").stdout

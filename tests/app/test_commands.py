@@ -99,7 +99,7 @@ def test_the_tools_cover_every_job_without_entering_the_lifespan():
     for line in ("stats", "dead list"):
         found = [json.loads(each)["subscription"] for each in call(f"{line} worker:app --json").splitlines()]
         assert found == ["reports", "emails"]
-    assert call("dead replay worker:app -s emails") == "Replayed 1 of 1 examined.\n"
+    assert call("dead replay worker:app -s emails --all") == "Replayed 1 of 1 examined.\n"
     assert call("dead list worker:app").endswith("emails:\nNo dead letters match (0 examined).\n")
 
 

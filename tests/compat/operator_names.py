@@ -134,7 +134,13 @@ def output_about_jobs() -> Iterator[str]:
 def main() -> None:
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
         names = {*arguments("trio-settlement", command), *output("check"), *output("create"), *trio.run(monitored)}
-        for line in (["stats"], ["dead list"], ["dead show", "1"], ["dead delete", "--dry-run"], ["dead replay"]):
+        for line in (
+            ["stats"],
+            ["dead list"],
+            ["dead show", "1"],
+            ["dead delete", "--dry-run"],
+            ["dead replay", "--id", "1"],
+        ):
             names.update(output(*line))
         if "cancel-ticks" in command.commands:  # since a6c91892
             names.update(output("cancel-ticks", "yearly"))

@@ -1,8 +1,11 @@
 """The commands of docs/troubleshooting.md and docs/waiting-jobs.md do what the pages say, in staged incidents."""
 
+import json
+import os
 import re
+import socket
 import sys
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -12,6 +15,7 @@ from actors import App, Job
 from actors.admin import Filter
 from links.memory import MemoryBroker
 from links.sql import SqlBroker
+from settlement import FailureRecord
 from tests.docs.processes import running
 from tests.support.command import call, objects, sql
 from tests.support.manual_pages import Page
@@ -77,7 +81,7 @@ def orders(field):
 
 def make_two_dead_letters():
     work({"customer": 1}, {"customer": 2}, delayed=2)
-    call("jobs run-now shop:app -s orders --yes")
+    call("jobs run-now shop:app -s orders --all --yes")
     work(dead_lettered=2)
 
 
@@ -88,8 +92,28 @@ def test_the_runbook_opens_with_every_alert():
 
 def test_every_section_with_commands_is_tried_here():
     headings = re.findall(r"(?m)^#+ (.*)", RUNBOOK.text + WAITING.text)
-    tried = re.findall(r'commands\("([\w ]+)"\)', Path(__file__).read_text())
+    tried = re.findall(r'commands\("([\w ?]+)"\)', Path(__file__).read_text())
     assert set(filter(commands, headings)) == set(tried)
+
+
+@pytest.mark.parametrize("line", sorted(set(re.findall(r"(?m)^trio-settlement (.*)", RUNBOOK.text + WAITING.text))))
+def test_no_command_touches_an_unrelated_job_or_has_to_wait(line, monkeypatch):
+    def unrelated_rows():
+        return [sql(f"SELECT * FROM {table} WHERE id > 100") for table in ("orders", "dead_orders", "reports")]  # noqa: S608
+
+    monkeypatch.setattr("actors.cli.terminal.sleep", pytest.fail)
+    body = b'{"customer":421,"item":"lamp"}'
+    last_week = datetime.now(UTC) - timedelta(days=7)
+    failure = FailureRecord("TimeoutError", "too slow", 2, "orders", last_week).headers
+    headers = json.dumps({name: value.decode() for name, value in failure.items()})
+    sql("INSERT INTO dead_orders (id, body, headers) VALUES (101, ?, ?)", body, headers)
+    sql("INSERT INTO orders (id, body) VALUES (37, ?)", b'{"customer":42,"item":"junk"}')
+    for table in ("orders", "reports"):
+        sql(f"INSERT INTO {table} (id, body) VALUES (102, ?)", body)  # noqa: S608 -- our own names
+        sql(f"INSERT INTO {table} (id, body, due) VALUES (103, ?, '2200-01-01')", body)  # noqa: S608 -- the same
+    before = unrelated_rows()
+    call(line)
+    assert unrelated_rows() == before
 
 
 def test_an_unusable_queue():
@@ -156,13 +180,13 @@ def test_retention_deletes_only_old_dead_letters():
 
 @pytest.mark.servers
 def test_restarting_its_worker_returns_a_stuck_job(tmp_path):
-    [list_running] = commands("CallStuck")
-    work({"item": "hang"})
+    [show] = commands("CallStuck")
+    sql("INSERT INTO orders (id, body) VALUES (37, ?)", b'{"item":"hang"}')
     with running(tmp_path, "-m", "actors.cli", "run", "shop:app", "--grace", "0") as worker:
-        block_until(lambda: objects(list_running), worker)
+        block_until(lambda: objects(show)[0]["state"] == "running", worker)
         assert "hanging\n" in worker.stdout
-        call("jobs run-now shop:app -s orders --id 1", 4)
-        call("jobs delete shop:app -s orders --id 1 --yes", 4)
+        call("jobs run-now shop:app -s orders --id 37", 4)
+        call("jobs delete shop:app -s orders --id 37 --yes", 4)
         worker.terminate()
         assert worker.wait(30) == 0
     assert orders("state") == ["ready"]
@@ -185,6 +209,44 @@ def test_a_scheduled_job_without_a_consumer():
     sql("INSERT INTO reports (body) VALUES (?)", b'"sales"')
     assert re.search(r"reports +1 .*no handler here", call(stats).stdout)
     assert "sales" in call(list_all).stdout
+
+
+def test_deleting_the_jobs_that_have_waited_for_three_hours():
+    [delete] = commands("By age")
+    for hours in (4, 2):
+        sql("INSERT INTO orders (body, due) VALUES (?, datetime('now', ?))", b"%d" % hours, f"-{hours} hours")
+    call(delete)
+    assert orders("body") == ["2"]
+
+
+def test_deleting_one_running_job():
+    [delete] = commands("Running jobs")
+    sql("INSERT INTO orders (id, body, locked_until) VALUES (36, '{}', '2200-01-01'), (37, '{}', '2200-01-01')")
+    assert "a def handler runs to its end" in call(delete).stderr
+    assert orders("id") == ["36"]
+
+
+def test_deleting_the_ticks_that_have_piled_up():
+    [delete] = commands("Scheduled jobs")
+    keys = ["reports@2020-01-01T03:00:00+00:00", "reports@home", "weekly@2020-01-01T03:00:00+00:00", None]
+    for key in keys:
+        sql("INSERT INTO reports (body, unique_key) VALUES ('1', ?)", key)
+    call(delete)
+    assert [job["unique_key"] for job in objects("jobs list shop:app -s reports")] == keys[1:]
+
+
+def test_tracing_a_failing_job_and_its_worker():
+    find_waiting, find_dead = commands("Did a job run?")
+    summarize_waiting, summarize_dead = commands("Which worker failed a job?")
+    worker = f"{socket.gethostname()}:{os.getpid()}"
+    work({"customer": 42, "count": 1}, delayed=1)
+    assert [len(objects(line)) for line in (find_waiting, find_dead)] == [1, 0]
+    assert worker in call(summarize_waiting).stdout
+    assert worker in call("jobs show shop:app -s orders 1").stdout
+    call("jobs run-now shop:app -s orders --id 1")
+    work(dead_lettered=1)
+    assert [len(objects(line)) for line in (find_waiting, find_dead)] == [0, 1]
+    assert worker in call(summarize_dead).stdout
 
 
 def test_one_customers_retrying_job():

@@ -129,7 +129,7 @@ class TableBrowser(Browser):
         await self._prepare(session)
         reads = self._reads
         due = self._reads.retry_after
-        renumbered = f" OR {reads.headers.as_content} LIKE '%%{ID_HEADER}%%'" if reads.headers else ""
+        renumbered = f" OR {reads.headers.has_text(ID_HEADER)}" if reads.headers else ""
         unordered = f"{reads.id.ref} <= 0{renumbered}" if reads.id.integer else "1 = 1"
         counted = ("1 = 1", self._where, f"{due.sql} IS NULL" if due else "1 = 1", unordered)
         counts = ", ".join(f"COUNT(CASE WHEN {each} THEN 1 END)" for each in counted)

@@ -9,9 +9,12 @@ from uuid import UUID
 from links.sql.model.schema import Column
 from links.sql.model.statements import Statements, all_of, null_or_past
 from links.waiting import JOB_STATES, JobQuery
+from settlement.sql import CAUSE_HEADER
 
 _INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,18}")
 _INTEGER_LIMIT: Final = 2**63
+_START_OF_CAUSE: Final = f'"{CAUSE_HEADER}": {{'
+"""How the cause of a retry begins in a row's headers. Inside a header's value, its quotes would be escaped."""
 
 
 class JobConditions:
@@ -37,7 +40,7 @@ class JobConditions:
         if reads.locked_until:
             self.is_running = reads.unexpired
             self.is_not_running = null_or_past(reads.locked_until)
-        self.state = self._state()
+        self.state = self._state(query)
         # A collation can make different texts equal.
         self.is_exact = query.ids is None and query.key is None and query.unique_key is None
 
@@ -67,13 +70,18 @@ class JobConditions:
         self.scope = all_of(*scope)
         self.wanted = all_of(*wanted)
 
-    def _state(self) -> str:
+    def _state(self, query: JobQuery) -> str:
+        if query.state == "finished":  # The statements of such a query select no other rows.
+            return str(JOB_STATES.index("finished"))
         reads = self._reads
+        has_failed = f"{reads.stored_attempt} > {reads.schema.first_attempt}"
+        if reads.headers:  # A retry need not use an attempt.
+            has_failed += f" OR {reads.headers.has_text(_START_OF_CAUSE)}"
         is_due = null_or_past(reads.retry_after) if reads.retry_after else "1 = 1"
         return (
             f"(CASE WHEN {self.is_running} THEN {JOB_STATES.index('running')} "
             f"WHEN {is_due} THEN {JOB_STATES.index('ready')} "
-            f"WHEN {reads.stored_attempt} > {reads.schema.first_attempt} THEN {JOB_STATES.index('retrying')} "
+            f"WHEN {has_failed} THEN {JOB_STATES.index('retrying')} "
             f"ELSE {JOB_STATES.index('scheduled')} END)"
         )
 

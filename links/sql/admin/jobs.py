@@ -10,7 +10,7 @@ worker's claim does. So a row goes either to a worker or to the operator, and ne
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Final, cast
 
@@ -24,6 +24,7 @@ from links.sql.model.schema import Column
 from links.sql.model.session import Failure, NoRowsAffected, Session, StatementFailed
 from links.sql.model.statements import Statements, all_of
 from links.waiting import (
+    EARLIEST_REAL_TIME,
     IS_CONTENDED,
     IS_GONE,
     IS_RUNNING,
@@ -38,11 +39,6 @@ from settlement.policy import Policy
 
 _STRETCH: Final = 10_000
 """The most rows that one statement examines."""
-_EARLIEST_REAL_TIME: Final = datetime(2000, 1, 1, tzinfo=UTC)
-"""The earliest due time that counts as a real time.
-
-An earlier one, such as 0, only means "at once", and its column may be unable to store a time before it.
-"""
 _LEAST_HEAD_START: Final = timedelta(milliseconds=1)
 """The least time by which a job that must run now becomes due before the oldest ready row."""
 
@@ -154,34 +150,35 @@ class TableJobs(JobBrowser):
     async def _load(self, ids: list[Any], ending: str, session: Session) -> dict[Any, WaitingJob]:
         """Read rows as jobs. `ending` has further conditions and a lock clause, if any."""
         reads = self._reads
-        due_column = reads.retry_after
         columns = [
             self._conditions.state,
-            due_column.time.exact(due_column.ref) if due_column else "NULL",
+            _select_time(reads.retry_after),
+            _select_time(reads.processed_at),
             self._unique_key.as_name if self._unique_key else "NULL",
             *reads.selected(),
         ]
         rows = await self._select(session, f"SELECT {', '.join(columns)} {self._from_ids}{ending}", ids=ids)
         jobs: dict[Any, WaitingJob] = {}
-        for state_index, due, unique_key, *values in rows:
+        for state_index, due, finished_at, unique_key, *values in rows:
             row = reads.row(values)
             received = self._reader.read(row, None)
             delivery = received.delivery
             state = JOB_STATES[int(state_index)]
             attempt = delivery.attempt
-            if state == "running" and reads.attempt:
+            if state in ("running", "finished") and reads.attempt:
                 attempt = max(attempt - 1, 1)  # The claim has already counted this attempt in the row.
             jobs[row.id] = WaitingJob(
                 id=delivery.id,
                 state=state,
                 attempt=attempt,
-                due=due_column.time.moment(due) if due_column else None,
+                due=_time_of(reads.retry_after, due),
                 key=delivery.key,
                 unique_key=_key_text(unique_key),
                 body=delivery.body,
                 headers=dict(delivery.headers),
                 failure=latest_failure(retry_failure(row.headers), attempt),
                 unreadable=None if received.unreadable is None else str(received.unreadable),
+                finished_at=_time_of(reads.processed_at, finished_at),
             )
         return jobs
 
@@ -270,7 +267,7 @@ class TableJobs(JobBrowser):
             return None
         [(stored,)] = rows
         oldest = due.time.moment(stored)
-        if oldest is None or oldest < _EARLIEST_REAL_TIME:
+        if oldest is None or oldest < EARLIEST_REAL_TIME:  # The column may be unable to store a time before 0.
             return None
         return oldest - max(timedelta(microseconds=due.time.unit), _LEAST_HEAD_START)
 
@@ -296,6 +293,15 @@ def _check_all_written(rowcount: int, ids: Sequence[Any]) -> None:
         raise NoRowsAffected("a trigger or a policy suppressed the statement")
 
 
+def _select_time(column: Column | None) -> str:
+    """Return SQL that selects a time for `_time_of`, or NULL if the table lacks the column."""
+    return column.time.exact(column.ref) if column else "NULL"
+
+
+def _time_of(column: Column | None, selected: object) -> datetime | None:
+    return column.time.moment(selected) if column else None
+
+
 def _key_text(stored: object) -> str | None:
     """Convert a unique key to the text that was published, which a binary column returns as bytes."""
     if isinstance(stored, bytes):
@@ -304,4 +310,4 @@ def _key_text(stored: object) -> str | None:
 
 
 def _content(job: WaitingJob) -> object:
-    return job.body, job.headers, job.key, job.unique_key, job.failure
+    return job.body, job.headers, job.key, job.unique_key, job.failure, job.due

@@ -18,7 +18,7 @@ from links.sql.queue import SqlQueue, options_of
 from links.sql.schemas.validate import Validator
 from links.sql.table import split_name
 from links.sql.writing.row_replay import restore_row
-from links.waiting import HasWaitingJobs, JobBrowser, JobChange, JobQuery
+from links.waiting import HasWaitingJobs, JobBrowser, JobChange, JobQuery, no_finished_jobs
 from settlement.delivery import Delivery, OutgoingMessage
 from settlement.failures import FAILURE_HEADERS
 from settlement.policy import Policy
@@ -63,8 +63,7 @@ class TableAdmin(Rows, HasWaitingJobs):
             return _Reads(spec, await validator.queue(spec))
         reads = _Reads(spec, (await validator.describe(self.table.name)).with_times(self.table))
         if self.marked and reads.dead_at:
-            group = f"{reads.group.sql} = %(group)s" if reads.group else None
-            reads.unfinished = reads.claimable = all_of(group, f"{reads.dead_at.sql} IS NOT NULL")
+            _select_marked_rows(reads, reads.dead_at)
         return reads
 
     async def depth(self) -> Depth:
@@ -93,10 +92,14 @@ class TableAdmin(Rows, HasWaitingJobs):
         if isinstance(strategy, AdvisoryLock) and change is JobChange.DELETE:
             raise ValueError(
                 f"{self.name!r} uses advisory locks, so its running jobs look like waiting ones; nothing was deleted. "
-                "Stop or pause its workers, and pass running=True (--running)"
+                "Stop or pause its workers, and pass running=True (--even-running)"
             )
         doing = f"cannot read {self.name!r}"
         reads = await self.call(partial(self.statements, validate=True), doing)
+        if query.state == "finished":
+            if reads.processed_at is None:
+                raise no_finished_jobs(self.name)
+            _select_marked_rows(reads, reads.processed_at)
         browser = TableJobs(self, reads, query)
         await self.call(partial(browser.start, change), doing)
         return browser
@@ -153,7 +156,7 @@ class TableAdmin(Rows, HasWaitingJobs):
         reads = await self.statements(session)
         rows = f"FROM {reads.schema.sql} AS j WHERE"
         headers = reads.schema.get(self.table.headers)
-        recorded = f"{headers.as_content} LIKE '%%{FAILURE_HEADERS[-1]}%%'" if headers else "NULL"
+        recorded = headers.has_text(FAILURE_HEADERS[-1]) if headers else "NULL"
         query = f"SELECT 1 {rows} {reads.unfinished} AND NOT COALESCE({recorded}, 1 = 0) LIMIT 1"
         if not (await session.execute(query, {"group": self.group})).rows:
             return None
@@ -214,6 +217,12 @@ class _RowPublisher(SqlPublisher):
     async def _restore(self, message: OutgoingMessage, session: Session) -> None:
         self._queue = self._queue or await self._admin.statements(session, validate=True)
         await restore_row(self.database.writer(self.table), self._queue, message, session)
+
+
+def _select_marked_rows(reads: Statements[Any], mark: Column) -> None:
+    """Make `reads` select the queue's rows that have a time in the column `mark`, instead of its unfinished ones."""
+    group = f"{reads.group.sql} = %(group)s" if reads.group else None
+    reads.unfinished = reads.claimable = all_of(group, f"{mark.sql} IS NOT NULL")
 
 
 def _age(column: Column, oldest: Any, now: Any) -> float | None:

@@ -195,6 +195,13 @@ class Column:
         """Return a condition that holds if a binary column contains the bytes of a parameter."""
         return f"POSITION(%({name})s IN {self.ref}) > 0"
 
+    def has_text(self, text: str) -> str:
+        """Return a condition that holds if the column contains a constant text without apostrophes or percent signs.
+
+        The column may hold text, JSON or bytes.
+        """
+        return f"POSITION('{text}' IN {self.as_content}) > 0"
+
     def unchanged(self, name: str) -> str:
         """Return a condition that holds if the column's text equals a parameter, or both are NULL."""
         raise NotImplementedError

@@ -208,6 +208,10 @@ class SqliteColumn(Column):
     def contains(self, name: str) -> str:
         return f"instr(CAST({self.ref} AS BLOB), %({name})s) > 0"
 
+    def has_text(self, text: str) -> str:
+        # LIKE would not do, because some builds of SQLite never match a BLOB with it.
+        return f"instr(CAST({self.ref} AS TEXT), '{text}') > 0"
+
     def unchanged(self, name: str) -> str:
         return f"{self.sql} IS %({name})s"
 
