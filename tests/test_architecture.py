@@ -64,9 +64,10 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     "links.background": {"trio", "settlement"},
     "links.errors": {"attrs", "settlement"},
     "links.extras": set(),
+    "links.urls": set(),
     "links.memory": SHARED,
-    "links.sql": SHARED | {"links.extras", "psycopg", "pymysql"},
-    "links.amqp": SHARED | {"links.publishing", "links.extras", "cproton", "proton"},
+    "links.sql": SHARED | {"links.extras", "links.urls", "psycopg", "pymysql"},
+    "links.amqp": SHARED | {"links.publishing", "links.extras", "links.urls", "cproton", "proton"},
     "links.pubsub": SHARED | {"links.extras", "asyncio", "trio_asyncio", "grpc", "google"},
     "links.testing": SHARED | {"actors", "pytest"},
     "links": set(),  # links/__init__.py itself: importing one transport must not bring in another

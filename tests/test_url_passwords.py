@@ -31,6 +31,7 @@ TEMPLATES = [
     "127.0.0.1/shop?user=app&sslpassword={}",
     "127.0.0.1?dbname=shop&password={}",
     "127.0.0.1/shop?pwd={}",
+    "app:{}@//run/db/shop",
 ]
 MISTYPED_QUERY = "127.0.0.1/shop&password={}"
 """Only for databases: an AMQP URL has no query, so there this names a virtual host."""
@@ -40,6 +41,8 @@ def passwords():
     """Yield every pair of URL delimiters between words, and then seeded random mixtures."""
     for word, first, second in itertools.product(WORDS, "@/?#:[", "@/?#:]"):
         yield f"{word}{first}{word}{second}{word}"
+    # Each of these has a part that can be taken for the name of a parameter.
+    yield from ("a&tulip=b", "a@b?tulip=c", "1/a?tulip=b", "1/a?tulip&pool=", "1/a?tulip=b&password=c")
     generator = random.Random(1)  # noqa: S311 -- not a secret
     for _ in range(sized(fast=30, full=150, long=20_000)):
         kinds = generator.choices([WORDS, DELIMITERS, "@/?#"], [3, 2, 1], k=generator.randint(1, 7))
@@ -110,6 +113,14 @@ def test_connection_strings_and_url_objects_show_no_password(form):
         except ValueError as error:
             shown = describe(error)
         assert not has_password(shown), ascii(password)
+
+
+@pytest.mark.parametrize("name", ["sslmode", "host", "options", "application_name"])
+@pytest.mark.parametrize("separator", "?; ")
+def test_a_password_after_a_wrong_separator_is_not_passed_on_in_another_value(name, separator):
+    with pytest.raises(ValueError, match=f"the value of '{name}' is malformed") as caught:
+        SqlBroker(f"postgresql://127.0.0.1/shop?{name}=a{separator}password=tulip")
+    assert not has_password(describe(caught.value))
 
 
 def test_ssl_true_does_not_lower_sslmode():

@@ -31,7 +31,7 @@ from links.sql.queue import SqlQueue, options_of
 from links.sql.schemas.job_or_table import table_and_group
 from links.sql.table import OutboxTable, Table
 from links.sql.transaction import SqlConnection, check_isolation, own_transaction
-from links.sql.urls import Url, dialect_for, url_text
+from links.sql.urls import Url, checked_url_text, dialect_for
 from settlement.aliases import ShadowableAlias
 from settlement.callables import sync_call_problem
 from settlement.outcomes import Duration, as_seconds, seconds
@@ -47,7 +47,7 @@ def _reached_by(broker: SqlBroker) -> SqlBroker:
 
 
 class SqlBroker(Broker):
-    """A broker for the queue tables in one database. Creating it does no I/O.
+    """A broker for the queue tables in one database. Creating it opens no connection.
 
     Applications use `queue`, `publisher`, `create`, `transaction`, `pauses`, `purge`, `wake` and `table`. An `App`,
     `open_runtime` or `connected` opens the broker and reconnects it, whereas `connect` does not reconnect. Members such
@@ -65,9 +65,13 @@ class SqlBroker(Broker):
     * `mysql://user:password@host:3306/database` or `mariadb://…`, with the parameters below. Needs the `mysql` extra.
       The scheme may also be `mysql2` or `trilogy`.
 
-    Other tools' pool settings in a server's URL, such as `pool` and `connection_limit`, are ignored. A MySQL URL takes
-    `unix_socket` (or `socket`), `connect_timeout` (5 seconds by default), `wait_timeout` (25 by default, and at least
-    3), a `charset` or `encoding` that is a form of UTF-8, and these TLS options, of which the strictest applies:
+    White space around a URL is ignored, unless a SQLite file exists whose name ends with it. In a server's URL, other
+    clients' settings for their pools and caches, such as `pool`, `socket_timeout` and `statement_cache_size`, are
+    ignored too. A socket can precede the database, as in django-environ's `postgres://user@//run/postgresql/shop`.
+
+    A MySQL URL takes `unix_socket` (or `socket`), `connect_timeout` (5 seconds by default), `wait_timeout` (25 by
+    default, and at least 3), a `charset` or `encoding` that is a form of UTF-8, and these TLS options, of which the
+    strictest applies:
 
     * `ssl_disabled=1` or `ssl-mode=DISABLED` never uses TLS. By default it is used if offered, without verification.
     * `ssl-mode=REQUIRED`, or a client certificate in `ssl_cert` and `ssl_key`, requires TLS.
@@ -116,9 +120,10 @@ class SqlBroker(Broker):
     ) -> None:
         if type(end_sessions) is not bool:
             raise ValueError(f"end_sessions must be True or False, not {end_sessions!r}")
-        dialect = dialect_for(url_text(url))
+        dialect = dialect_for(checked_url_text("url", url))
         dialect.end_sessions = end_sessions
-        dialect.configure(None if direct_url is None else url_text(direct_url), listen_notify=listen_notify)
+        direct_text = None if direct_url is None else checked_url_text("direct_url", direct_url)
+        dialect.configure(direct_text, listen_notify=listen_notify)
         if password is not None:
             if not callable(password) or sync_call_problem(password):
                 raise ValueError("password must be a synchronous function that takes no arguments and returns a str")

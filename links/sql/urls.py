@@ -11,6 +11,7 @@ from links.extras import missing_extra
 from links.sql.connections.credentials import KEY_VALUE
 from links.sql.dialect import Dialect
 from links.sql.table import dialect_module
+from links.urls import pasting_mistake
 
 _SCHEMES: Final = {
     "sqlite": "sqlite",
@@ -19,6 +20,10 @@ _SCHEMES: Final = {
 }
 _EXTRAS: Final = {"postgresql": "postgres", "mysql": "mysql"}
 _SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9.-]*)(?:\+\w+)?://")
+_FORMS: Final = (
+    "'sqlite:///relative/path.db', 'sqlite:////absolute/path.db' or 'postgresql://user:password@host/database' or "
+    "'mysql://user:password@host/database' (or mariadb://…), or the pathlib.Path of a SQLite file"
+)
 
 
 class UrlObject(Protocol):
@@ -32,15 +37,29 @@ class UrlObject(Protocol):
 Url: TypeAlias = str | os.PathLike[str] | UrlObject
 
 
+def checked_url_text(argument: str, url: object) -> str:
+    """Convert the `Url` of an argument to a string. Raises `ValueError` for the usual mistakes in passing one on."""
+    text = url_text(url)
+    mistake = pasting_mistake(text or url)
+    if not text and isinstance(url, os.PathLike):
+        mistake = "a URL in a path, which has lost one of its slashes; pass the URL as a str"
+    if mistake is not None:
+        forms = _FORMS if argument == "url" else "a URL such as 'postgresql://user:password@host/database'"
+        raise ValueError(f"{argument} must be {forms}, not {mistake}")
+    return text
+
+
 def url_text(url: Any) -> str:
     """Convert a `Url` to a string, and anything else to an empty one."""
+    if isinstance(url, str):
+        return _without_white_space(url)
     if hasattr(url, "__fspath__"):
         path = os.fsdecode(url)
         if re.match(r"[\w+]{2,}:/", path):  # A URL in a `Path` may have a password, so it must not become a file name.
             return ""
         return f"sqlite:///{path}"
     if not hasattr(url, "render_as_string"):
-        return url if isinstance(url, str) else ""
+        return ""
 
     # SQLAlchemy's own rendering leaves characters unescaped that libpq does not accept.
     parts = (url.username, url.password, url.host, url.database)
@@ -54,6 +73,15 @@ def url_text(url: Any) -> str:
     if query:
         query = f"?{query}"
     return f"{url.drivername}://{credentials}{address}/{path}{query}"
+
+
+def _without_white_space(url: str) -> str:
+    """Remove the white space around a URL, except where only its dialect can tell whether that belongs to it."""
+    url = url.lstrip()
+    # A libpq string can end with an escaped space, and the name of an existing SQLite file with any white space.
+    if KEY_VALUE.match(url) or dialect_name(url) == "sqlite":
+        return url
+    return url.rstrip()
 
 
 def dialect_name(url: str) -> str | None:
@@ -73,11 +101,7 @@ def dialect_for(url: str) -> Dialect:
     name = dialect_name(url)
     if name is None:
         given = f"a URL with the scheme {scheme[1]!r}" if scheme else "a value without a scheme"
-        raise ValueError(
-            "url must be 'sqlite:///relative/path.db', 'sqlite:////absolute/path.db' or "
-            "'postgresql://user:password@host/database' or 'mysql://user:password@host/database' (or mariadb://…), "
-            f"or the pathlib.Path of a SQLite file, not {given}"
-        )
+        raise ValueError(f"url must be {_FORMS}, not {given}")
     try:
         dialect: Dialect = dialect_module(name, "dialect").DIALECT(url)
     except ModuleNotFoundError as error:

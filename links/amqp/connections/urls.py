@@ -5,6 +5,8 @@ These forms are accepted::
     amqp://[user[:password]@]host[:port][/vhost]      port 5672
     amqps://[user[:password]@]host[:port][/vhost]     port 5671, TLS
 
+White space around a URL is ignored. The path `//` names the virtual host `/`, as it does for Celery.
+
 A malformed URL can have a password anywhere in it. Errors therefore show only the scheme and, if they are valid and
 unambiguous, the host and port.
 """
@@ -20,6 +22,7 @@ from urllib.parse import quote, unquote_to_bytes
 import attrs
 
 from links.amqp.engine.settings import Login
+from links.urls import pasting_mistake
 
 __all__ = ["Target", "login", "parse"]
 
@@ -96,18 +99,21 @@ def parse(url: str) -> Target:
     def invalid(reason: str) -> ValueError:
         return ValueError(f"url must be {_URL_FORMAT}, not {shown}: {reason}")
 
+    if re.search(r"[,;]\s*amqps?://", rest):
+        raise invalid("pass several URLs as a list")
     if not (rest.isascii() and rest.isprintable()) or " " in rest:
         raise invalid("spaces, control characters and non-ASCII characters must be percent-encoded")
     if "?" in rest or "#" in rest:
         raise invalid(
-            "queries and fragments are not supported; in a user, password or vhost, write '?' as %3F and '#' as %23"
+            "queries and fragments are not supported; pass options such as heartbeat as arguments to AmqpBroker, and "
+            "in a user, password or vhost, write '?' as %3F and '#' as %23"
         )
 
     authority, _, path = rest.partition("/")
     credentials, at, location = authority.rpartition("@")
     if "@" in credentials or "@" in path:
         raise invalid("in a user, password or vhost, write '@' as %40 and '/' as %2F")
-    if "/" in path:
+    if "/" in path and path != "/":
         raise invalid("the path must be a single virtual host; write '/' in its name as %2F")
     if not location:
         raise invalid("the host is missing")
@@ -137,7 +143,10 @@ def parse(url: str) -> Target:
 
 def _split(url: str) -> tuple[str, str]:
     """Return the scheme and the text after `://`."""
-    found = _SCHEME.match(url) if isinstance(url, str) else None
+    if (mistake := pasting_mistake(url)) is not None:
+        raise ValueError(f"url must be {_URL_FORMAT}, not {mistake}")
+    url = url.strip()
+    found = _SCHEME.match(url)
     if found is None:
         raise ValueError(f"url must be {_URL_FORMAT}, but the scheme is missing")
     scheme = found[1].lower()

@@ -21,8 +21,24 @@ HIDDEN_DETAILS: Final = (
 """Replaces the driver's message when connecting to an ambiguous URL fails."""
 KEY_VALUE: Final = re.compile(r"\s*\w+\s*=")
 """The start of a connection string that is not a URL."""
-POOL_OPTIONS: Final = ("connection_limit", "pgbouncer", "pool", "pool_timeout", "reconnect", "serverVersion")
-"""URL parameters that only configure Prisma, Rails or Doctrine, and are ignored."""
+OTHER_CLIENTS_OPTIONS: Final = (
+    "connection_limit",
+    "max_connection_lifetime",
+    "max_idle_connection_lifetime",
+    "pgbouncer",
+    "pool",
+    "pool_timeout",
+    "prepared_statement_cache_size",
+    "reconnect",
+    "serverVersion",
+    "socket_timeout",
+    "statement_cache_size",
+    "supa",
+)
+"""URL parameters that concern only Prisma, Rails, Doctrine, SQLAlchemy's asyncpg or Supabase, and are ignored.
+
+A parameter that chooses the schema or asks for a security check must never be listed here.
+"""
 _MISPLACED_PARAMETER: Final = re.compile(r"[?&;]\w*password=", re.IGNORECASE)
 
 
@@ -37,6 +53,15 @@ def is_ambiguous(credentials: str, location: str) -> bool:
     if at and ":" in credentials + before:
         return True
     return bool(_MISPLACED_PARAMETER.search(credentials + location))
+
+
+def split_socket(location: str) -> tuple[str, str] | None:
+    """Return the socket and the database of django-environ's `//socket/database`, or None for any other form.
+
+    `location` is what follows a URL's credentials, without its query. Nothing is decoded.
+    """
+    found = re.fullmatch(r"/(/[^/].*)/([^/]+)", location)
+    return None if found is None else (found[1], found[2])
 
 
 def fetch_password(callback: Callable[[], object], name: str) -> str:

@@ -19,7 +19,13 @@ import attrs
 from pymysql.constants import CLIENT
 
 from links.errors import LinkRefused
-from links.sql.connections.credentials import ESCAPING, HIDDEN_LOCATION, POOL_OPTIONS, is_ambiguous
+from links.sql.connections.credentials import (
+    ESCAPING,
+    HIDDEN_LOCATION,
+    OTHER_CLIENTS_OPTIONS,
+    is_ambiguous,
+    split_socket,
+)
 
 _URL_FORM: Final = "'mysql://user:password@host:3306/database' (or mariadb://…)"
 _PORT: Final = 3306
@@ -187,6 +193,9 @@ def parse(url: str) -> MysqlUrl:
     credentials, _, address = parts.netloc.rpartition("@")
     ambiguous = is_ambiguous(credentials, address + parts.path + parts.fragment)
     options = _options(parts.query, show_names=not ambiguous and "@" not in parts.query)
+    if "unix_socket" not in options and (in_path := split_socket(address + parts.path)):
+        options["unix_socket"] = unquote(in_path[0])
+        database = unquote(in_path[1])
     if driver == "pymysql" and options.get("ssl_ca") and not options.keys() & {"ssl_mode", "ssl_verify_cert"}:
         options.setdefault("ssl_verify_identity", "1")  # SQLAlchemy checks the host name for this URL
     shown = HIDDEN_LOCATION if ambiguous else f"{address}/{quote(database)}"
@@ -222,7 +231,7 @@ def _options(query: str, *, show_names: bool) -> dict[str, str]:
     spellings = dict[str, str]()
     for given, value in parse_qsl(query, keep_blank_values=True):
         name = _ALIASES.get(given, given.replace("-", "_"))
-        if name not in (*_OPTIONS, *POOL_OPTIONS):
+        if name not in (*_OPTIONS, *OTHER_CLIENTS_OPTIONS):
             detail = f", not {given!r}" if show_names else f"; {ESCAPING}"
             raise ValueError(f"url must be {_URL_FORM}, with only {', '.join(_OPTIONS)} after a '?'{detail}")
         if name in options and (name == "ssl_mode" or spellings[name] != given):

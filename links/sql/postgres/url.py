@@ -14,7 +14,14 @@ import attrs
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from links.sql.connections.credentials import ESCAPING, HIDDEN_LOCATION, KEY_VALUE, POOL_OPTIONS, is_ambiguous
+from links.sql.connections.credentials import (
+    ESCAPING,
+    HIDDEN_LOCATION,
+    KEY_VALUE,
+    OTHER_CLIENTS_OPTIONS,
+    is_ambiguous,
+    split_socket,
+)
 from links.sql.postgres.ddl import DDL
 
 URL_FORM: Final = "'postgresql://user:password@host:5432/database'"
@@ -24,6 +31,10 @@ _CREDENTIALS: Final = re.compile(r"\A[^@/]*@")
 Unlike urllib, libpq ends the credentials at the first '@', and allows '#', '?' and brackets in them.
 """
 _PORTS: Final = re.compile(r"[\d\s,+]*")
+_SECRET: Final = re.compile(r"(pass\w*|pwd|client_secret)\s*=", re.IGNORECASE)
+"""Matches the end of the name of a parameter whose value is a secret, however it is spelled or separated."""
+_ENCODINGS: Final = ("charset", "encoding")
+"""The parameters with which Doctrine and Rails choose their own encoding. The library's connections use UTF-8."""
 
 
 @attrs.frozen
@@ -61,16 +72,50 @@ def parse(url: str) -> PostgresUrl:
     location, _, query = remainder.partition("?")
     if "+" in scheme:  # the URL names a driver, so read it as SQLAlchemy does
         query = query.replace("+", "%20")
-    query = _libpq_query(query)
-    parameters = _parameters(f"postgresql://{credentials}{location}?{query}")
+    ambiguous = is_ambiguous(credentials, location)
+    if (in_path := split_socket(location)) and not re.search(r"(\A|&)host=", query):
+        directory, database = in_path
+        location = f"/{database}"
+        query = f"host={quote(directory, safe='%', errors='surrogatepass')}&{query}"
+    start = f"postgresql://{credentials}{location}"
+    parameters = _parameters(f"{start}?{_libpq_query(query)}")
     if parameters is None:
-        raise ValueError(f"url must be {URL_FORM}, with only libpq parameters after a '?'; {ESCAPING}")
+        problem = None if ambiguous else _parameter_problem(start, query)
+        raise ValueError(f"url must be {URL_FORM}, with only libpq parameters after a '?'; {problem or ESCAPING}")
     if not _has_valid_address(parameters):
         raise ValueError(f"url must be {URL_FORM}: its host or port is not valid; {ESCAPING}")
-    ambiguous = is_ambiguous(credentials, location)
     hosts, _, path = location.partition("/")
     name = f"postgresql://{HIDDEN_LOCATION}" if ambiguous else _name(hosts, unquote(path.lstrip("/")), parameters)
     return PostgresUrl(name, ambiguous, parameters)
+
+
+def _parameter_problem(start: str, query: str) -> str | None:
+    """Name the first parameter that libpq refuses, with a remedy. `start` is the URL without its query.
+
+    Return None if the fault is elsewhere, or if the name could be part of a password.
+    """
+    address = _parameters(start)
+    if address is None or not _has_valid_address(address):
+        return None
+    translated = _libpq_query(query).split("&")
+    refused = {pair.partition("=")[0] for pair in translated if _parameters(f"postgresql:///?{pair}") is None}
+    pairs = query.split("&")
+    for index, pair in enumerate(pairs):
+        name = pair.partition("=")[0]
+        if name not in refused:
+            continue
+        # A password with an unescaped delimiter begins before this name, or ends with an '@' after it.
+        if _SECRET.search("&".join([start, *pairs[:index]])) or "@" in "".join(pairs[index:]):
+            return None
+        if not re.fullmatch(r"[\w.-]+", name):
+            return None
+        if _parameters(f"{name}=''") is not None:
+            return f"the value of {name!r} is malformed, so percent-encode it, and put '&' between parameters"
+        return (
+            f"{name!r} is not one, so correct its spelling or use libpq's equivalent, such as "
+            "options=-csearch_path=shop for a schema or sslmode=verify-full for TLS, or else remove it"
+        )
+    return None
 
 
 def _name(hosts: str, database: str, parameters: Mapping[str, str]) -> str:
@@ -86,7 +131,7 @@ def _parse_pairs(text: str) -> PostgresUrl:
     """
     parameters = _parameters(text)
     shown = " ".join(value for key, value in (parameters or {}).items() if not key.endswith(("password", "issuer")))
-    reveals_password = re.search(r"(?i)(pass\w*|pwd)\s*=|://", shown)
+    reveals_password = _SECRET.search(shown) or "://" in shown
     if parameters is None or not _has_valid_address(parameters) or reveals_password:
         raise ValueError(
             "url must be libpq parameters separated by spaces, as in 'host=db dbname=shop'; put a value in single "
@@ -98,10 +143,10 @@ def _parse_pairs(text: str) -> PostgresUrl:
 
 def _libpq_query(query: str) -> str:
     """Translate the URL parameters of asyncpg, Prisma and SQLAlchemy for libpq. Values stay percent-encoded."""
-    pairs = [pair.partition("=") for pair in query.split("&") if pair]
+    pairs = [_escaped(pair).partition("=") for pair in query.split("&") if pair]
     given = {key: value for key, _, value in pairs}
     added = dict[str, str]()
-    removed = {*POOL_OPTIONS, "schema"}
+    removed = {*OTHER_CLIENTS_OPTIONS, *_ENCODINGS, "schema"}
     if given.get("ssl", "true") != "true" and "sslmode" not in given:  # libpq knows only ssl=true
         added["sslmode"] = given["ssl"]
         removed.add("ssl")
@@ -116,6 +161,19 @@ def _libpq_query(query: str) -> str:
         added["port"] = ",".join(each[2] for each in hosts if each)
     kept = [key + equals + value for key, equals, value in pairs if key not in removed]
     return "&".join([*kept, *map("=".join, added.items())])
+
+
+def _escaped(pair: str) -> str:
+    """Percent-encode what other clients accept in a free-text value and libpq does not, as in `options=-c a=b`.
+
+    In any other value, a second '=' comes from a wrong separator. libpq's errors would quote what follows it.
+    """
+    key, equals, value = pair.partition("=")
+    if key == "options" and not _SECRET.search(value):
+        value = value.replace("=", "%3D").replace(" ", "%20")
+    elif key.endswith("password") or (key == "application_name" and not _SECRET.search(value)):
+        value = value.replace("=", "%3D")
+    return key + equals + value
 
 
 def _parameters(text: str) -> dict[str, str] | None:

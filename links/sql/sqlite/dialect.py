@@ -7,8 +7,9 @@ import re
 import sqlite3
 from pathlib import Path
 from typing import Final, Self
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
+from links.abc import log
 from links.errors import LinkRefused
 from links.sql.connections.executor import Executor
 from links.sql.connections.notifier import Consumers
@@ -49,6 +50,33 @@ def _path(url: str) -> Path:
     return Path(path)
 
 
+def _without_stray_white_space(url: str) -> str:
+    """Remove the white space at the end of a URL, unless it belongs to the name of an existing file.
+
+    Earlier releases created such a file from a URL with a final newline, and it may hold messages.
+    """
+    stripped = url.rstrip()
+    file = url.partition(":///")[2]
+    if stripped == url or not os.path.isfile(file):  # noqa: PTH113 -- Path.is_file can raise
+        return stripped
+    log.warning(
+        "the SQLite URL ends with white space, and so does the name of the file %r, which is therefore used instead "
+        "of %r; to change that, let its queues run empty, and then remove the white space from the URL",
+        file,
+        file.rstrip(),
+    )
+    return url
+
+
+def _spelling_advice(path: Path) -> str | None:
+    """Return advice if a path has a spelling that other programs translate, but that is taken literally here."""
+    if str(path).startswith("~"):
+        return "'~' is not expanded, so write the whole path, or pass pathlib.Path(…).expanduser()"
+    if (decoded := unquote(str(path))) != str(path):
+        return f"percent-encoding is not decoded, so if you mean {decoded!r}, write that"
+    return None
+
+
 class SqliteDialect(Dialect):
     """Creates the sessions, claim stores and lock files for one SQLite database file."""
 
@@ -60,14 +88,20 @@ class SqliteDialect(Dialect):
     inserter = INSERTER
 
     def __init__(self, url: str) -> None:
-        self.path = self.location = Path(os.path.abspath(_path(url)))  # noqa: PTH100 -- Path.absolute keeps ".."
-        self.name = url
+        self.name = _without_stray_white_space(url)
+        self._given_path = _path(self.name)
+        self.path = self.location = Path(os.path.abspath(self._given_path))  # noqa: PTH100 -- Path.absolute keeps ".."
 
     def create_database(self) -> None:
+        advice = _spelling_advice(self._given_path)
+        is_new = not os.path.exists(self.path)  # noqa: PTH110 -- Path.exists can raise
         try:
             sqlite3.connect(self.path).close()  # closing a descriptor of our own would release this process's locks
         except sqlite3.Error as error:
-            raise LinkRefused(f"{self.name}: {error}; check that the directory exists and is writable") from error
+            problem = f"{self.name}: {error}; check that the directory exists and is writable"
+            raise LinkRefused(f"{problem}; {advice}" if advice else problem) from error
+        if is_new and advice:
+            log.warning("%s: created the file %r; %s", self.name, str(self.path), advice)
 
     def session(self, *, durable: bool = False, exclusive: bool = False) -> SqliteSession:
         return SqliteSession(self.path, self.name, durable=durable)

@@ -29,6 +29,7 @@ USER, PASSWORD = "wren", "hush7"
         ("amqp://[::1]", Target(tls=False, host="::1", port=5672)),
         ("amqps://[2001:db8::7]:99/v", Target(tls=True, host="2001:db8::7", port=99, vhost="v")),
         ("amqp://broker/%2F", Target(tls=False, host="broker", port=5672, vhost="/")),
+        ("amqp://broker:5672//", Target(tls=False, host="broker", port=5672, vhost="/")),
         ("amqp://broker/a%2Fb%20%C3%A4+", Target(tls=False, host="broker", port=5672, vhost="a/b ä+")),
         ("amqp://u@broker", Target(tls=False, host="broker", port=5672, user="u")),
         ("amqp://u:@broker", Target(tls=False, host="broker", port=5672, user="u", password="")),
@@ -81,13 +82,11 @@ SYNTAX = r"url must be amqp://\[user\[:password\]@\]host\[:port\]\[/vhost\], or 
 @pytest.mark.parametrize(
     ("url", "reason"),
     [
-        ("", "the scheme is missing"),
         ("broker", "the scheme is missing"),
         ("//wren:hush7@broker", "the scheme is missing"),
         ("wren:hush7@broker", "the scheme is missing"),
         ("wren:hush7://broker", "the scheme is missing"),
         ("amqp:wren:hush7@broker", "the scheme is missing"),
-        (" amqp://wren:hush7@broker", "the scheme is missing"),
         ("http://wren:hush7@broker", "scheme 'http' is not supported"),
         ("amqp+ssl://wren:hush7@broker", "scheme 'amqp+ssl' is not supported"),
         ("amqp://", "not amqp://…: the host is missing"),
@@ -123,10 +122,11 @@ SYNTAX = r"url must be amqp://\[user\[:password\]@\]host\[:port\]\[/vhost\], or 
             "not amqp://broker…: the path must be a single virtual host; write '/' in its name as %2F",
         ),
         (
-            "amqp://wren:hush7@broker//",
+            "amqp://wren:hush7@broker//shop",
             "not amqp://broker…: the path must be a single virtual host; write '/' in its name as %2F",
         ),
-        ("amqp://wren:hush7@broker\n", "not amqp://…: spaces, control characters and non-ASCII characters must be"),
+        ("amqp://wren:hush7@one;amqp://wren:hush7@two", "not amqp://…: pass several URLs as a list"),
+        ("amqp://wren:hush7@bro\nker", "not amqp://…: spaces, control characters and non-ASCII characters must be"),
         (
             "amqp://wren:hush7 @broker",
             "not amqp://broker…: spaces, control characters and non-ASCII characters must be",
@@ -151,11 +151,6 @@ def test_malformed_url_is_refused_with_the_expected_syntax(url: str, reason: str
     formatted = "".join(traceback.format_exception(refused.value))
     for secret in ("wren", "hush7", "sh7"):
         assert secret not in formatted
-
-
-def test_url_must_be_a_str() -> None:
-    with pytest.raises(ValueError, match=SYNTAX):
-        parse(b"amqp://broker")  # type: ignore[arg-type]
 
 
 @pytest.mark.slow

@@ -47,11 +47,12 @@ async def test_every_form_reaches_the_same_database(tables, tmp_path, monkeypatc
             "postgresql://?service=shop",
             f"postgresql+asyncpg:{rest}?ssl=prefer",
             f"postgresql+psycopg:{rest}?options=-c+work_mem%3D8MB",
-            f"postgres:{rest}?schema=public&connection_limit=5",
+            f"postgres:{rest}?schema=public&connection_limit=5&supa=base-pooler.x&charset=utf8",
             url._replace(host=None, port=None).set(query={"host": [f"{url.host}:{url.port}"] * 2}),
         ]
         with pytest.raises(LinkRefused, match=r"service=absent: .* not found"):
             await connect(SqlBroker("service=absent"))
+    forms.append(f" {tables.url}\r\n")
     await SqlBroker(url).create(JOBS)
     for broker in map(SqlBroker, forms):
         async with broker.connect():
@@ -64,6 +65,14 @@ async def test_prismas_schema_parameter(tables):
     tables.run('CREATE SCHEMA "My shop"')
     await SqlBroker(make_url(tables.url).set(query={"schema": "My shop"})).create(JOBS)
     assert tables.run('SELECT count(*) FROM "My shop".jobs') == [(0,)]
+
+
+@on_postgres
+@pytest.mark.parametrize("options", ["-csearch_path=shop", "-c search_path=shop"])
+async def test_options_need_no_percent_encoding(tables, options):
+    tables.run("CREATE SCHEMA shop")
+    await SqlBroker(f"{tables.url.partition('?')[0]}?options={options}").create(JOBS)
+    assert tables.run("SELECT count(*) FROM shop.jobs") == [(0,)]
 
 
 @on_postgres
