@@ -27,6 +27,9 @@ _WEEKDAY_NUMBER: Final = re.compile(r"(?<![#/\d])[0-7](?!\d)")
 """Matches a day of the week that is written as a number, but not the number after `#` or `/`."""
 _UNTIL_SUNDAY: Final = re.compile(r"\b(MON|TUE|WED|THU|FRI|SAT|[1-6])-(SUN|0)\b")
 """Matches a range of weekdays that ends with Sunday, written as `SUN` or 0."""
+_ZONE_PREFIX: Final = re.compile(r"\s*(?:CRON_)?TZ=(\S+)\s+(.*\S)\s*", re.IGNORECASE)
+"""Matches an expression that begins with its time zone, as in Kubernetes."""
+_DAYS_IN_A_WEEK: Final = 7
 _PLAIN = 5
 """The number of fields in an ordinary cron expression."""
 _WITH_SECONDS = 6
@@ -38,7 +41,11 @@ _MINUTE = timedelta(minutes=1)
 
 
 class Cron:
-    """A cron expression in a time zone. Raises `ValueError`, whose text says what to write instead."""
+    """A cron expression in a time zone. Raises `ValueError`, whose text says what to write instead.
+
+    Attributes:
+        doubt: Why the expression probably does not say what was meant, and what to write instead; or None.
+    """
 
     def __init__(self, expression: str, zone: tzinfo) -> None:
         try:
@@ -49,13 +56,30 @@ class Cron:
         self._matches = CronSim
         self._expression = " ".join(fields)
         self._zone = zone
-        try:
-            CronSim(self._expression, datetime.min)  # noqa: DTZ901 -- a wall-clock time
-        except CronSimError as error:
-            raise ValueError(
-                f"is invalid: {str(error).lower()}; write the minute, hour, day of the month, month and day of the "
-                "week, as in '0 3 * * *', and split a range that wraps around, as in '22-23,0-2' or 'FRI-SUN,MON'"
-            ) from None
+
+        def fault_of(candidate: list[str]) -> str | None:
+            try:
+                CronSim(" ".join(candidate), datetime.min)  # noqa: DTZ901 -- a wall-clock time
+            except CronSimError as error:
+                return str(error).lower()
+            return None
+
+        reordered = _with_last_field_first(expression)
+        advice = None
+        if reordered is not None and fault_of(_fields(reordered)) is None:
+            advice = f"the seconds come first here, so if the last field is meant as the seconds, write {reordered!r}"
+        if fault := fault_of(fields):
+            remedy = advice or (
+                "write the minute, hour, day of the month, month and day of the week, as in '0 3 * * *', and split a "
+                "range that wraps around, as in '22-23,0-2' or 'FRI-SUN,MON'"
+            )
+            raise ValueError(f"is invalid: {fault}; {remedy}")
+        self.doubt: str | None = None
+        if advice is not None and _seems_to_end_with_seconds(fields):
+            self.doubt = (
+                f"has the days of the week in its last field; {advice}; otherwise write those days as names, such as "
+                "SUN or MON-FRI, to end this warning"
+            )
         minute_and_hour = fields[-5:-3]
         self._fixed = not any(field.startswith("*") for field in minute_and_hour)
         """Whether the expression names fixed times of day, each of which occurs once even if the clock changes."""
@@ -101,6 +125,8 @@ class Cron:
 
 def _fields(expression: str) -> list[str]:
     """Return the fields as cronsim reads them. Refuse an expression that other schedulers read in different ways."""
+    if zoned := _ZONE_PREFIX.fullmatch(expression):
+        raise ValueError(f"begins with a time zone; write {zoned[2]!r}, and pass zone={zoned[1]!r}")
     typed = expression.strip().upper()
     if typed.startswith("@") and typed not in _NICKNAMES:
         raise ValueError(f"is unknown; write one of {', '.join(_NICKNAMES).lower()}, or pass an interval in seconds")
@@ -124,6 +150,28 @@ def _fields(expression: str) -> list[str]:
     return fields
 
 
+def _with_last_field_first(expression: str) -> str | None:
+    """Rewrite an expression of croniter or Procrastinate, which put the seconds last. None if it cannot be one."""
+    fields = expression.upper().split()
+    if len(fields) != _WITH_SECONDS or "?" in fields:
+        return None
+    *others, last = fields
+    if last == "*" or not re.fullmatch(r"[\d*,/-]+", last):
+        return None
+    # With names for its days, the result cannot be taken for an expression that ends with the seconds.
+    return _with_names([last, *others], sunday=0)
+
+
+def _seems_to_end_with_seconds(fields: list[str]) -> bool:
+    """Return whether six fields, of which the last has only numbers, make more sense with the seconds last."""
+    second, _, hour, _, _, weekday = fields
+    if second == "*" or any(int(step) > _DAYS_IN_A_WEEK for step in re.findall(r"/(\d+)", weekday)):
+        return True
+    # A final 0 is Sunday, but also the usual second. A weekly schedule has a time of day, such as '0 30 4 * * 0'.
+    is_weekly = second in ("0", "00") and not hour.startswith("*")
+    return weekday in ("0", "00") and not is_weekly
+
+
 def _with_names(fields: list[str], *, sunday: int) -> str:
     """Spell an expression without `?`, and with names for the days of the week. Before `L`, only a number will do."""
 
@@ -131,4 +179,5 @@ def _with_names(fields: list[str], *, sunday: int) -> str:
         day = (int(number[0]) - sunday) % 7
         return str(day) if number.string.startswith("L", number.end()) else _WEEKDAYS[day]
 
-    return " ".join([*fields[:-1], _WEEKDAY_NUMBER.sub(spell, fields[-1])]).replace("?", "*")
+    weekdays = fields[-1].replace("0-7", "0-6")  # SUN-SUN would be a single day
+    return " ".join([*fields[:-1], _WEEKDAY_NUMBER.sub(spell, weekdays)]).replace("?", "*")

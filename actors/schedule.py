@@ -34,7 +34,8 @@ class Schedule:
     Ticks are skipped while it runs, and `check` and `create` do not know which tables it uses.
 
     Cron expressions are read as Debian's cron reads them, including `@daily` and its kin. A sixth field in front gives
-    the seconds, `?` in a day's field means `*`, and a range of weekdays can end with Sunday.
+    the seconds, `?` in a day's field means `*`, and a range of weekdays can end with Sunday. Start-up warns if the
+    seconds seem to be last.
 
     Args:
         name: A name of at most 200 characters that no other schedule of the queue or the runtime has.
@@ -138,6 +139,14 @@ class Schedule:
         """
         body = self._body(tick.astimezone(self._zone)) if callable(self._body) else self._body
         return OutgoingMessage(body, self._message.headers, priority=self._message.priority)
+
+
+def doubt_about(schedule: Schedule) -> str | None:
+    """Internal. Return a warning if a schedule's cron expression probably does not say what was meant."""
+    times = schedule._times  # noqa: SLF001 -- the same module
+    if not isinstance(times, Cron) or times.doubt is None:
+        return None
+    return f"the cron expression {schedule._when!r} {times.doubt}"  # noqa: SLF001 -- the same module
 
 
 def tick_key(name: str, tick: datetime) -> str:

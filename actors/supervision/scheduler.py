@@ -13,7 +13,7 @@ from typing import Final
 import trio
 
 from actors.event_loops import name_remedy
-from actors.schedule import Schedule, ticks_by_name
+from actors.schedule import Schedule, doubt_about, ticks_by_name
 from actors.supervision.tick_plans import MOST_COUNTED, TickPlan, TickPlanner, aligned, ticks_between
 from links.abc import SchedulingPublisher, log
 from links.errors import LinkError, LinkRefused, PublishNotAccepted
@@ -87,6 +87,12 @@ class RunningSchedule:
             self.problem = None
 
 
+def warn_of_doubtful_times(schedule: Schedule) -> None:
+    """Log a warning if a schedule probably ticks at other times than were meant."""
+    if (doubt := doubt_about(schedule)) is not None:
+        log.warning("schedule %r: %s", schedule.name, doubt)
+
+
 def schedulers_of(schedules: Iterable[RunningSchedule]) -> list[Scheduler | Caller]:
     """Return the actors that run these schedules."""
     queues: dict[object, Scheduler] = {}
@@ -141,7 +147,12 @@ class Scheduler:
         self._sleep = trio.CancelScope()
 
     async def check(self) -> None:
-        """Raise `LinkRefused` if the queue cannot take the messages. Cancellation: nothing is published."""
+        """Warn of doubtful times, and raise `LinkRefused` if the queue cannot take the messages.
+
+        Cancellation: nothing is published.
+        """
+        for entry in self.entries:
+            warn_of_doubtful_times(entry.schedule)
         schedule = self.entries[0].schedule
         tried = set[object]()
         try:
@@ -250,6 +261,7 @@ class Caller:
     async def run(self) -> None:
         """Call the function at each tick, until cancelled. Cancellation: a running call is cancelled."""
         schedule = self._running.schedule
+        warn_of_doubtful_times(schedule)
         now = datetime.now(UTC)
         while True:
             tick = schedule.next_tick(now)

@@ -8,8 +8,11 @@ from random import Random
 from zoneinfo import ZoneInfo
 
 import pytest
+import trio
 
-from actors import Schedule
+from actors import App, Job, Schedule
+from actors.admin import check
+from links.memory import MemoryBroker
 
 MINUTE, DAY = timedelta(minutes=1), timedelta(days=1)
 CHANGES = {
@@ -138,6 +141,9 @@ def test_usual_spellings_are_understood(typed, plain):
         ("0 15 10 * * ? *", ["15 10 * * *"]),
         ("0 12 * * ? *", ["0 12 * * *"]),
         ("0 18 ? * 2-6 *", ["0 18 * * 1-5"]),
+        ("0 3 * * * 30", ["30 0 3 * * *"]),
+        ("0 9 * * MON 0", ["0 9 * * 1"]),
+        ("0 9 * * 0-7 15", ["15 0 9 * * *"]),
     ],
 )
 def test_an_ambiguous_expression_is_refused_with_what_to_write_instead(typed, meanings):
@@ -145,3 +151,67 @@ def test_an_ambiguous_expression_is_refused_with_what_to_write_instead(typed, me
         ticks(typed)
     suggested = re.findall(r"'(.+?)'", str(refusal.value).partition("write")[2])
     assert [*map(ticks, suggested)] == [*map(ticks, meanings)]
+
+
+@pytest.mark.parametrize("prefix", ["CRON_TZ", "TZ"])
+def test_a_time_zone_in_the_expression_is_refused_with_the_argument_to_pass(prefix):
+    with pytest.raises(ValueError, match=re.escape("write '0 3 * * *', and pass zone='Europe/Berlin'")):
+        ticks(f"{prefix}=Europe/Berlin 0 3 * * *")
+
+
+async def warnings_at_start_up(expression, caplog):
+    """Run an app that has this expression for a job and for a function, and return the warnings."""
+    caplog.clear()
+    app = App(MemoryBroker())
+    app.schedule(Job("poll", int, unique_key=True), expression, 0)
+    app.add(Schedule("call", expression, nothing))
+    async with app.open():
+        await trio.sleep(0.001)
+    return [text for text in caplog.messages if "cron expression" in text]
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("* * * * * */30", "0,30 * * * * *"),
+        ("* * * * * */2", "*/2 * * * * *"),
+        ("0 3 * * * */20", "0,20,40 0 3 * * *"),
+        ("0 3 * * * 0", "0 3 * * *"),
+        ("*/5 * * * * 0", "*/5 * * * *"),
+        ("30 2 1 * * 0", "30 2 1 * *"),
+        ("0 9 * * 1-5 0", "0 9 * * 1-5"),
+    ],
+)
+async def test_seconds_that_seem_to_be_last_get_a_warning_with_what_to_write(typed, meant, caplog, autojump_clock):
+    for_job, for_function = await warnings_at_start_up(typed, caplog)
+    assert for_function == for_job.replace("'poll'", "'call'")
+
+    (suggested,) = re.findall(r"write '(.+?)'", for_job)
+    assert ticks(suggested) == ticks(meant)
+    assert await warnings_at_start_up(suggested, caplog) == []
+
+
+def test_a_doubtful_expression_keeps_its_meaning():
+    assert ticks("0 3 * * * 0") == ticks("3 * * * SUN")
+
+
+@pytest.mark.parametrize(
+    "typed",
+    [
+        "* * * * 0",
+        "*/30 * * * * *",
+        "0 30 4 * * 0",
+        "0 */5 * * * 1-5",
+        "0 0 1 1-7 * */7",
+        "0 3 * * * SUN",
+        "* * * * * *",
+    ],
+)
+async def test_seconds_that_seem_to_be_first_get_no_warning(typed, caplog, autojump_clock):
+    assert await warnings_at_start_up(typed, caplog) == []
+
+
+async def test_check_warns_of_seconds_that_seem_to_be_last():
+    (finding,) = await check(Schedule("poll", "* * * * * */30", MemoryBroker().publisher("poll")))
+    assert (finding.subscription, finding.level) == ("poll", "warning")
+    assert "write '*/30 * * * * *'" in finding.text

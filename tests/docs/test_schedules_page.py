@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 import pytest
 import trio
 
-from actors import App, Job
+from actors import App, Job, Schedule
 from links.memory import MemoryBroker
 from links.sql import SqlBroker
 from tests.support.manual_pages import Page
@@ -51,6 +51,16 @@ async def test_a_waiting_tick_is_cancelled_by_the_key_on_the_page(autojump_clock
     async with PAGE.load()["app"].open(broker=memory):
         await trio.sleep(1)
         assert await memory.publisher("jobs").cancel(key)
+
+
+def test_the_two_expressions_about_saturdays():
+    def next_days(expression):
+        schedule = Schedule("tick", expression, trio.sleep_forever)
+        return [schedule.next_tick(datetime(2027, 1, day, tzinfo=UTC)).day for day in (1, 3, 8)]
+
+    either, first_saturday = re.findall(r"`(0 22 .+?)`", PAGE.text)
+    assert next_days(either) == [1, 3, 9]
+    assert next_days(first_saturday) == [2, 6, 6]
 
 
 async def test_the_test(autojump_clock):
