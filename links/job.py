@@ -124,7 +124,10 @@ class Job(Generic[T]):
         self.model = model
         self.source = source
         self.broker = broker if source is None else source.broker
-        self.decode = from_json(model, lax=lax)
+        try:
+            self.decode = from_json(model, lax=lax)
+        except TypeError as error:
+            raise TypeError(f"job {name!r}: {error}") from error.__cause__
         self._encode = encoder_for(model, self.decode)
 
     def __repr__(self) -> str:

@@ -58,6 +58,27 @@ _WITHOUT_VALUES: Final = re.compile(
 )
 """The parts of a decoder's error that can be shown. The rest may come from a validator that quotes its input."""
 
+_BASE_TYPES: Final[dict[str, Callable[[Any, Any], object]]] = {
+    "builtins.str": lambda base, value: base.__str__(value),
+    "builtins.int": lambda base, value: base.__int__(value),
+    "builtins.float": lambda base, value: base.__float__(value),
+    "builtins.bytes": lambda base, value: base(memoryview(value)),
+    "decimal.Decimal": lambda base, value: base(value),
+    "datetime.datetime": lambda base, value: base.combine(value, base.timetz(value)),
+    "datetime.date": lambda base, value: base(value.year, value.month, value.day),
+    "datetime.time": lambda base, value: base(value.hour, value.minute, value.second, value.microsecond, value.tzinfo),
+    "datetime.timedelta": lambda base, value: base.__pos__(value),
+}
+"""For each plain type, the function that copies an instance of a subclass into that type itself.
+
+The keys are names, because freezegun replaces the classes of `datetime` in every module. `str(value)` would not do,
+because a subclass can return itself from it.
+"""
+_OTHER_TYPES: Final = (
+    "For a type that pydantic knows, such as a Path, an IP address or a union of dataclasses, pass "
+    "pydantic.TypeAdapter(…) of the whole message's type instead. Replace any other object with its id or its fields"
+)
+
 _Dump: TypeAlias = Callable[[object], bytes]
 _Decode: TypeAlias = Callable[[object], Any]
 
@@ -71,7 +92,8 @@ def from_json(model: object, *, lax: bool = False) -> Callable[[object], Any]:
 
     Args:
         model: A pydantic model or `TypeAdapter`, a `msgspec.Struct`, an attrs class, a dataclass, a `TypedDict`, or a
-            container or union such as `list[Order]`. The converters of an attrs class do not run.
+            container or union such as `list[Order]`. The converters of an attrs class do not run. For a union of
+            dataclasses, or a dataclass with a field such as a `Path`, pass `pydantic.TypeAdapter(model)`.
         lax: Whether to convert values of another JSON type by the library's lax rules, such as `"2"` or `2.0` to an
             `int`. pydantic does that by default, and with this option even for a model that is declared strict. Rows
             are converted without it, unless a pydantic model is declared strict. msgspec's lax rules also read `"null"`
@@ -97,8 +119,9 @@ def to_json(message: object) -> bytes:
     """Encode a message as JSON, as in `await publisher.publish(to_json(order))`.
 
     Each model in the message is decoded again by its own class, which runs its validators, and is compared field by
-    field. Private attributes are not compared, a tuple may arrive as a list, and a pydantic default may arrive as its
-    validators convert it.
+    field. Private attributes arrive reset, a tuple may arrive as a list, and a subclass of a plain type such as `str`
+    arrives as that type. Every field of a pydantic model arrives as set, and a default may arrive as its validators
+    convert it.
 
     Args:
         message: An instance of a type that `from_json` accepts. pydantic models are written with their aliases and
@@ -114,7 +137,7 @@ def to_json(message: object) -> bytes:
     """
     try:
         needs_pydantic = "pydantic" in sys.modules and _has_pydantic_value(message)
-        dump = _dump_pydantic if needs_pydantic else _msgspec().json.encode
+        dump = _dump_pydantic if needs_pydantic else _msgspec_encoder()
         body = _write(message, dump)
         _check_undeclared(message, dump, body)
     except (_RoundTripError, RecursionError) as error:
@@ -127,7 +150,7 @@ def encoder_for(model: object, decode: _Decode) -> _Dump:
     if _is_pydantic_type(model):  # a type such as list[Order] may have serializers that its values do not know
         dump: _Dump = partial(_adapter(model).dump_json, by_alias=True, round_trip=True, warnings=False)
     else:
-        dump = _msgspec().json.encode
+        dump = _msgspec_encoder()
 
     required: type = object
     if isinstance(model, type):
@@ -157,6 +180,10 @@ def _name(model: object) -> str:
     return model.__qualname__ if isinstance(model, type) else repr(model)
 
 
+def _full_name(cls: object) -> str:
+    return f"{getattr(cls, '__module__', '')}.{_name(cls)}"
+
+
 def _dump_pydantic(message: object) -> bytes:
     return cast("bytes", sys.modules["pydantic_core"].to_json(message, by_alias=True, round_trip=True))
 
@@ -167,7 +194,33 @@ def _is_pydantic_type(model: object) -> bool:
         (isinstance(model, type) and hasattr(model, "__pydantic_validator__"))
         or getattr(model, "__module__", "").partition(".")[0] in ("pydantic", "annotated_types")
         or any(map(_is_pydantic_type, typing.get_args(model)))
+        or (_is_alias(model) and _has_pydantic_class(model, []))
     )
+
+
+def _is_alias(model: object) -> bool:
+    """Return whether an annotation comes from a `type` statement, or from its backport in typing_extensions."""
+    return type(typing.get_origin(model) or model).__name__ == "TypeAliasType"
+
+
+def _has_pydantic_class(model: Any, seen: list[object]) -> bool:
+    """Return whether an annotation has a class of pydantic's, even behind aliases. `seen` collects those aliases.
+
+    The metadata of `Annotated` does not count. msgspec accepts an alias with pydantic's constraints, and the JSON form
+    of such a job's waiting messages must not change.
+    """
+    origin = typing.get_origin(model)
+    parts = typing.get_args(model)
+    if origin is typing.Annotated:
+        parts = parts[:1]
+    elif _is_alias(model):
+        alias = origin or model
+        if alias not in seen:
+            seen.append(alias)
+            parts = (*parts, alias.__value__)
+    elif isinstance(origin or model, type) and _is_pydantic_type(origin or model):
+        return True
+    return any(_has_pydantic_class(part, seen) for part in parts)
 
 
 def _has_pydantic_value(value: object) -> bool:
@@ -218,13 +271,17 @@ class _MixedError(TypeError):
 
 def _msgspec_decoder(model: object, name: str, lax: bool) -> Callable[[object], Any]:
     msgspec = _msgspec()
-    parse = msgspec.json.Decoder(model, strict=not lax).decode
+    try:
+        parse = msgspec.json.Decoder(model, strict=not lax).decode
+    except TypeError as error:
+        raise TypeError(f"{str(error).removesuffix('.')}. {_OTHER_TYPES}") from error
     for node in _type_nodes(msgspec.inspect.type_info(model), set()):
         cls = getattr(node, "cls", None)
         if _is_pydantic_type(cls):
             raise _MixedError(f"it contains the pydantic type {cls!r}; pass pydantic.TypeAdapter({name}) instead")
-        if isinstance(node, msgspec.inspect.CustomType) and cls is not object:
-            raise TypeError(f"{cls!r} is not a type with a JSON form; use a model class, or write a decode function")
+        # While freezegun is active, `msgspec.inspect` does not recognize the classes of `datetime`.
+        if isinstance(node, msgspec.inspect.CustomType) and cls is not object and _full_name(cls) not in _BASE_TYPES:
+            raise TypeError(f"{cls!r} is not a type with a JSON form of its own. {_OTHER_TYPES}")
 
     def decode(message: object) -> Any:
         try:
@@ -235,6 +292,24 @@ def _msgspec_decoder(model: object, name: str, lax: bool) -> Callable[[object], 
             raise ValueError(f"invalid {name}: {error}") from None
 
     return decode
+
+
+def _msgspec_encoder() -> _Dump:
+    return cast("_Dump", _msgspec().json.Encoder(enc_hook=_as_base_type).encode)
+
+
+def _as_base_type(value: object) -> object:
+    """Convert an instance of a subclass of a plain type, such as Django's `SafeString`, or raise `TypeError`.
+
+    msgspec calls this for each value that it cannot write.
+    """
+    for base in type(value).__mro__[1:]:
+        if convert := _BASE_TYPES.get(_full_name(base)):
+            plain = convert(base, value)
+            if _equal(value, plain):  # A subclass can hold more than its base, such as nanoseconds.
+                return plain
+            break
+    raise TypeError(f"{_name(type(value))} has no JSON form")
 
 
 def _type_nodes(node: Any, seen: set[int]) -> Iterator[Any]:

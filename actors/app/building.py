@@ -25,6 +25,15 @@ _MAX_ATTEMPTS: Final = 5
 _POLICY_OPTIONS: Final = tuple(field.name for field in attrs.fields(Policy))
 _REAL_WORLD: Final = ("rate", "breaker", "dead_letter")
 """The options that a test in memory leaves out, because they would wait in real time or reach another broker."""
+_DECIDED_BY_THE_JOB: Final = {
+    "decode": (
+        "its messages are JSON of its type. To consume another format, use "
+        "app.add(Subscription(source, handler, decode=…)) instead of a job"
+    ),
+    "name": "its subscription has the job's name. To use a queue with another name, pass table= or source= to Job",
+    "source": "pass source= to Job instead",
+}
+"""The arguments of a `Subscription` that `App.handle` does not take, each with what to do instead."""
 
 
 class _JobSubscription(Subscription[Any], OfJob):
@@ -86,7 +95,12 @@ class DeclaredHandler:
 
     def _check_option_names(self) -> None:
         kind: Any = BatchSubscription if "size" in self.options else Subscription
-        known = {*HandlerOptions.__annotations__, *(field.name for field in attrs.fields(kind))} - {"name", "decode"}
+        for option, remedy in _DECIDED_BY_THE_JOB.items():
+            if option in self.options:
+                raise TypeError(
+                    f"job {self.job.name!r}: handle() takes no {option}=, because the job decides that; {remedy}"
+                )
+        known = {*HandlerOptions.__annotations__, *(field.name for field in attrs.fields(kind))}
         if unknown := sorted(self.options.keys() - known):
             raise TypeError(
                 f"job {self.job.name!r}: a {kind.__name__} has no option {', '.join(unknown)}; the usual ones are "

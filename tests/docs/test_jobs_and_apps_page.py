@@ -10,12 +10,17 @@ import sqlite3
 import sys
 import textwrap
 from contextlib import closing
+from datetime import time
 from importlib import import_module
+from zoneinfo import ZoneInfo
 
+import pydantic
 import pytest
 import trio
+from pydantic.alias_generators import to_camel
 
 from actors import App, Job
+from links.memory import MemoryBroker
 from tests.compat.public_api import PACKAGES
 from tests.docs.processes import running, succeed
 from tests.support.manual_pages import Page
@@ -24,6 +29,7 @@ from tests.support.waiting import block_until
 
 PAGE = Page("jobs-and-apps")
 FIRST = PAGE.blocks("python")[0]
+PARTIAL_UPDATE, PUBLISHING = PAGE.blocks("py")
 
 
 def test_the_first_program_has_at_most_20_lines_and_4_names_of_ours():
@@ -91,7 +97,7 @@ async def test_concepts_shows_the_subscription_that_an_app_builds(tmp_path, monk
 async def test_a_process_that_only_publishes(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     names = {"trio": trio}
-    exec(f"{FIRST}\nasync def publish():\n{textwrap.indent(PAGE.blocks('py')[0], '    ')}", names)  # noqa: S102 -- our own page
+    exec(f"{FIRST}\nasync def publish():\n{textwrap.indent(PUBLISHING, '    ')}", names)  # noqa: S102 -- our own page
     async with names["app"].open(consume=False, create=True):
         pass
 
@@ -99,6 +105,54 @@ async def test_a_process_that_only_publishes(tmp_path, monkeypatch):
 
     with closing(sqlite3.connect("jobs.db")) as connection:
         assert connection.execute("SELECT body FROM send_email").fetchall() == [(b'"ada@example.com"',)]
+
+
+async def as_handled(message):
+    """Publish a message, and return what its handler gets."""
+    job = Job("job", type(message))
+    app = App(MemoryBroker())
+    received = []
+
+    @app.handle(job)
+    async def handle(delivery):
+        received.append(delivery.message)
+
+    async with app.in_memory() as test:
+        await app.publish(job, message)
+        await test.finished()
+    return received[0]
+
+
+async def test_what_a_message_loses():
+    class Shop(pydantic.BaseModel):
+        opens: time
+        blocked: bool = False
+        _note: str = ""
+
+    sent = Shop(opens=time(9, tzinfo=ZoneInfo("Europe/Berlin")))
+    sent._note = "private"
+    received = await as_handled(sent)
+
+    assert received.opens.tzinfo is None
+    assert received._note == ""
+    assert received.model_fields_set == {"opens", "blocked"}
+
+
+@pytest.mark.parametrize("aliases", [None, to_camel])
+async def test_a_partial_update_has_only_the_fields_that_were_set(aliases):
+    names = {"pydantic": pydantic}
+    exec(PARTIAL_UPDATE, names)  # noqa: S102 -- our own page
+
+    class CustomerUpdate(names["PartialUpdate"], alias_generator=aliases, populate_by_name=True):
+        full_name: str | None = None
+        phone_number: str | None = None
+        email_address: str | None = None
+        blocked: bool = False
+
+    changes = {"full_name": "Ada", "phone_number": None}
+    received = await as_handled(CustomerUpdate(**changes))
+
+    assert received.model_dump(exclude_unset=True) == changes
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,183 @@
+"""A message type that is usual elsewhere works as its plain form does, or gets an error with a remedy that works."""
+
+import sys
+import typing
+from dataclasses import dataclass, make_dataclass
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from ipaddress import IPv4Address
+from pathlib import Path
+from typing import Annotated, NamedTuple, TypeVar
+from zoneinfo import ZoneInfo
+
+import pydantic
+import pytest
+from django.utils.safestring import SafeString
+from typing_extensions import TypeAliasType
+
+from actors import App, Job, Subscription, to_json
+from links.memory import MemoryBroker
+
+T = TypeVar("T")
+
+
+async def as_handled(model, message):
+    """Publish a message of a job with this type, and return what its handler gets."""
+    job = Job("job", model)
+    app = App(MemoryBroker())
+    received = []
+
+    @app.handle(job)
+    async def handle(delivery):
+        received.append(delivery.message)
+
+    async with app.in_memory() as test:
+        await app.publish(job, message)
+        await test.finished()
+    return received[0]
+
+
+def derived(base, *arguments, **keywords):
+    """Return a plain value, and an equal one of a subclass."""
+    subclass = type("Derived", (base,), {})
+    return base(*arguments, **keywords), subclass(*arguments, **keywords)
+
+
+@pytest.mark.parametrize(
+    ("plain", "special"),
+    [
+        ("<p>", SafeString("<p>")),
+        derived(int, 2**62),
+        derived(float, 0.1),
+        derived(bytes, b"\xff"),
+        derived(Decimal, "1.10"),
+        derived(datetime, 2030, 10, 27, 2, 30, 0, 1, ZoneInfo("Europe/Berlin"), fold=1),
+        derived(datetime, 2030, 1, 2),
+        derived(date, 2030, 1, 2),
+        derived(time, 1, 2, 3, 4, ZoneInfo("UTC")),
+        derived(timedelta, -1, 2, 3),
+    ],
+)
+async def test_a_subclass_of_a_plain_type_is_sent_as_that_type(plain, special):
+    model = make_dataclass("Message", [("values", list[type(plain)])])
+    body = to_json(model([plain]))
+
+    assert Job("job", model).encode(model([special])) == body
+    assert to_json(model([special])) == body
+    received = await as_handled(model, model([special]))
+    assert type(received.values[0]) is type(plain)
+
+
+def test_a_subclass_that_differs_from_its_plain_value_is_refused():
+    class Price(int):
+        __hash__ = int.__hash__
+
+        def __eq__(self, other):
+            return isinstance(other, Price) and int(self) == int(other)
+
+    with pytest.raises(TypeError, match=r"\$\['price'\]` is of type .*Price, and has no JSON form"):
+        to_json({"price": Price(5)})
+
+
+@dataclass
+class Convert:
+    file: Path
+
+
+@dataclass
+class Block:
+    address: IPv4Address
+
+
+@dataclass
+class Paid:
+    cents: int
+
+
+@dataclass
+class Cancelled:
+    reason: str
+
+
+@pytest.mark.parametrize(
+    ("model", "message"),
+    [
+        (Convert, Convert(Path("/data/a.png"))),
+        (Block, Block(IPv4Address("192.0.2.1"))),
+        (Paid | Cancelled, Cancelled("late")),
+    ],
+)
+async def test_a_refused_type_works_with_the_adapter_that_the_error_names(model, message):
+    with pytest.raises(TypeError, match=r"job 'job': .* pass pydantic\.TypeAdapter"):
+        Job("job", model)
+    assert await as_handled(pydantic.TypeAdapter(model), message) == message
+
+
+class Created(pydantic.BaseModel):
+    name: str
+
+
+class Deleted(pydantic.BaseModel):
+    id: int
+
+
+EVENT = TypeAliasType("EVENT", Created | Deleted)
+EVENTS = TypeAliasType("EVENTS", list[EVENT])
+EVENT_OR = TypeAliasType("EVENT_OR", Annotated[Deleted | T, "a note"], type_params=(T,))
+
+
+@pytest.mark.parametrize(
+    ("model", "message"),
+    [(EVENT, Deleted(id=1)), (EVENTS, [Deleted(id=1)]), (EVENT | None, Deleted(id=1)), (EVENT_OR[int], Deleted(id=1))],
+)
+async def test_an_alias_of_pydantic_models_works_as_its_value_does(model, message):
+    assert await as_handled(model, message) == message
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="the type statement is new in Python 3.12")
+def test_an_alias_without_a_pydantic_model_keeps_its_json_form():
+    names = {**vars(typing), "pydantic": pydantic}
+    exec("type Tree = list[Tree] | Annotated[bytes, pydantic.Field(max_length=9)]", names)  # noqa: S102 -- new syntax
+    assert Job("job", names["Tree"]).encode([b"a"]) == b'["YQ=="]'
+
+
+def test_the_changes_of_a_type_that_the_manual_calls_silent():
+    def as_waiting(message, model):
+        return Job("job", model).decode(Job("job", type(message)).encode(message))
+
+    class Old(NamedTuple):
+        width: int
+        height: int
+
+    class Reordered(NamedTuple):
+        height: int
+        width: int
+
+    run = make_dataclass("Run", [("dry_run", bool)])
+    upload = make_dataclass("Upload", [("data", bytes)])
+
+    assert as_waiting(run(dry_run=True), make_dataclass("Run", [("simulate", bool, False)])).simulate is False
+    assert as_waiting(Old(width=1, height=2), Reordered).width == 2
+    assert as_waiting(upload(b"a"), pydantic.create_model("Upload", data=(bytes, ...))).data == b"YQ=="
+    assert as_waiting(upload(b"a"), pydantic.TypeAdapter(upload)).data == b"YQ=="
+
+
+@pytest.mark.parametrize("option", ["decode", "name", "source"])
+def test_an_option_that_the_job_decides_is_refused_for_that_reason(option):
+    with pytest.raises(TypeError, match=f"takes no {option}=, because the job decides that"):
+        App(MemoryBroker()).handle(Job("job", str), **{option: None})(lambda _delivery: None)
+
+
+async def test_an_added_subscription_consumes_another_format():
+    broker = MemoryBroker()
+    app = App(broker)
+    received = []
+
+    async def handle(delivery):
+        received.append(delivery.message)
+
+    app.add(Subscription(broker.queue("lines"), handle, decode=bytes.decode))
+    async with app.open() as runtime:
+        await broker.publisher("lines").publish(b"not JSON")
+        await runtime.wait_for("lines", acked=1)
+    assert received == ["not JSON"]
