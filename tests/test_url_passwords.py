@@ -43,6 +43,8 @@ def passwords():
         yield f"{word}{first}{word}{second}{word}"
     # Each of these has a part that can be taken for the name of a parameter.
     yield from ("a&tulip=b", "a@b?tulip=c", "1/a?tulip=b", "1/a?tulip&pool=", "1/a?tulip=b&password=c")
+    # Each of these ends in a parameter that is ignored or corrected, which must not make the URL look valid.
+    yield from ("20319/tulip?supa=", "20319/tulip?options=a=b")
     generator = random.Random(1)  # noqa: S311 -- not a secret
     for _ in range(sized(fast=30, full=150, long=20_000)):
         kinds = generator.choices([WORDS, DELIMITERS, "@/?#"], [3, 2, 1], k=generator.randint(1, 7))

@@ -1,7 +1,6 @@
 """A message type that is usual elsewhere works as its plain form does, or gets an error with a remedy that works."""
 
 import sys
-import typing
 from dataclasses import dataclass, make_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -135,10 +134,17 @@ async def test_an_alias_of_pydantic_models_works_as_its_value_does(model, messag
 
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="the type statement is new in Python 3.12")
-def test_an_alias_without_a_pydantic_model_keeps_its_json_form():
-    names = {**vars(typing), "pydantic": pydantic}
-    exec("type Tree = list[Tree] | Annotated[bytes, pydantic.Field(max_length=9)]", names)  # noqa: S102 -- new syntax
-    assert Job("job", names["Tree"]).encode([b"a"]) == b'["YQ=="]'
+@pytest.mark.parametrize(
+    ("value", "message", "body"),
+    [
+        ("list[Alias] | Deleted", [Deleted(id=1)], b'[{"id":1}]'),
+        ("Annotated[bytes, pydantic.Field(max_length=9)]", b"a", b'"YQ=="'),  # as msgspec has always written it
+    ],
+)
+def test_the_json_form_of_a_type_statement(value, message, body):
+    names = dict(globals())
+    exec(f"type Alias = {value}", names)  # noqa: S102 -- Python 3.11 cannot parse this
+    assert Job("job", names["Alias"]).encode(message) == body
 
 
 def test_the_changes_of_a_type_that_the_manual_calls_silent():

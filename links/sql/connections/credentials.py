@@ -42,13 +42,17 @@ A parameter that chooses the schema or asks for a security check must never be l
 _MISPLACED_PARAMETER: Final = re.compile(r"[?&;]\w*password=", re.IGNORECASE)
 
 
-def is_ambiguous(credentials: str, location: str) -> bool:
+def is_ambiguous(credentials: str, location: str, query: str) -> bool:
     """Return whether `location` may contain part of a password.
 
     Args:
         credentials: What the parser took for the user and password, not decoded.
         location: The rest of the URL without its query, not decoded.
+        query: The query, not decoded.
     """
+    # Nothing checks an ignored parameter, so it could swallow the '@' that ends a password.
+    if any("@" in pair and pair.partition("=")[0] in OTHER_CLIENTS_OPTIONS for pair in query.split("&")):
+        return True
     before, at, _ = location.rpartition("@")
     if at and ":" in credentials + before:
         return True
@@ -60,7 +64,7 @@ def split_socket(location: str) -> tuple[str, str] | None:
 
     `location` is what follows a URL's credentials, without its query. Nothing is decoded.
     """
-    found = re.fullmatch(r"/(/[^/].*)/([^/]+)", location)
+    found = re.fullmatch(r"/(/[^/@][^@]*)/([^/@]+)", location)
     return None if found is None else (found[1], found[2])
 
 

@@ -191,7 +191,7 @@ def parse(url: str) -> MysqlUrl:
     if not database:
         raise ValueError(f"url must be {_URL_FORM}: the database name is missing. If the URL has one, {ESCAPING}")
     credentials, _, address = parts.netloc.rpartition("@")
-    ambiguous = is_ambiguous(credentials, address + parts.path + parts.fragment)
+    ambiguous = is_ambiguous(credentials, address + parts.path + parts.fragment, parts.query)
     options = _options(parts.query, show_names=not ambiguous and "@" not in parts.query)
     if "unix_socket" not in options and (in_path := split_socket(address + parts.path)):
         options["unix_socket"] = unquote(in_path[0])

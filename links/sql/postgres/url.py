@@ -72,7 +72,7 @@ def parse(url: str) -> PostgresUrl:
     location, _, query = remainder.partition("?")
     if "+" in scheme:  # the URL names a driver, so read it as SQLAlchemy does
         query = query.replace("+", "%20")
-    ambiguous = is_ambiguous(credentials, location)
+    ambiguous = is_ambiguous(credentials, location, query)
     if (in_path := split_socket(location)) and not re.search(r"(\A|&)host=", query):
         directory, database = in_path
         location = f"/{database}"
@@ -146,7 +146,8 @@ def _libpq_query(query: str) -> str:
     pairs = [_escaped(pair).partition("=") for pair in query.split("&") if pair]
     given = {key: value for key, _, value in pairs}
     added = dict[str, str]()
-    removed = {*OTHER_CLIENTS_OPTIONS, *_ENCODINGS, "schema"}
+    encodings = [name for name in _ENCODINGS if re.fullmatch(r"[\w-]+", given.get(name, ""))]
+    removed = {*OTHER_CLIENTS_OPTIONS, *encodings, "schema"}
     if given.get("ssl", "true") != "true" and "sslmode" not in given:  # libpq knows only ssl=true
         added["sslmode"] = given["ssl"]
         removed.add("ssl")
@@ -169,6 +170,8 @@ def _escaped(pair: str) -> str:
     In any other value, a second '=' comes from a wrong separator. libpq's errors would quote what follows it.
     """
     key, equals, value = pair.partition("=")
+    if "@" in value:  # This may be the end of a password, and the rest of the URL.
+        return pair
     if key == "options" and not _SECRET.search(value):
         value = value.replace("=", "%3D").replace(" ", "%20")
     elif key.endswith("password") or (key == "application_name" and not _SECRET.search(value)):
