@@ -7,7 +7,14 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Hashable, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager, nullcontext
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
 from datetime import datetime, tzinfo
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar, Unpack, cast, overload
@@ -702,6 +709,18 @@ def inventory_of_app(app: App[Any]) -> Inventory:
     subscriptions, schedules = app._parts(placement, None)
     consumed = Runtime(*subscriptions).subscriptions if subscriptions else ()
     return Inventory(consumed, schedules, unhandled_jobs(app._without_handlers(), placement, consumed), app._pauses)
+
+
+def jobs_of(app: App[Any]) -> Mapping[str, Job[Any]]:
+    """Internal. Return the jobs that the app handles, schedules or has added, by name."""
+    return app._jobs
+
+
+def instrumented_sending(
+    app: App[Any], publisher: Publisher, headers: Mapping[str, bytes]
+) -> AbstractContextManager[Mapping[str, bytes]]:
+    """Internal. Tell the app's instruments that a block publishes. The block gets the headers to send."""
+    return app._sending(publisher, headers)
 
 
 def everything_of(
