@@ -4,7 +4,7 @@ import os
 import shlex
 import signal
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import AsyncExitStack, contextmanager, suppress
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -12,6 +12,7 @@ import psycopg
 import pytest
 import trio
 
+from actors import App, Job
 from actors.admin import DeadLetters
 from links.sql import Table
 from tests.docs.processes import running
@@ -253,7 +254,8 @@ async def test_two_workers_share_a_rate_limit(idle, sql, load):
         async def write_page(export_id, page):
             waiting.append(export_id)
             await ready.wait()
-            await service.wait_for_turn("translator", per_second)
+            while await service.wait_for_turn("translator", per_second):
+                pass
             calls.append(now())
 
         service = load(write_page)
@@ -272,6 +274,45 @@ async def test_two_workers_share_a_rate_limit(idle, sql, load):
     # A busy machine can make a call late, but nothing may make one early.
     for turn, called in enumerate(calls):
         assert called >= began + timedelta(seconds=turn / per_second)
+
+
+async def test_a_backlog_on_four_workers_waits_for_the_rate_limit_without_using_attempts(sql, load):
+    job = Job("translate", int)
+    backlog = 24
+    attempts = []
+    turns_ahead = []
+    refusals = []
+
+    def limited_app():
+        service = load(None)
+        app = App(service.broker)
+
+        @app.handle(job, concurrency=6)
+        async def translate(delivery):
+            outcome = await service.wait_for_turn("translator", 8)
+            turns_ahead.extend(row[0] for row in sql("SELECT next_at - clock_timestamp() FROM rate_limits"))
+            if outcome:
+                refusals.append(outcome)
+                return outcome
+            attempts.append(delivery.attempt)
+            return None
+
+        return app
+
+    async with AsyncExitStack() as stack:
+        for app in [limited_app() for _ in range(4)]:
+            await stack.enter_async_context(app.open(create=True))
+        # No turn is near, so every handler is refused at first, however slow the machine is.
+        sql("INSERT INTO rate_limits VALUES ('translator', now() + interval '1 hour')")
+        await app.publish_many(job, range(backlog))
+        await until(lambda: len(refusals) >= backlog)
+        sql("DELETE FROM rate_limits")
+        turns_ahead.clear()
+        await until(lambda: len(attempts) == backlog)
+
+    assert attempts == [1] * backlog
+    # A handler that `within` cancels wastes its turn, so turns far ahead would leave no call within the limit.
+    assert max(turns_ahead) <= timedelta(seconds=1)
 
 
 @pytest.fixture(params=["trio", "asyncio"])
