@@ -42,6 +42,13 @@ class _ChecksUncounted(Protocol):
     async def check_uncounted(self, subscription: str) -> None: ...
 
 
+@runtime_checkable
+class _ReviewsHandlers(Protocol):
+    """A source that can warn of a handler whose calls would fail with the subscription's settings."""
+
+    def review_handler(self, handler: object, limit: int, size: int) -> None: ...
+
+
 @attrs.frozen
 class Finding:
     """One result of `check`.
@@ -122,6 +129,7 @@ async def check_all(
             for subscription in (*consumers, *relays):
                 name = subscription.name
                 _review_policy(subscription)
+                _review_handler(subscription)
                 with reporting():
                     attached = await _start(subscription, stack)
                     await _check_dead_letters(subscription, attached=attached)
@@ -191,6 +199,16 @@ def _review_policy(subscription: AnySubscription) -> None:
         log.warning("exceptions are retried at once, so a short outage uses up all attempts; set on_error=Backoff()")
 
 
+def _review_handler(subscription: AnySubscription) -> None:
+    source = subscription.source
+    if isinstance(source, _ReviewsHandlers):
+        source.review_handler(subscription.handler, in_flight_limit(subscription), _batch_size(subscription))
+
+
+def _batch_size(subscription: AnySubscription) -> int:
+    return subscription.size if isinstance(subscription, BatchSubscription) else 1
+
+
 def _retries_uncounted(subscription: AnySubscription) -> bool:
     """Return whether the settings ask for retries that use no attempt. What a handler returns cannot be known."""
     policy = subscription.policy
@@ -205,7 +223,7 @@ async def _start(subscription: AnySubscription, stack: AsyncExitStack) -> bool:
     source = subscription.source
     name = subscription.name
     policy = subscription.policy
-    size = subscription.size if isinstance(subscription, BatchSubscription) else 1
+    size = _batch_size(subscription)
     limit = in_flight_limit(subscription)
     admin = source.broker.admin(source)
     await stack.enter_async_context(reaching(source, policy.dead_letter))
