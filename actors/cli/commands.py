@@ -15,6 +15,7 @@ from actors.cli.creating import create
 from actors.cli.dead import dead
 from actors.cli.jobs import jobs
 from actors.cli.pausing import pause, resume
+from actors.cli.publishing import publish
 from actors.cli.serving import run
 from actors.cli.stats import stats
 from actors.cli.terminal import FAILED, Terminal
@@ -29,7 +30,7 @@ def _version() -> str:
 
 
 @click.group(
-    commands=[run, create, check, stats, pause, resume, jobs, dead],
+    commands=[run, create, check, stats, pause, resume, publish, jobs, dead],
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 @click.version_option(_version(), message="%(prog)s %(version)s")

@@ -1,0 +1,102 @@
+"""Turns the JSON that an operator has typed into the body of a job. This does no I/O.
+
+Most types ignore a field that they do not know, so a misspelled optional field would be lost without an error. Such a
+field is missing from the message once that has been encoded again. But so is one that has an alias, that a validator
+renames, or whose default is left out. Each missing field is therefore *probed*: the JSON is decoded with a nonsensical
+value in its place. If the type neither refuses that value nor keeps it, it ignores the field.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any, Final, cast
+
+from links.job import Job
+
+_MARK: Final = "a value that no message has"
+_PROBE: Final = [{_MARK: _MARK}]
+
+
+def body_of(job: Job[Any], text: bytes) -> bytes:
+    """Validate a message in JSON, and return its body. Raises `ValueError`, which names the field at fault.
+
+    The body is the one that `App.publish` would send, so a default such as a random id is the same on every attempt.
+    """
+    given = _parsed(job, text)
+    try:
+        message = job.decode(text)
+    except ValueError:
+        raise
+    except Exception as error:  # A worker too counts any exception of a validator as undecodable.
+        raise ValueError(f"the job's type raised {type(error).__name__}: {error}") from error
+
+    try:
+        body = job.encode(message)
+        kept = json.loads(body)
+    except TypeError:  # The type can be read but not written, as one with a secret can.
+        body = text
+        kept = None
+    for path, fields, name in _missing_fields(given, kept, "$"):
+        if _is_ignored(job, given, fields, name):
+            raise ValueError(f"the job's type has no field `{path}`, and would ignore it; correct or remove it")
+    return body
+
+
+def _parsed(job: Job[Any], text: bytes) -> object:
+    try:
+        return json.loads(text.decode(), object_pairs_hook=_without_repeats)
+    except UnicodeDecodeError:
+        raise ValueError("it is not in UTF-8; convert it, as with iconv") from None
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
+    except json.JSONDecodeError as error:
+        raise ValueError(f"it is not JSON ({error.msg}: character {error.pos + 1}); {_advice(job)}") from None
+
+
+def _advice(job: Job[Any]) -> str:
+    if job.model is str:
+        return """put a text in double quotes, as in '"lamp"'"""
+    if job.model is bytes:
+        return """write bytes as Base64 in double quotes, as in '"bGFtcA=="'"""
+    if job.model in (None, type(None)):
+        return "this job's only message is null"
+    return "write each message on one line, with names and texts in double quotes"
+
+
+def _without_repeats(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    fields: dict[str, object] = {}
+    for name, value in pairs:
+        if name in fields:
+            raise ValueError(f"it has the field `{name}` twice; remove one")
+        fields[name] = value
+    return fields
+
+
+def _missing_fields(given: object, kept: object, path: str) -> Iterator[tuple[str, dict[str, object], str]]:
+    """Yield the path, the enclosing object and the name of each field in `given` that is not in `kept`."""
+    if given == kept:
+        return
+    if isinstance(given, dict):
+        fields = cast("dict[str, object]", given)
+        kept_fields = cast("dict[str, object]", kept) if isinstance(kept, dict) else {}
+        for name, value in fields.items():
+            if name not in kept_fields:
+                yield f"{path}.{name}", fields, name
+            yield from _missing_fields(value, kept_fields.get(name), f"{path}.{name}")
+    elif isinstance(given, list):
+        kept_members = iter(cast("list[object]", kept) if isinstance(kept, list) else [])
+        for index, member in enumerate(cast("list[object]", given)):
+            yield from _missing_fields(member, next(kept_members, None), f"{path}[{index}]")
+
+
+def _is_ignored(job: Job[Any], given: object, fields: dict[str, object], name: str) -> bool:
+    """Probe a field of the object `fields`, which is a part of `given`."""
+    value = fields[name]
+    fields[name] = _PROBE
+    try:
+        return _MARK not in repr(job.decode(json.dumps(given)))
+    except Exception:  # noqa: BLE001 -- whatever refuses the value has read it
+        return False
+    finally:
+        fields[name] = value
