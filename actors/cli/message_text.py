@@ -21,7 +21,7 @@ _PROBE: Final = [{_MARK: _MARK}]
 def body_of(job: Job[Any], text: bytes) -> bytes:
     """Validate a message in JSON, and return its body. Raises `ValueError`, which names the field at fault.
 
-    The body is the one that `App.publish` would send, so a default such as a random id is the same on every attempt.
+    The message is encoded again, as by `App.publish`, so a default such as a random id is the same on every attempt.
     """
     given = _parsed(job, text)
     try:
