@@ -27,7 +27,7 @@ from actors.supervision.connection import Connection
 from actors.supervision.drain import Drain
 from actors.supervision.pause_follower import PauseFollower, PauseTable
 from actors.supervision.restart_policy import RestartLimits
-from actors.supervision.scheduler import RunningSchedule, Scheduler, schedulers_of
+from actors.supervision.scheduler import RunningSchedule, Scheduler, schedulers_of, warn_of_doubtful_times
 from actors.supervision.startup import StartUp
 from actors.supervision.stored_delay_relay import StoredDelayRelay, relay_subscriptions
 from actors.supervision.supervisor import Supervisor
@@ -520,6 +520,8 @@ class Runtime:
                     nursery.start_soon(run, running, name=f"{running.subscription.name}: link actor")
                     for resource in resources_of(running.subscription.handler):
                         startup.check(resource, watchers)
+                for schedule in self.schedules:
+                    warn_of_doubtful_times(schedule)
                 for scheduler in self._schedulers:
                     if isinstance(scheduler, Scheduler):
                         startup.check(scheduler, watchers)

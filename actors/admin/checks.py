@@ -16,7 +16,7 @@ from actors.running_subscription import warn_of_default_drop
 from actors.schedule import Schedule, tick_key
 from actors.session.traits import attach
 from actors.subscription import AnySubscription, BatchSubscription, in_flight_limit
-from actors.supervision.scheduler import RunningSchedule, Scheduler, schedulers_of
+from actors.supervision.scheduler import RunningSchedule, Scheduler, schedulers_of, warn_of_doubtful_times
 from actors.supervision.stored_delay_relay import relay_subscriptions
 from links.abc import Broker, Publisher, SchedulingPublisher, Source, log
 from links.errors import LinkBroken, LinkError, LinkRefused
@@ -140,6 +140,9 @@ async def check_all(
                         await _run_connected(resource.broker, resource.check, stack)
 
             schedules = [each for each in subscriptions if isinstance(each, Schedule)]
+            for schedule in schedules:
+                name = schedule.name
+                warn_of_doubtful_times(schedule)
             for other in (*_scheduler_checks(schedules), *extra):
                 name = other.name
                 with reporting():

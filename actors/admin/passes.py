@@ -185,7 +185,7 @@ class Pass(ABC, Generic[T]):
         batch = self._may_change(batch)
         if not batch:
             return
-        async with _time_to_finish():
+        async with time_to_finish():
             is_counted = await self._try_change(change, batch)
         if not is_counted:
             for message in batch:
@@ -219,7 +219,7 @@ class Pass(ABC, Generic[T]):
 
 
 @asynccontextmanager
-async def _time_to_finish() -> AsyncGenerator[None, None]:
+async def time_to_finish() -> AsyncGenerator[None, None]:
     """Let a block that has begun go on for `_TIME_TO_FINISH` after a cancellation, which is then raised."""
     scope = trio.CancelScope(shield=True)
 

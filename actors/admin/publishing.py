@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, cast
 import attrs
 import trio
 
-from actors.admin.passes import Report, _time_to_finish  # pyright: ignore[reportPrivateUsage]
+from actors.admin.passes import Report, time_to_finish
 from actors.admin.queues import reaching, responding
 from links.abc import Publisher, in_background
 from links.errors import LinkBroken, LinkError, NotConnected, PublishNotAccepted
@@ -125,7 +125,7 @@ class Publication:
     async def _try_sending(self, lines: Sequence[Line]) -> PublishNotAccepted | None:
         """Send lines and record their fates. Return the broker's refusal, if any, and raise other errors."""
         refusal = None
-        async with _time_to_finish():
+        async with time_to_finish():
             self._mark(lines, Fate.IN_DOUBT)
             try:
                 with responding(self.publisher.broker):

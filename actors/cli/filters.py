@@ -17,7 +17,7 @@ from actors.admin.selection import has_no_condition
 from links.waiting import JOB_STATES
 
 F = TypeVar("F", bound=Callable[..., Any])
-_SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 _PLAIN_CONDITIONS: Final = (
     "error_type",
     "reason",
@@ -39,7 +39,7 @@ def _time(text: str) -> datetime:
     try:
         if match := re.fullmatch(r"(\d+)([smhd])", text):
             number, unit = match.groups()
-            return datetime.now(UTC) - timedelta(seconds=int(number) * _SECONDS_PER_UNIT[unit])
+            return datetime.now(UTC) - timedelta(seconds=int(number) * SECONDS_PER_UNIT[unit])
         time = datetime.fromisoformat(text)
     except (ValueError, OverflowError):
         raise click.BadParameter("use an age such as 30m, 2h or 7d, or a time such as 2030-01-31T12:00") from None

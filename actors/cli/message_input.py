@@ -18,6 +18,7 @@ from actors.admin import Report
 from actors.admin.passes import ignore
 from actors.admin.publishing import Line
 from actors.cli.message_text import body_of
+from actors.cli.signals import EXIT_CODE_BASE
 from actors.cli.terminal import Terminal
 from links.job import Job
 
@@ -30,8 +31,6 @@ _SHOWN_ERRORS: Final = 10
 """The most invalid lines that are named."""
 _PROGRESS_EVERY: Final = 1000
 """How many lines are read between two updates of the progress bar."""
-_EXIT_CODE_BASE: Final = 128
-"""The number that is added to a signal's number to give the exit code, as shells do."""
 
 
 class Spool:
@@ -100,7 +99,7 @@ def _exiting_on_signals() -> Generator[None, None, None]:
     """Let Ctrl-C and SIGTERM raise `SystemExit` during a block, even while it waits to read."""
 
     def leave(number: int, _frame: object) -> None:
-        sys.exit(_EXIT_CODE_BASE + number)
+        sys.exit(EXIT_CODE_BASE + number)
 
     with ExitStack() as stack:
         for number in (signal.SIGINT, signal.SIGTERM):

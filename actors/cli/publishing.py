@@ -16,14 +16,13 @@ from actors.app.building import check_message_options
 from actors.app.placement import Placement
 from actors.cli.application import Application, with_application
 from actors.cli.browsing import run_pass
-from actors.cli.filters import SUBSCRIPTION, StrictCommand
+from actors.cli.filters import SECONDS_PER_UNIT, SUBSCRIPTION, StrictCommand
 from actors.cli.message_input import validated
 from actors.cli.terminal import INCOMPLETE, Terminal
 from links.abc import JobQueue
 from links.job import Job
 from settlement.delivery import OutgoingMessage, check_message, check_unique_key
 
-_SECONDS_PER_UNIT: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
 _FATE_LABELS: Final = {Fate.CONFIRMED: "confirmed", Fate.IN_DOUBT: "in doubt", Fate.UNPUBLISHED: "not published"}
 
 
@@ -32,7 +31,7 @@ def _delay(text: str) -> float:
     if not match:
         raise click.BadParameter("use a number of seconds, or a duration such as 30m, 2h or 7d")
     number, unit = match.groups()
-    return float(number) * _SECONDS_PER_UNIT[unit]
+    return float(number) * SECONDS_PER_UNIT[unit or "s"]
 
 
 def _key(text: str) -> str:

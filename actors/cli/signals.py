@@ -24,7 +24,7 @@ from typing import Final
 import trio
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
-_EXIT_CODE_BASE: Final = 128
+EXIT_CODE_BASE: Final = 128
 """The number that is added to a signal's number to give the exit code, as shells do."""
 _READ_SIZE: Final = 256
 """The most waiting signal numbers, of one byte each, that are searched for repeats of the first signal."""
@@ -56,7 +56,7 @@ def escalating(
                 token.run_sync_soon(lambda: None)
                 continue
             count += 1
-            code = _EXIT_CODE_BASE + number
+            code = EXIT_CODE_BASE + number
             _briefly(partial(report, count))
             if count > len(steps):
                 os._exit(code)

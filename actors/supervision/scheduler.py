@@ -147,12 +147,7 @@ class Scheduler:
         self._sleep = trio.CancelScope()
 
     async def check(self) -> None:
-        """Warn of doubtful times, and raise `LinkRefused` if the queue cannot take the messages.
-
-        Cancellation: nothing is published.
-        """
-        for entry in self.entries:
-            warn_of_doubtful_times(entry.schedule)
+        """Raise `LinkRefused` if the queue cannot take the messages. Cancellation: nothing is published."""
         schedule = self.entries[0].schedule
         tried = set[object]()
         try:
@@ -261,7 +256,6 @@ class Caller:
     async def run(self) -> None:
         """Call the function at each tick, until cancelled. Cancellation: a running call is cancelled."""
         schedule = self._running.schedule
-        warn_of_doubtful_times(schedule)
         now = datetime.now(UTC)
         while True:
             tick = schedule.next_tick(now)

@@ -211,7 +211,9 @@ async def test_seconds_that_seem_to_be_first_get_no_warning(typed, caplog, autoj
     assert await warnings_at_start_up(typed, caplog) == []
 
 
-async def test_check_warns_of_seconds_that_seem_to_be_last():
-    (finding,) = await check(Schedule("poll", "* * * * * */30", MemoryBroker().publisher("poll")))
+@pytest.mark.parametrize("publishes", [True, False])
+async def test_check_warns_of_seconds_that_seem_to_be_last(publishes):
+    target = MemoryBroker().publisher("poll") if publishes else trio.sleep_forever
+    (finding,) = await check(Schedule("poll", "* * * * * */30", target))
     assert (finding.subscription, finding.level) == ("poll", "warning")
     assert "write '*/30 * * * * *'" in finding.text
