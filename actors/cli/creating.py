@@ -28,12 +28,16 @@ def create(terminal: Terminal, application: Application, *, dry_run: bool) -> in
         needed = creations_of(runtime.subscriptions, runtime.schedules)
     if not needed:
         terminal.note("info", "there is nothing to create on the application's brokers")
-    codes = [_create(terminal, user, creation, dry_run=dry_run) for user, creation in needed]
+    reported: set[str] = set()
+    codes = [_create(terminal, user, creation, reported, dry_run=dry_run) for user, creation in needed]
     return max(codes, default=0)
 
 
-def _create(terminal: Terminal, subscription: str, creation: Creation, *, dry_run: bool) -> int:
-    """Create one table, queue, topic or subscription, or describe it in a dry run. Return the exit code."""
+def _create(terminal: Terminal, subscription: str, creation: Creation, reported: set[str], *, dry_run: bool) -> int:
+    """Create one table, queue, topic or subscription, or describe it in a dry run. Return the exit code.
+
+    An error is noted only if it is not in `reported` yet, because one cause can stop all of a job's creations.
+    """
     broker = creation.broker.name
     kind = creation.kind
     name = creation.name
@@ -45,7 +49,10 @@ def _create(terminal: Terminal, subscription: str, creation: Creation, *, dry_ru
         except (LinkError, ValueError) as failure:
             code = BROKER if isinstance(failure, LinkError) else INCOMPLETE
             error = str(failure)
-            terminal.note("error", f"{subscription}: {error}")
+            text = f"{subscription}: {error}"
+            if text not in reported:
+                reported.add(text)
+                terminal.note("error", text)
 
     if terminal.as_json:
         place = {"subscription": subscription, "broker": broker, "kind": kind, "name": name}

@@ -12,7 +12,7 @@ from links.pubsub.base_broker import BaseBroker
 from links.pubsub.codec import ATTEMPT_HEADER
 from links.pubsub.jobs import JobSource
 from links.pubsub.metadata import publish_time
-from links.pubsub.names import resource_name
+from links.pubsub.names import namesake, resource_name
 from links.pubsub.publisher import PubSubPublisher
 from links.pubsub.source import PubSubSource
 from links.pubsub.topology import (
@@ -65,9 +65,8 @@ class TopicAdmin(QueueAdmin):
         """Return the admin of the subscription that is named like the topic, or else of the topic's only one."""
         await self._broker.until_up()
         names = await list_subscriptions(self._broker.connection, self._topic) or []
-        namesake = self._topic.replace("/topics/", "/subscriptions/")
-        if namesake in names:
-            names = [namesake]
+        if namesake(self._topic) in names:
+            names = [namesake(self._topic)]
         if len(names) != 1:
             raise ValueError(f"dead-letter topic {self.name!r} has {len(names)} subscriptions, and none has its name")
         name = names[0].removeprefix(f"projects/{self._broker.project}/subscriptions/")
@@ -107,8 +106,8 @@ class PubSubAdmin(QueueAdmin):
         if settings is None:
             why = "does not exist yet, or cannot be read" if creates else "cannot be read without roles/pubsub.viewer"
             log.warning("%s: Pub/Sub subscription %r %s, so it was not checked", subscription, self.name, why)
-        elif isinstance(self._source, JobSource):
-            self._source.check_order(subscription, ordered=settings.enable_message_ordering)
+        else:
+            await self._source._review(broker.connection, settings_of(settings), subscription, policy)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
         declared = None
         if policy.dead_letter_name:
@@ -171,6 +170,7 @@ class PubSubAdmin(QueueAdmin):
         if isinstance(self._source, JobSource):
             settings = await self._settings("PERMISSION_DENIED", "NOT_FOUND")
             if settings is not None:
+                self._source.refuse_foreign(settings_of(settings))  # Its policy names another program's dead letters.
                 topic = self._source.operators_topic(settings_of(settings), policy)
                 if topic:
                     return await self._operators_dead_letters(topic, self._source.default_dead_letter)
@@ -194,6 +194,8 @@ class PubSubAdmin(QueueAdmin):
     async def publisher(self) -> Publisher:
         """Return a publisher to the subscription's topic."""
         settings = await self._settings()
+        if isinstance(self._source, JobSource):
+            self._source.refuse_foreign(settings_of(settings))
         if settings.detached or "/" not in settings.topic:
             raise LinkRefused(f"subscription {self.name!r} has no topic, so nothing was replayed; create it again")
         return self._broker.publisher(settings.topic)

@@ -10,7 +10,8 @@ from links.abc import Creation, JobQueue, Publisher, QueueAdmin, Source
 from links.pubsub.admin import PubSubAdmin, TopicAdmin
 from links.pubsub.base_broker import BaseBroker
 from links.pubsub.creating import creations
-from links.pubsub.jobs import JobSource, SubscriptionPublisher
+from links.pubsub.job_publisher import JobPublisher
+from links.pubsub.jobs import JobSource
 from links.pubsub.names import resource_name
 from links.pubsub.publisher import PubSubPublisher
 from links.pubsub.source import PubSubSource
@@ -121,11 +122,11 @@ class PubSubBroker(BaseBroker):
         """For the runtime: give a job the topic and the subscription of its name; see `links.abc.Broker.job_queue`."""
         if source is None:
             source = JobSource(self, name, **options)
-            return JobQueue(source, self.publisher(name), source.default_dead_letter)
-        if isinstance(source, PubSubSource):
+        elif isinstance(source, PubSubSource):
             source = JobSource(self, name, source)
-            return JobQueue(source, SubscriptionPublisher(self, source), source.default_dead_letter)
-        return super().job_queue(name, source, **options)
+        else:
+            return super().job_queue(name, source, **options)
+        return JobQueue(source, JobPublisher(self, source), source.default_dead_letter)
 
     def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:
         """For the runtime: list the topics and subscriptions that a queue needs; see `links.abc.Broker.creations`.

@@ -10,9 +10,12 @@ from typing import Final
 import attrs
 
 from links.abc import Creation
+from links.errors import LinkRefused
 from links.pubsub.base_broker import BaseBroker
 from links.pubsub.connection import PubSubConnection
 from links.pubsub.jobs import JobSource
+from links.pubsub.names import namesake
+from links.pubsub.ownership import keeper_problem, visible_settings
 from links.pubsub.publisher import PubSubPublisher
 from links.pubsub.source import PubSubSource
 from links.pubsub.topology import (
@@ -37,9 +40,19 @@ def creations(broker: BaseBroker, queue: object, policy: Policy | None) -> list[
     if isinstance(queue, JobSource) and not queue.is_own:
         ordered = queue.ordered
 
+    declared = None
+    keeper = None  # This topic is to get a subscription that only keeps its messages.
+    if isinstance(queue, PubSubPublisher):
+        keeper = queue.topic
+    elif isinstance(queue, PubSubSource):
+        declared = queue._dead_letter_policy(policy or Policy())  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        keeper = None if declared is None else declared.dead_letter
+
     def creation(kind: str, resource: str, create: Callable[[PubSubConnection, str], Awaitable[None]]) -> Creation:
         async def run() -> None:
             async with broker.connect():
+                # Each creation checks all the names, because the command goes on after one has failed.
+                await _refuse_taken_names(broker.connection, queue, keeper)
                 await create(broker.connection, resource)
 
         parent, _, name = resource.rsplit("/", 2)
@@ -56,7 +69,6 @@ def creations(broker: BaseBroker, queue: object, policy: Policy | None) -> list[
         return []
 
     topic = queue._topic  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
-    declared = queue._dead_letter_policy(policy or Policy())  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
     dead: list[Creation] = []
     advice = None
     if declared is not None:
@@ -86,13 +98,21 @@ def _grant_commands(subscription: str, dead_letter: str) -> str:
     )
 
 
+async def _refuse_taken_names(connection: PubSubConnection, queue: object, keeper: str | None) -> None:
+    """Raise if a subscription that a queue needs exists, but not on the right topic. Cancellation: has no effect."""
+    if isinstance(queue, JobSource) and not queue.is_own:
+        settings = await visible_settings(connection, queue.subscription)
+        if settings is not None and (problem := queue.topic_problem(settings)):
+            raise LinkRefused(f"nothing was created for job {queue.name!r}, because {problem}")
+    if keeper is not None and (problem := await keeper_problem(connection, keeper)):
+        raise ValueError(problem)
+
+
 async def _keep_messages(connection: PubSubConnection, topic: str, *, ordered: bool) -> None:
     """Give a topic a subscription of its own name if it has none, because Pub/Sub would discard its messages."""
     if not await list_subscriptions(connection, topic, enough=1):
-        name = topic.replace("/topics/", "/subscriptions/")
+        name = namesake(topic)
         await create_dead_letter_subscription(connection, name, topic, deadline=_ACK_DEADLINE, ordered=ordered)
-        if (await get_resource(connection, GET_SUBSCRIPTION, name)).topic != topic:
-            raise ValueError(f"topic {topic!r} has no subscription, and {name!r} belongs to another topic; create one")
 
 
 async def _require(connection: PubSubConnection, subscription: str) -> None:

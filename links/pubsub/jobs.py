@@ -1,39 +1,37 @@
-"""The source and the publisher of a job."""
+"""The source of a job."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 import attrs
-import trio
 
-from links.abc import Publisher, log, log_fields
-from links.errors import LinkBroken, LinkRefused, PublishNotAccepted
+from links.abc import log, log_fields
+from links.errors import LinkBroken, LinkRefused
 from links.pubsub.attempts import Attempts
 from links.pubsub.base_broker import BaseBroker
 from links.pubsub.connection import PubSubConnection
 from links.pubsub.job_link import JobLink
 from links.pubsub.link import PubSubLink
 from links.pubsub.names import resource_name
-from links.pubsub.publisher import PubSubPublisher
+from links.pubsub.ownership import filter_warning, is_foreign, keeper_problem, topic_problem
 from links.pubsub.source import PubSubSource
 from links.pubsub.topology import (
     DeadLetterPolicy,
     SubscriptionSettings,
-    get_resource,
     set_dead_letter_policy,
     status_of,
 )
-from links.pubsub.wire import GET_SUBSCRIPTION
 from settlement.backoff import Backoff
-from settlement.delivery import Delivery, OutgoingMessage
+from settlement.delivery import Delivery
 from settlement.plans import Plan
 from settlement.policy import Ending, Policy
 from settlement.pubsub_jobs import SPARE_DELIVERIES, decide, decide_unpublished, delivery_limit
 
-__all__ = ["JobSource", "SubscriptionPublisher"]
+__all__ = ["JobSource"]
 
 _MAX_KEPT: Final = 1000
 """How many waiting retries a link holds beyond its prefetch. Each further one takes the place of a new message."""
@@ -58,6 +56,8 @@ class JobSource(PubSubSource):
             vars(self).update(vars(own))  # `own` stays as it is, because a plain subscription may use it too.
         self.ordered = ordered
         self.is_own = own is not None
+        self.job_topic = None if self.is_own else self._topic
+        """The topic to which the subscription must belong, or None if the job has its own source."""
         self.default_dead_letter = f"{job}.dead"
         if self._adaptive:
             self._spare = _MAX_KEPT
@@ -65,6 +65,7 @@ class JobSource(PubSubSource):
         self._operators_topic: str | None = None
         self._retry_policy: Backoff | None = None
         self._latest_warning: str | None = None
+        self._warned_of_filter = False
 
     @property
     def creates(self) -> bool:
@@ -195,22 +196,52 @@ class JobSource(PubSubSource):
                 f"Job(…, source=broker.subscription({self.name!r}, max_lease={within:g}))"
             )
 
-    def check_order(self, subscription: str, *, ordered: bool) -> None:
-        """Raise `LinkRefused` if the job needs an order that the subscription does not keep."""
-        if self.ordered and not ordered:
-            raise LinkRefused(
-                f"subscription {subscription!r}: the job has ordered=True, but {self.subscription!r} has no message "
-                "ordering, which Pub/Sub cannot enable later; once it is empty, stop the publishers, delete it and run "
-                "`trio-settlement create`"
-            )
+    def topic_problem(self, settings: SubscriptionSettings) -> str | None:
+        """Say why the subscription does not belong to the job's topic, unless it does or is the job's own source."""
+        if self.job_topic is None:
+            return None
+        return topic_problem(self.subscription, settings, self.job_topic)
 
-    async def _prepare(
-        self, connection: PubSubConnection, policy: Policy, subscription: str
-    ) -> SubscriptionSettings | None:
-        settings = await super()._prepare(connection, policy, subscription)
-        if settings is not None:
-            self.check_order(subscription, ordered=settings.ordered)
-        return settings
+    def refuse_foreign(self, settings: SubscriptionSettings) -> None:
+        """Raise `LinkRefused` if the subscription only has the job's name, and belongs to another existing topic."""
+        if self.job_topic is not None and is_foreign(settings, self.job_topic):
+            raise LinkRefused(self.topic_problem(settings))
+
+    async def _review(
+        self, connection: PubSubConnection, settings: SubscriptionSettings, subscription: str, policy: Policy
+    ) -> None:
+        """Raise `LinkRefused` if the subscription cannot carry the job, or its dead letters would be discarded.
+
+        Cancellation: has no effect.
+        """
+        if problem := self.topic_problem(settings):
+            raise LinkRefused(problem)
+        if settings.pushes:
+            raise LinkRefused(
+                f"Pub/Sub pushes or exports the messages of {self.subscription!r}, so a worker cannot receive them; "
+                "give the job another name or source, or change the subscription's delivery type to pull"
+            )
+        if self.ordered and not settings.ordered:
+            raise LinkRefused(
+                f"the job has ordered=True, but {self.subscription!r} has no message ordering, which Pub/Sub cannot "
+                "enable later; once it is empty, stop the publishers, delete it and run `trio-settlement create`"
+            )
+        declared = self._dead_letter_policy(policy)
+        if declared is not None:
+            topic = self.operators_topic(settings, policy) or declared.dead_letter
+            with suppress(LinkBroken):  # A failed lookup must not stop the jobs, and the next attach asks again.
+                if problem := await keeper_problem(connection, topic):
+                    raise LinkRefused(f"its dead letters would be lost: {problem}")
+
+        warning = filter_warning(self.subscription, settings)
+        if warning is not None and not self.is_own and not self._warned_of_filter:
+            self._warned_of_filter = True
+            log.warning("%s: %s", subscription, warning, extra=log_fields(subscription))
+
+    def _review_again(self, settings: SubscriptionSettings, link: PubSubLink) -> None:
+        self.refuse_foreign(settings)
+        # If the topic has been deleted meanwhile, the link goes on, because the remaining messages are the job's.
+        link.degraded("receiving new jobs", self.topic_problem(settings))
 
 
 def _for_pubsub(policy: Policy) -> Policy:
@@ -218,36 +249,3 @@ def _for_pubsub(policy: Policy) -> Policy:
     if policy.max_attempts is None or policy.dead_letter is None:
         return policy
     return attrs.evolve(policy, max_attempts=delivery_limit(policy.max_attempts))
-
-
-class SubscriptionPublisher(Publisher):
-    """Publishes to the topic of a subscription, which it looks up on first use. For a job with its own source."""
-
-    def __init__(self, broker: BaseBroker, source: PubSubSource) -> None:
-        self.broker = self._broker = broker
-        self.name = source.name
-        self._subscription = source.subscription
-        self._publisher: PubSubPublisher | None = None
-        self._lookup = trio.Lock()
-
-    async def send(self, message: OutgoingMessage) -> str:
-        """Publish a message to the topic, and return its ID. Cancellation: it may or may not be published."""
-        publisher = await self._to_topic()
-        return await publisher.send(message)
-
-    async def publish_many(self, messages: Sequence[OutgoingMessage | bytes]) -> None:
-        """Publish several messages to the topic. Cancellation: any of them may be published."""
-        publisher = await self._to_topic()
-        await publisher.publish_many(messages)
-
-    async def _to_topic(self) -> PubSubPublisher:
-        async with self._lookup:  # The lock is fair, so the messages of a key stay in order.
-            if self._publisher is None:
-                await self._broker.until_up()
-                try:
-                    topic = (await get_resource(self._broker.connection, GET_SUBSCRIPTION, self._subscription)).topic
-                except (LinkBroken, LinkRefused) as error:
-                    text = f"the message was not sent, because the topic of {self.name!r} is unknown: {error}"
-                    raise PublishNotAccepted(text) from error
-                self._publisher = PubSubPublisher(self._broker, topic, topic)
-        return self._publisher

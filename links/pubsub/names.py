@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from typing import Final, Literal, TypeAlias
 
-__all__ = ["Kind", "check_project", "resource_name"]
+__all__ = ["Kind", "check_project", "namesake", "resource_name"]
 
 Kind: TypeAlias = Literal["topic", "subscription"]
 
@@ -25,6 +25,11 @@ def check_project(project: str) -> str:
     if not isinstance(project, str) or not _PROJECT.fullmatch(project):
         raise ValueError(f"project must be a Google Cloud project ID, such as 'my-project', not {project!r}")
     return project
+
+
+def namesake(topic: str) -> str:
+    """Return the resource name of the subscription that is named like a topic, given the topic's."""
+    return topic.replace("/topics/", "/subscriptions/")
 
 
 def resource_name(kind: Kind, name: str, project: str) -> str:

@@ -18,7 +18,7 @@ from typing import Any, Final
 import grpc
 import trio
 
-from links.errors import ConnectionBroken, LinkBroken, LinkError
+from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused
 from links.pubsub.ack_results import NOT_SENT, Failure
 from links.pubsub.connection import READY_TIMEOUT, SILENT, Channel, PubSubConnection, is_cancelled, until_ready
 from links.pubsub.liveness import MUTE_AFTER, StreamRecord, ends_session
@@ -77,7 +77,7 @@ class Reader:
         name: The subscription's resource name.
         request: Returns the initial request of a stream, or None to wait for `resume` because there is no capacity.
         on_response: Called synchronously with each response.
-        before_reopen: Awaited briefly after Pub/Sub has ended a stream.
+        before_reopen: Awaited briefly after Pub/Sub has ended a stream. It raises `LinkRefused` to end the link.
         on_degraded: Called with the reason when there is no working stream, and with None on recovery.
         holding: Returns whether the link has unsettled messages.
         lease: The ack deadline in seconds.
@@ -162,7 +162,7 @@ class Reader:
             with self._scope:
                 return await self._read_streams()
             return None
-        except ConnectionBroken as error:
+        except (ConnectionBroken, LinkRefused) as error:
             return error
         except asyncio.CancelledError:  # noqa: ASYNC103 -- not trio's: the program closed its asyncio loop
             self._connection.bridge.mark_closed()

@@ -293,6 +293,7 @@ class PubSubSource(Source[bytes]):
                     return  # the next stream reports the error if it persists
                 self._note_settings(settings, subscription, policy)
                 if settings is not None:
+                    self._review_again(settings, link)
                     link.configure(
                         exactly_once=settings.exactly_once, ordered=settings.ordered, backoff=settings.backoff
                     )
@@ -336,6 +337,8 @@ class PubSubSource(Source[bytes]):
             if self._topic is not None and self.creates:
                 await create_missing(connection, self.subscription, self._topic, declared, int(self.lease or 0))
             settings = await read_settings(connection, self.subscription)
+            if settings is not None:
+                await self._review(connection, settings, subscription, policy)
             wanted = self._policy_to_write(settings, policy)
             if wanted is not None:
                 settings = await self._write_policy(connection, settings, wanted, subscription)
@@ -344,6 +347,14 @@ class PubSubSource(Source[bytes]):
         self._note_settings(settings, subscription, policy)
         await self._check_dead_letter_topic(connection, settings, subscription)
         return settings
+
+    async def _review(
+        self, connection: PubSubConnection, settings: SubscriptionSettings, subscription: str, policy: Policy
+    ) -> None:
+        """In a subclass, raise `LinkRefused` if the subscription must not be used. Cancellation: has no effect."""
+
+    def _review_again(self, settings: SubscriptionSettings, link: PubSubLink) -> None:
+        """Check the settings between two streams, in a subclass. `LinkRefused` ends the link."""
 
     def _policy_to_write(self, settings: SubscriptionSettings | None, policy: Policy) -> DeadLetterPolicy | None:
         """Return the dead-letter policy that start-up gives the subscription, or None to leave it as it is."""

@@ -19,6 +19,7 @@ from links.abc import log
 from links.errors import LinkBroken, LinkRefused
 from links.pubsub.ack_results import TRANSIENT_CODES, Failure
 from links.pubsub.connection import CallFailed, PubSubConnection
+from links.pubsub.names import namesake
 from links.pubsub.wire import (
     CREATE_SUBSCRIPTION,
     CREATE_TOPIC,
@@ -72,6 +73,10 @@ class SubscriptionSettings:
         ordered: Whether message ordering is enabled.
         backoff: The maximum backoff of the retry policy, in seconds.
         min_backoff: Its minimum backoff.
+        topic: The resource name of its topic, or `_deleted-topic_`.
+        detached: Whether it has been detached from that topic.
+        filter: The expression that a message must match to be kept, or an empty string.
+        pushes: Whether Pub/Sub sends its messages to an endpoint, a table or a bucket, so that nobody can pull them.
     """
 
     max_attempts: int | None
@@ -80,6 +85,10 @@ class SubscriptionSettings:
     ordered: bool
     backoff: float
     min_backoff: float = 0.0
+    topic: str = attrs.field(default="", kw_only=True)
+    detached: bool = attrs.field(default=False, kw_only=True)
+    filter: str = attrs.field(default="", kw_only=True)
+    pushes: bool = attrs.field(default=False, kw_only=True)
 
     @property
     def retry_policy(self) -> Backoff | None:
@@ -126,6 +135,11 @@ def settings_of(response: Any) -> SubscriptionSettings:
     max_attempts = None
     if response.HasField("dead_letter_policy"):
         max_attempts = response.dead_letter_policy.max_delivery_attempts
+    destinations = (
+        response.push_config.push_endpoint,
+        response.bigquery_config.table,
+        response.cloud_storage_config.bucket,
+    )
     return SubscriptionSettings(
         max_attempts,
         response.dead_letter_policy.dead_letter_topic,
@@ -133,6 +147,10 @@ def settings_of(response: Any) -> SubscriptionSettings:
         response.enable_message_ordering,
         response.retry_policy.maximum_backoff.ToTimedelta().total_seconds(),
         response.retry_policy.minimum_backoff.ToTimedelta().total_seconds(),
+        topic=response.topic,
+        detached=response.detached,
+        filter=response.filter,
+        pushes=any(destinations),
     )
 
 
@@ -148,7 +166,7 @@ async def create_missing(
         await create_topic(connection, declared.dead_letter)
     await create_subscription(connection, subscription, topic, declared, deadline, ordered=True)
     if declared is not None and await lacks_subscription(connection, declared.dead_letter):
-        name = declared.dead_letter.replace("/topics/", "/subscriptions/")
+        name = namesake(declared.dead_letter)
         with suppress(LinkRefused):  # the source warns instead
             await create_dead_letter_subscription(connection, name, declared.dead_letter, deadline, ordered=True)
 

@@ -62,8 +62,8 @@ class Store:
             each.config.topic = "_deleted-topic_"
 
     def subscriptions_of(self, name: str) -> list[Backlog]:
-        """Return the backlogs of a topic's subscriptions."""
-        return [each for each in self.subscriptions.values() if each.config.topic == name]
+        """Return the backlogs of the subscriptions that are attached to a topic."""
+        return [each for each in self.subscriptions.values() if each.config.topic == name and not each.config.detached]
 
     def publish(self, name: str, messages: Sequence[Any], now: float) -> list[str]:
         """Add the messages to each of the topic's subscriptions and return their new IDs."""

@@ -1,0 +1,181 @@
+"""The publisher of a job, which makes sure that a subscription stores what Pub/Sub confirms."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Final
+
+import trio
+
+from links.abc import Publisher, log, require_trio
+from links.errors import ConnectionBroken, LinkBroken, LinkRefused, PublishNotAccepted
+from links.pubsub.base_broker import BaseBroker
+from links.pubsub.connection import PubSubConnection
+from links.pubsub.jobs import JobSource
+from links.pubsub.ownership import filter_warning, topic_problem
+from links.pubsub.publisher import PubSubPublisher
+from links.pubsub.topology import get_resource, list_subscriptions, read_settings, settings_of, status_of
+from links.pubsub.wire import GET_SUBSCRIPTION
+from settlement.delivery import OutgoingMessage
+
+__all__ = ["JobPublisher"]
+
+_LOOKUP_INTERVAL: Final = 60.0
+"""Seconds for which a lookup is trusted. A project's quota allows only a few thousand such requests a minute."""
+_LOOKUP_RETRY_INTERVAL: Final = 10.0
+"""Seconds until a lookup that got no answer is repeated."""
+_LOOKUP_TIMEOUT: Final = 5.0
+"""The most seconds for which a publish waits for a lookup, if it can do without the answer."""
+
+
+class JobPublisher(Publisher):
+    """Publishes to the topic of a job's subscription, unless it is known that nothing would store the messages.
+
+    The first publish on a connection looks the subscription up. So does the next one after a refusal, or once the
+    answer is a minute old. If the account may not ask, or there is no answer, the messages are published. A job with
+    its own source needs one answer, because only that tells its topic.
+    """
+
+    def __init__(self, broker: BaseBroker, source: JobSource) -> None:
+        self.broker = self._broker = broker
+        self.name = source.name
+        self._subscription = source.subscription
+        self._topic = source.job_topic
+        self._publisher = None if self._topic is None else PubSubPublisher(broker, self.name, self._topic)
+        self._lock = trio.Lock()
+        self._problem: str | None = None
+        """Why nothing would store a message, according to the latest lookup that was answered."""
+        self._asked_on: PubSubConnection | None = None
+        self._trusted_until = -math.inf
+        self._latest_warning: str | None = None
+
+    def __repr__(self) -> str:
+        return f"<JobPublisher to {self.name!r} on {self.broker.name}>"
+
+    async def send(self, message: OutgoingMessage) -> str:
+        """Publish a message to the topic, and return its ID. Cancellation: it may or may not be published."""
+        publisher = self._trusted() or await self._checked()
+        try:
+            return await publisher.send(message)
+        except PublishNotAccepted as error:
+            self._note_refusal(error)
+            raise
+
+    async def publish_many(self, messages: Sequence[OutgoingMessage | bytes]) -> None:
+        """Publish several messages to the topic. Cancellation: any of them may be published."""
+        require_trio("publish_many()")
+        publisher = self._trusted() or await self._checked()
+        try:
+            await publisher.publish_many(messages)
+        except PublishNotAccepted as error:
+            self._note_refusal(error)
+            raise
+
+    async def check_access(self) -> None:
+        """Raise `LinkRefused` if a publish is known to fail, for `actors.admin.check`. Cancellation: has no effect."""
+        await self._broker.until_up()
+        await self._look_up(self._broker.connection)
+        if self._problem is not None:
+            raise LinkRefused(self._problem)
+        assert self._publisher is not None  # noqa: S101 -- a lookup that finds no problem has found the topic
+        await self._publisher.check_access()
+
+    def _note_refusal(self, error: PublishNotAccepted) -> None:
+        """Forget the lookup if the topic is gone. Someone will create it again, and it then has no subscription."""
+        if "NOT_FOUND" in str(error):
+            self._trusted_until = -math.inf
+
+    def _trusted(self) -> PubSubPublisher | None:
+        """Return the topic's publisher if no lookup is due, and no earlier message is waiting for one."""
+        if self._lock.locked() or not self._is_fresh():
+            return None
+        return self._publisher
+
+    def _is_fresh(self) -> bool:
+        if self._asked_on is None or self._problem is not None:
+            return False
+        return self._asked_on is self._broker.connection and trio.current_time() < self._trusted_until
+
+    async def _checked(self) -> PubSubPublisher:
+        """Return the topic's publisher after any lookup that is due. Cancellation: nothing is published."""
+        if self._broker.is_open:
+            self._broker.check_same_run()  # A task of another run must not wait for the lock.
+        async with self._lock:  # The lock is fair, so the messages of a key stay in order.
+            await self._broker.until_up()
+            if not self._is_fresh():
+                await self._refresh(self._broker.connection)
+            if self._problem is not None:
+                raise PublishNotAccepted(f"the message was not sent, because {self._problem}")
+            assert self._publisher is not None  # noqa: S101 -- a lookup that finds no problem has found the topic
+            return self._publisher
+
+    async def _refresh(self, connection: PubSubConnection) -> None:
+        """Look the subscription up, and keep the previous result if that fails. Cancellation: has no other effect."""
+        if self._asked_on is connection:
+            # A slow lookup must not make one publish after another exceed its caller's time limit.
+            self._trusted_until = trio.current_time() + _LOOKUP_RETRY_INTERVAL
+        interval = _LOOKUP_RETRY_INTERVAL
+        with trio.move_on_after(math.inf if self._publisher is None else _LOOKUP_TIMEOUT):
+            try:
+                may_ask = await self._look_up(connection)
+                interval = _LOOKUP_INTERVAL if may_ask else math.inf
+            except (LinkBroken, LinkRefused, ConnectionBroken) as error:
+                if self._publisher is None:
+                    text = f"the message was not sent, because the topic of {self.name!r} is unknown: {error}"
+                    raise PublishNotAccepted(text) from error
+        self._asked_on = connection
+        self._trusted_until = trio.current_time() + interval
+
+    async def _look_up(self, connection: PubSubConnection) -> bool:
+        """Find out whether a subscription stores the job's messages. Return False if this account may not ask.
+
+        Raises `LinkRefused` or `LinkBroken`. Cancellation: has no effect.
+        """
+        if self._topic is not None:
+            return await self._look_up_namesake(connection, self._topic)
+        response = await get_resource(connection, GET_SUBSCRIPTION, self._subscription, "NOT_FOUND")
+        if response is None:
+            self._problem = f"the topic of {self.name!r} is unknown: {self._missing()}"
+            return True
+        settings = settings_of(response)
+        self._problem = topic_problem(self._subscription, settings, None)
+        if self._problem is None:
+            self._publisher = PubSubPublisher(self._broker, settings.topic, settings.topic)
+        return True
+
+    def _missing(self) -> str:
+        return f"{self._subscription!r} does not exist; check the project ID, or run `trio-settlement create`"
+
+    async def _look_up_namesake(self, connection: PubSubConnection, topic: str) -> bool:
+        """Implement `_look_up` for a job that has the topic and the subscription of its name."""
+        problem = None
+        try:
+            settings = await read_settings(connection, self._subscription)
+        except LinkRefused as error:
+            if status_of(error) != "NOT_FOUND":
+                raise
+            problem = self._missing()
+        else:
+            if settings is not None:
+                problem = topic_problem(self._subscription, settings, topic)
+                if problem is None:
+                    self._problem = None
+                    self._warn(filter_warning(self._subscription, settings))
+                    return True
+
+        # The job's consumer may have a source of its own, which is another subscription to this topic.
+        tolerated = ("PERMISSION_DENIED", "NOT_FOUND", "UNIMPLEMENTED")
+        others = await list_subscriptions(connection, topic, *tolerated, enough=1)
+        if others and problem is not None:
+            self._warn(f"only the other subscriptions of {topic!r} receive its jobs, because {problem}")
+            problem = None
+        elif others == [] and problem is None:
+            problem = f"topic {topic!r} has no subscription, so Pub/Sub would discard it; run `trio-settlement create`"
+        self._problem = problem
+        return others is not None or problem is not None
+
+    def _warn(self, warning: str | None) -> None:
+        if warning is not None and warning != self._latest_warning:
+            self._latest_warning = warning
+            log.warning("%s: %s", self.name, warning)
