@@ -142,7 +142,7 @@ class Validator:
         table = spec.table
         strategy = spec.strategy
         schema = (await self.describe(table.name, table.roles.values())).with_times(table)
-        self._refuse([taken_name_problem(table, schema)])
+        self._refuse([taken_name_problem(table, schema), await self._reserved_name_problem(schema)])
 
         problems = await self._role_problems(schema, table, table.roles, "Table")
         if table.row is not None:
@@ -178,6 +178,24 @@ class Validator:
             )
         self._refuse([*problems, label_problem(present.get("group"), spec.group)])
         return attrs.evolve(schema, first_attempt=0 if first == 0 else 1)
+
+    async def _reserved_name_problem(self, schema: TableSchema[Column]) -> str | None:
+        """Check that a name such as `Dead_orders` is not, in this database, the dead-letter table of `orders`.
+
+        A job's name cannot begin with `dead_`, but SQLite and some MySQL servers ignore case.
+        """
+        prefix, _, queue = schema.name.partition("_")
+        if prefix == "dead" or prefix.lower() != "dead" or not queue:
+            return None
+        dead = await self._catalog.describe(self._session, f"dead_{queue}")
+        if dead is None or dead.location != schema.location:
+            return None
+        if await self._catalog.describe(self._session, queue) is None:
+            return None
+        return (
+            f"this database ignores case in table names, so {schema.name!r} is the dead-letter table of {queue!r}, "
+            f"whose dead letters would be consumed; {RENAME_JOB}. If you mean to consume them, write {dead.name!r}"
+        )
 
     async def _first_attempt(self, table: Table[Any], column: Column | None) -> Any:
         """Return the value of the attempt column in a new row, or None if it has no default that can be evaluated."""

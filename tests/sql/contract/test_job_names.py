@@ -133,3 +133,14 @@ async def test_a_job_can_be_named_like_a_type(tables, name):
     async with app.open() as runtime:
         await app.publish(job, 5)
         await runtime.wait_for(name, acked=5, within=PATIENCE)
+
+
+async def test_a_name_that_differs_only_in_case_does_not_consume_dead_letters(tables):
+    app = app_of(tables, Job("Dead_orders", int))
+    await start(app_of(tables, ORDERS), create=True)
+    if tables.lite:
+        with pytest.raises(LinkRefused, match="'Dead_orders' is the dead-letter table of 'orders'"):
+            await start(app, create=True)
+    else:
+        await start(app, create=True)
+    await start(app_of(tables, Job("Dead_letters", int)), create=True)
