@@ -205,10 +205,12 @@ class AmqpBroker(BaseBroker):
 
         The job's messages are durable, and its delays suit the broker.
         """
+        is_own = source is not None
         source = source or self.queue(name)
         if not isinstance(source, AmqpSource):
             return super().job_queue(name, source, **options)
-        return JobQueue(JobSource(source), JobPublisher(self, source.address), f"{name}.dead")
+        publisher = JobPublisher(self, source.address, is_own=is_own)
+        return JobQueue(JobSource(source, is_own=is_own), publisher, f"{name}.dead")
 
     def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:
         """For the runtime: list the queues to create, the dead-letter queue first; see `links.abc.Broker.creations`.

@@ -7,12 +7,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from links.abc import Creation
+from links.abc import Creation, log
 from links.amqp.addresses import Address, Queue, is_qualified
 from links.amqp.connections.base_broker import BaseBroker
 from links.amqp.connections.connection import AmqpConnection
 from links.amqp.publisher import AmqpPublisher
 from links.amqp.source import AmqpSource
+from links.amqp.suitability import stream_warning
 from links.amqp.vendors.artemis import artemis_management
 from links.amqp.vendors.management import management
 from links.amqp.vendors.rabbitmq import DEFAULT_DELIVERY_LIMIT, Peer
@@ -83,7 +84,8 @@ async def _create(broker: BaseBroker, address: Address, name: str, arguments: Ma
 async def _declare(connection: AmqpConnection, name: str, arguments: Mapping[str, object]) -> None:
     """Declare a RabbitMQ queue unless it exists. RabbitMQ would refuse to redeclare it with other arguments."""
     with suppress(LinkRefused):
-        await connection.queue(name)
+        if (await connection.queue(name)).kind == "stream":
+            log.warning("%s", stream_warning(name))
         return
     async with management(connection.client) as client:
         await client.declare(name, arguments=arguments)

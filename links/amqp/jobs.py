@@ -10,13 +10,16 @@ from typing import Any, Final, cast
 
 import attrs
 
-from links.abc import Link, Lost
-from links.amqp.addresses import Queue
+from links.abc import Link, Lost, log
+from links.amqp.addresses import Address, Queue
+from links.amqp.connections.base_broker import BaseBroker
 from links.amqp.connections.connection import AmqpConnection
 from links.amqp.consuming.holding import MAX_HELD, HoldLimit, hold_limit
 from links.amqp.consuming.link import AmqpLink
 from links.amqp.publisher import AmqpPublisher
 from links.amqp.source import DEFAULT_DELAYS, AmqpSource
+from links.amqp.suitability import dead_letter_problem, loss_warning, sharing_problem
+from links.amqp.vendors.artemis import ArtemisQueue
 from links.amqp.vendors.rabbitmq import QueueInfo, delays_natively
 from links.errors import LinkBroken, LinkRefused
 from links.publishing import Confirmation
@@ -42,10 +45,34 @@ A rejected message would reach the dead letters, without a cause, and a replay w
 
 
 class JobPublisher(AmqpPublisher):
-    """A job's publisher, which marks every message as durable, unless the broker has `durable=False`."""
+    """A job's publisher, which marks every message as durable, unless the broker has `durable=False`.
+
+    It warns once if Artemis may not keep the jobs, unless the queue `is_own`, which means that the job names it as its
+    source.
+    """
+
+    def __init__(self, broker: BaseBroker, address: Address, *, is_own: bool = False) -> None:
+        super().__init__(broker, address)
+        self._is_reviewed = is_own
 
     async def _start_publish(self, message: OutgoingMessage) -> Confirmation:
-        return await super()._start_publish(attrs.evolve(message, durable=True))
+        confirmation = await super()._start_publish(attrs.evolve(message, durable=True))
+        if not self._is_reviewed:
+            self._is_reviewed = True
+            queue = self._broker.connection.destination(self.address)  # Attaching the link has looked it up.
+            if queue is not None:
+                warning = sharing_problem(self.name, queue) or _job_warning(self._broker, self.name, queue)
+                if warning is not None:
+                    log.warning("job %r: %s", self.name, warning)
+        return confirmation
+
+
+def _job_warning(broker: BaseBroker, name: str, queue: ArtemisQueue) -> str | None:
+    """Return a warning if Artemis can discard the jobs of the queue that has the job's name."""
+    warning = loss_warning(name, queue, durable=broker.durable is not False)
+    if warning is None:
+        return None
+    return f"{warning}; change the queue, rename the job, or pass Job(…, source=broker.queue(name)) to accept that"
 
 
 class JobSource(AmqpSource):
@@ -55,12 +82,16 @@ class JobSource(AmqpSource):
 
     The runtime reads `limit` before the queue is known, so the limit always has room for `Hold`. The link asks
     for more deliveries only as it holds some, or, without a `credit`, as its handlers prove to be quick.
+
+    Unless `like` `is_own`, which means that the job names it as its source, the queue only has the job's name. It may
+    then have been made for something else, so its settings on Artemis are checked.
     """
 
     _durable_copies = True
     _isolates_where_possible = True
 
-    def __init__(self, like: AmqpSource) -> None:
+    def __init__(self, like: AmqpSource, *, is_own: bool = False) -> None:
+        self._is_own = is_own
         self._chooses_delays = like._delays is DEFAULT_DELAYS and not like.at_most_once
         """Whether this source chooses its `delays` at each attach, because the application set none."""
         super().__init__(
@@ -84,6 +115,11 @@ class JobSource(AmqpSource):
         self, connection: AmqpConnection, info: QueueInfo | None, subscription: str, policy: Policy
     ) -> None:
         """Choose the delays for this queue, if the application set none, and then check the settings."""
+        if self._artemis_queue is not None and not self._is_own and policy is not READING_POLICY:
+            if problem := sharing_problem(self.name, self._artemis_queue):
+                raise LinkRefused(problem)
+            if warning := _job_warning(self._broker, self.name, self._artemis_queue):
+                self._warn_once(subscription, f"subscription {subscription!r}: {warning}")
         if self._chooses_delays:
             delays = self._best_delays(connection, info)
             if delays != self._delays:
@@ -146,10 +182,14 @@ class JobSource(AmqpSource):
         limit: int = 1,
         size: int = 1,
     ) -> AsyncGenerator[Link[bytes], None]:
-        """Attach a job's link as `AmqpSource.attach` does. On RabbitMQ, the first also checks the dead-letter queue.
+        """Attach a job's link as `AmqpSource.attach` does. The first also checks the dead-letter queue.
 
         Cancellation: detaches the link, shielded for up to `close_timeout`.
         """
+        await self._broker.until_up()
+        if self._broker.connection.peer.is_artemis and not self._dead_letter_checked:
+            # This comes first, because detaching a link can empty a queue on Artemis.
+            await self._review_artemis_dead_letters(self._broker.connection, subscription, policy)
         async with super().attach(subscription, lost, close_timeout, policy, limit=limit, size=size) as link:
             connection = self._broker.connection
             if connection.peer.is_rabbitmq and not self._dead_letter_checked:
@@ -159,6 +199,22 @@ class JobSource(AmqpSource):
             amqp_link.releases_interrupted = True
             amqp_link.serial = limit == self.limit(concurrency=1, size=size)
             yield link
+
+    async def _review_artemis_dead_letters(self, connection: AmqpConnection, subscription: str, policy: Policy) -> None:
+        """Raise `LinkRefused` if Artemis would discard all dead letters, and warn if it may discard some."""
+        to = policy.dead_letter
+        if not isinstance(to, str):
+            return
+        found = None
+        with suppress(LinkBroken):  # An overloaded broker needs its consumers.
+            found = await connection.artemis_queue(to)
+        if found is None:
+            return
+        queue, _ = found
+        if problem := dead_letter_problem(to, queue):
+            raise self._add_context(subscription, LinkRefused(problem))
+        if warning := loss_warning(to, queue, durable=self._broker.durable is not False):
+            self._warn_once(subscription, f"subscription {subscription!r}: {warning}; choose another dead_letter")
 
     async def _require_dead_letter_queue(self, connection: AmqpConnection, subscription: str, policy: Policy) -> None:
         """Raise `LinkRefused` if the broker refuses a link to the dead-letter queue that the policy names."""

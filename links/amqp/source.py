@@ -58,6 +58,7 @@ from links.amqp.consuming.stored import StoringPublisher, address_of, check_brok
 from links.amqp.deliveries import can_be_counted, raw_of
 from links.amqp.engine.handles import Arrival
 from links.amqp.publisher import AmqpPublisher
+from links.amqp.vendors.artemis import ArtemisQueue
 from links.amqp.vendors.rabbitmq import (
     STREAM_UNSUPPORTED,
     QueueInfo,
@@ -141,6 +142,8 @@ class AmqpSource(Source[bytes]):
         self._warnings: set[str] = set()
         self._info: QueueInfo | None = None
         """The RabbitMQ queue's type and settings, from the latest lookup that succeeded."""
+        self._artemis_queue: ArtemisQueue | None = None
+        """The Artemis queue, from the latest lookup that succeeded."""
         self._restrictions = QueueRestrictions()
         self._examined_on = 0
         """The number of the connection on which Artemis last described the queue, or 0 if it never has."""
@@ -525,6 +528,7 @@ class AmqpSource(Source[bytes]):
         If the user may not ask, the queue keeps the restrictions of an earlier lookup, or else has none.
         """
         if found := await connection.artemis_queue(self.name):
+            self._artemis_queue, _ = found
             self._restrictions = artemis_restrictions(*found)
             self._examined_on = connection.number
         elif not self._examined_on:

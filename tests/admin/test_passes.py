@@ -224,7 +224,7 @@ async def test_a_replay_leaves_room_for_what_a_consumer_may_return(site, limit, 
     assert "max_attempts is not set" not in caplog.text
 
 
-@pytest.mark.parametrize("setting", [{"purge-on-no-consumers": True}, {"enabled": False}, {"filter-string": "a = 1"}])
+@pytest.mark.parametrize("setting", [{"purge-on-no-consumers": True}, {"filter-string": "a = 1"}])
 @on("artemis")
 async def test_the_originals_stay_if_artemis_routes_their_copies_nowhere(site, setting):
     await manage(

@@ -263,3 +263,10 @@ async def test_a_broker_that_creates_no_queues_says_so_and_then_carries_the_job(
         await publisher.publish(b"late")
         await runtime.wait_for(name, acked=1, within=PATIENCE)
     assert handler.bodies == [b"spam", b"late", b"late"]
+
+
+@on("4.3")
+async def test_create_warns_of_a_stream_that_has_a_needed_name(broker, name, caplog):
+    await declare(broker, f"{name}.dead", {"x-queue-type": "stream"})
+    await create(job(broker, name, Handler())[0])
+    assert f"'{name}.dead' is a RabbitMQ stream" in caplog.text

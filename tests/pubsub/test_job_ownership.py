@@ -5,7 +5,7 @@ import re
 import pytest
 import trio
 
-from actors.admin import DeadLetters, check
+from actors.admin import DeadLetters, Filter, check
 from actors.admin.checks import check_access
 from actors.admin.creating import creations_of
 from links.errors import LinkRefused, PublishNotAccepted
@@ -332,7 +332,7 @@ async def test_the_tools_leave_another_services_topic_and_dead_letters_alone(sho
     shop.store.publish(full_name("topic", "their-dead"), [raw("PubsubMessage")(data=b"7")], 0)
     before = state(shop)
     with pytest.raises(LinkRefused, match="belongs to topic"):
-        await getattr(DeadLetters(shop.app.subscription(shop.job)), action)(lambda letter: True)
+        await getattr(DeadLetters(shop.app.subscription(shop.job)), action)(Filter(ids=["1"]))
     assert state(shop) == before
 
 

@@ -7,8 +7,9 @@ On RabbitMQ there are two more sessions: one for management requests, and one in
 A refused attach can end its session (always on 4.0, and later for a missing permission), which would break every other
 publisher in it.
 
-Artemis confirms and discards a message that is sent to a queue by its name alone, if its address has another name. A
-sender link is therefore attached to `address::queue` in that case.
+Artemis confirms and discards a message that is sent to a queue by its name alone, if its address has another name. If
+the address has further anycast queues, they get their share of the messages. A sender link is therefore attached to
+`address::queue` in these cases.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ import attrs
 import trio
 
 from links.abc import log
-from links.amqp.addresses import Address, RoutedExchange, Topic, is_qualified
+from links.amqp.addresses import Address, Queue, RoutedExchange, Topic, is_qualified
 from links.amqp.engine.client_connection import ClientConnection
 from links.amqp.engine.events import Terminus
 from links.amqp.engine.sender import Sender
@@ -60,6 +61,8 @@ class _SenderEntry:
     sender: Sender | None = None
     last_used: float = 0.0
     """When the link was last requested, on trio's clock."""
+    queue: ArtemisQueue | None = None
+    """What Artemis said about the destination when the link was attached, if it was asked."""
 
     @property
     def idle(self) -> bool:
@@ -223,6 +226,11 @@ class AmqpConnection:
                 entry.sender = await self._attach_or_forget(address, entry)
             return entry.sender
 
+    def destination(self, address: Address) -> ArtemisQueue | None:
+        """Return the Artemis queue that was found when the link to `address` was attached, if it was looked up."""
+        entry = self._senders.get(address)
+        return None if entry is None else entry.queue
+
     def max_message(self, address: Address) -> int | None:
         """Return the message size limit for `address` in bytes, or None if no limit is known."""
         entry = self._senders.get(address)
@@ -232,13 +240,13 @@ class AmqpConnection:
 
     async def _attach_or_forget(self, address: Address, entry: _SenderEntry) -> Sender:
         try:
-            return await self._attach(address)
+            return await self._attach(address, entry)
         except BaseException:
             if not entry.attaching.statistics().tasks_waiting:
                 self._senders.pop(address, None)  # do not accumulate entries for refused addresses
             raise
 
-    async def _attach(self, address: Address) -> Sender:
+    async def _attach(self, address: Address, entry: _SenderEntry) -> Sender:
         """Attach a sender link in a shared session, to the target by which this broker knows `address`."""
         target = address.on(self.peer)
         if self.peer.is_rabbitmq:
@@ -252,7 +260,7 @@ class AmqpConnection:
                 self._warn_bare_name(address)
         if isinstance(address, RoutedExchange):
             target = Terminus(None)
-        elif self.peer.is_artemis and (qualified := await self._qualified_name(address)):
+        elif self.peer.is_artemis and (qualified := await self._qualified_name(address, entry)):
             # A capability selects anycast or multicast. If the queue is of the other type, Artemis accepts each message
             # and discards it.
             target = Terminus(qualified)
@@ -260,8 +268,11 @@ class AmqpConnection:
             sender = self.client.attach_sender(await self._available_session(), target, name=self.link_name("sender"))
         return await self._wait_attached(sender)
 
-    async def _qualified_name(self, address: Address) -> str | None:
-        """Return the `address::queue` by which Artemis must be told of this destination, if it needs one."""
+    async def _qualified_name(self, address: Address, entry: _SenderEntry) -> str | None:
+        """Return the `address::queue` by which Artemis must be told of this destination, if it needs one.
+
+        Raises `LinkRefused` for a disabled queue.
+        """
         if is_qualified(address):
             return address.name
         if isinstance(address, Topic):
@@ -276,7 +287,12 @@ class AmqpConnection:
             ) from error
         if found is not None:
             queue, _ = found
-            if queue.name == address.name and queue.name != queue.address:
+            entry.queue = queue
+            is_queue = isinstance(address, Queue)  # A raw address is meant to reach whichever queues it has.
+            if is_queue and queue.receives(address.name) and not queue.enabled:
+                raise LinkRefused(f"queue {queue.name!r} is disabled, so Artemis would discard the message; enable it")
+            is_shared = is_queue and queue.exists and queue.siblings
+            if queue.name == address.name and (queue.name != queue.address or is_shared):
                 return f"{queue.address}::{queue.name}"
             return None
 

@@ -36,6 +36,8 @@ _RESPONSE_WAIT: Final = REQUEST_TIMEOUT / 2
 """Seconds to wait for a response before testing whether the management address is an ordinary topic."""
 _ECHO_WAIT: Final = REQUEST_TIMEOUT / 4
 """Seconds allowed for testing whether the management address is an ordinary topic."""
+_MAX_SIBLINGS: Final = 50
+"""The most queues of one address that a lookup reads."""
 _FIGURES: Final = ("messageCount", "deliveringCount", "scheduledCount", "messagesAdded", "consumerCount", "ringSize")
 """Artemis's names for the integer fields of `ArtemisQueue`, in the order of those fields."""
 
@@ -68,6 +70,12 @@ class ArtemisQueue:
         last_value: Whether a message replaces an earlier one that has the same last-value key.
         purged: Whether its messages are deleted when its last consumer detaches.
         auto_delete: Whether it is deleted when it has no consumer and few enough messages, by default none.
+        filter: The expression that a message must match to be kept, or an empty string.
+        enabled: Whether it takes new messages. Otherwise they are confirmed and discarded.
+        durable: Whether it survives a restart of the broker.
+        multicast: Whether it is a subscription to a topic.
+        exists: False if this describes the queue that the first message will create.
+        siblings: The other anycast queues of its address. Only `ArtemisManagement.describe` looks them up.
     """
 
     name: str
@@ -81,6 +89,16 @@ class ArtemisQueue:
     last_value: bool = attrs.field(default=False, kw_only=True)
     purged: bool = attrs.field(default=False, kw_only=True)
     auto_delete: bool = attrs.field(default=False, kw_only=True)
+    filter: str = attrs.field(default="", kw_only=True)
+    enabled: bool = attrs.field(default=True, kw_only=True)
+    durable: bool = attrs.field(default=True, kw_only=True)
+    multicast: bool = attrs.field(default=False, kw_only=True)
+    exists: bool = attrs.field(default=True, kw_only=True)
+    siblings: tuple[str, ...] = attrs.field(default=(), kw_only=True)
+
+    def receives(self, name: str) -> bool:
+        """Return whether this queue, which a lookup of `name` has found, gets what is sent to a queue of that name."""
+        return self.name == name.rpartition("::")[2] or not self.multicast
 
 
 @asynccontextmanager
@@ -214,9 +232,7 @@ class ArtemisManagement:
     async def queue(self, name: str) -> ArtemisQueue | None:
         """Return the queue with this name or `address::queue` name, or else the only queue of this address."""
         for field, value in (("name", name.rpartition("::")[2]), ("address", name)):
-            condition = json.dumps({"field": field, "operation": "EQUALS", "value": value})
-            # The first page, with two rows, is enough to tell whether exactly one queue matches.
-            rows = json.loads(await self.call("broker", "listQueues", condition, 1, 2))["data"]
+            rows = await self._list_queues(field, value, 2)  # Two rows tell whether exactly one queue matches.
             if len(rows) == 1 and rows[0][field] == value:
                 row = rows[0]
                 figures = (int(row[each]) for each in _FIGURES)
@@ -228,14 +244,29 @@ class ArtemisManagement:
                     last_value=bool(row.get("lastValueKey")) or "lastValue" in flags,
                     purged="purgeOnNoConsumers" in flags,
                     auto_delete="autoDelete" in flags,
+                    filter=row.get("filter") or "",
+                    enabled="enabled" in flags or "enabled" not in row,
+                    durable="durable" in flags or "durable" not in row,
+                    multicast=row.get("routingType") == "MULTICAST",
                 )
         return None
+
+    async def _list_queues(self, field: str, value: str, most: int) -> list[dict[str, Any]]:
+        condition = json.dumps({"field": field, "operation": "EQUALS", "value": value})
+        return list(json.loads(await self.call("broker", "listQueues", condition, 1, most))["data"])
+
+    async def _siblings(self, name: str, address: str) -> tuple[str, ...]:
+        """Return the names of an address's anycast queues, other than `name`."""
+        rows = await self._list_queues("address", address, _MAX_SIBLINGS)
+        anycast = (row["name"] for row in rows if row["address"] == address and row.get("routingType") == "ANYCAST")
+        return tuple(sorted(each for each in anycast if each != name))
 
     async def describe(self, name: str) -> tuple[ArtemisQueue, dict[str, Any]]:
         """Return a queue, or the one that the first message will create, and the settings of its address."""
         queue = await self.queue(name)
         if queue is not None:
-            return queue, await self.settings(queue.address)
+            siblings = await self._siblings(queue.name, queue.address)
+            return attrs.evolve(queue, siblings=siblings), await self.settings(queue.address)
 
         settings = await self.settings(name.partition("::")[0])
         future_queue = ArtemisQueue(
@@ -249,6 +280,8 @@ class ArtemisManagement:
             ring_size=settings.get("defaultRingSize", -1),
             last_value=bool(settings.get("defaultLastValueQueue") or settings.get("defaultLastValueKey")),
             purged=bool(settings.get("defaultPurgeOnNoConsumers")),
+            exists=False,
+            siblings=await self._siblings(name, name),
         )
         return future_queue, settings
 
