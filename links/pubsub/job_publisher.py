@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
 import trio
 
-from links.abc import Publisher, log, require_trio
+from links.abc import log, require_trio
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused, PublishNotAccepted
 from links.pubsub.base_broker import BaseBroker
+from links.pubsub.codec import encode
 from links.pubsub.connection import PubSubConnection
 from links.pubsub.jobs import JobSource
 from links.pubsub.ownership import filter_warning, topic_problem
@@ -29,35 +31,36 @@ _LOOKUP_TIMEOUT: Final = 5.0
 """The most seconds for which a publish waits for a lookup, if it can do without the answer."""
 
 
-class JobPublisher(Publisher):
+class JobPublisher(PubSubPublisher):
     """Publishes to the topic of a job's subscription, unless it is known that nothing would store the messages.
 
     The first publish on a connection looks the subscription up. So does the next one after a refusal, or once the
     answer is a minute old. If the account may not ask, or there is no answer, the messages are published. A job with
-    its own source needs one answer, because only that tells its topic.
+    its own source needs one answer, because only that tells its topic. Until then, `topic` is empty.
     """
 
     def __init__(self, broker: BaseBroker, source: JobSource) -> None:
-        self.broker = self._broker = broker
-        self.name = source.name
+        super().__init__(broker, source.name, source.job_topic or "")
         self._subscription = source.subscription
-        self._topic = source.job_topic
-        self._publisher = None if self._topic is None else PubSubPublisher(broker, self.name, self._topic)
+        self._is_own = source.is_own
         self._lock = trio.Lock()
+        self._waiting = Counter[str | None]()
+        """How many calls wait for the lock, by ordering key. None stands for `publish_many`, which can have any key."""
+        self._is_asking = False
         self._problem: str | None = None
         """Why nothing would store a message, according to the latest lookup that was answered."""
         self._asked_on: PubSubConnection | None = None
         self._trusted_until = -math.inf
         self._latest_warning: str | None = None
 
-    def __repr__(self) -> str:
-        return f"<JobPublisher to {self.name!r} on {self.broker.name}>"
-
+    @trio.lowlevel.enable_ki_protection
     async def send(self, message: OutgoingMessage) -> str:
         """Publish a message to the topic, and return its ID. Cancellation: it may or may not be published."""
-        publisher = self._trusted() or await self._checked()
+        if self._waiting or not self._is_fresh():
+            await self._check(encode(message, self.name).ordering_key)
         try:
-            return await publisher.send(message)
+            confirmation = await self._start_publish(message)  # Going through `super().send` is measurably slower.
+            return await confirmation()
         except PublishNotAccepted as error:
             self._note_refusal(error)
             raise
@@ -65,9 +68,10 @@ class JobPublisher(Publisher):
     async def publish_many(self, messages: Sequence[OutgoingMessage | bytes]) -> None:
         """Publish several messages to the topic. Cancellation: any of them may be published."""
         require_trio("publish_many()")
-        publisher = self._trusted() or await self._checked()
+        if self._waiting or not self._is_fresh():
+            await self._check(None)
         try:
-            await publisher.publish_many(messages)
+            await super().publish_many(messages)
         except PublishNotAccepted as error:
             self._note_refusal(error)
             raise
@@ -78,37 +82,39 @@ class JobPublisher(Publisher):
         await self._look_up(self._broker.connection)
         if self._problem is not None:
             raise LinkRefused(self._problem)
-        assert self._publisher is not None  # noqa: S101 -- a lookup that finds no problem has found the topic
-        await self._publisher.check_access()
+        await super().check_access()
 
     def _note_refusal(self, error: PublishNotAccepted) -> None:
         """Forget the lookup if the topic is gone. Someone will create it again, and it then has no subscription."""
         if "NOT_FOUND" in str(error):
             self._trusted_until = -math.inf
 
-    def _trusted(self) -> PubSubPublisher | None:
-        """Return the topic's publisher if no lookup is due, and no earlier message is waiting for one."""
-        if self._lock.locked() or not self._is_fresh():
-            return None
-        return self._publisher
-
     def _is_fresh(self) -> bool:
-        if self._asked_on is None or self._problem is not None:
+        if self._asked_on is None or self._is_asking or self._problem is not None:
             return False
         return self._asked_on is self._broker.connection and trio.current_time() < self._trusted_until
 
-    async def _checked(self) -> PubSubPublisher:
-        """Return the topic's publisher after any lookup that is due. Cancellation: nothing is published."""
+    @trio.lowlevel.enable_ki_protection
+    async def _check(self, key: str | None) -> None:
+        """Wait for any lookup that is due or running, and raise if it found a problem. Cancellation: sends nothing."""
+        # The lock lets one task through at a time, so its queue might never end if every later call joined it.
+        could_overtake = key is None or (key != "" and (key in self._waiting or None in self._waiting))
+        if self._is_fresh() and not could_overtake:
+            return
         if self._broker.is_open:
             self._broker.check_same_run()  # A task of another run must not wait for the lock.
-        async with self._lock:  # The lock is fair, so the messages of a key stay in order.
-            await self._broker.until_up()
-            if not self._is_fresh():
-                await self._refresh(self._broker.connection)
-            if self._problem is not None:
-                raise PublishNotAccepted(f"the message was not sent, because {self._problem}")
-            assert self._publisher is not None  # noqa: S101 -- a lookup that finds no problem has found the topic
-            return self._publisher
+        self._waiting[key] += 1
+        try:
+            async with self._lock:  # The lock is fair, so the messages of a key stay in order.
+                await self._broker.until_up()
+                if not self._is_fresh():
+                    await self._refresh(self._broker.connection)
+        finally:
+            self._waiting[key] -= 1
+            if not self._waiting[key]:
+                del self._waiting[key]
+        if self._problem is not None:
+            raise PublishNotAccepted(f"the message was not sent, because {self._problem}")
 
     async def _refresh(self, connection: PubSubConnection) -> None:
         """Look the subscription up, and keep the previous result if that fails. Cancellation: has no other effect."""
@@ -116,14 +122,17 @@ class JobPublisher(Publisher):
             # A slow lookup must not make one publish after another exceed its caller's time limit.
             self._trusted_until = trio.current_time() + _LOOKUP_RETRY_INTERVAL
         interval = _LOOKUP_RETRY_INTERVAL
-        with trio.move_on_after(math.inf if self._publisher is None else _LOOKUP_TIMEOUT):
+        with trio.move_on_after(_LOOKUP_TIMEOUT if self.topic else math.inf):
+            self._is_asking = True
             try:
                 may_ask = await self._look_up(connection)
                 interval = _LOOKUP_INTERVAL if may_ask else math.inf
             except (LinkBroken, LinkRefused, ConnectionBroken) as error:
-                if self._publisher is None:
+                if not self.topic:
                     text = f"the message was not sent, because the topic of {self.name!r} is unknown: {error}"
                     raise PublishNotAccepted(text) from error
+            finally:
+                self._is_asking = False
         self._asked_on = connection
         self._trusted_until = trio.current_time() + interval
 
@@ -132,8 +141,8 @@ class JobPublisher(Publisher):
 
         Raises `LinkRefused` or `LinkBroken`. Cancellation: has no effect.
         """
-        if self._topic is not None:
-            return await self._look_up_namesake(connection, self._topic)
+        if not self._is_own:
+            return await self._look_up_namesake(connection, self.topic)
         response = await get_resource(connection, GET_SUBSCRIPTION, self._subscription, "NOT_FOUND")
         if response is None:
             self._problem = f"the topic of {self.name!r} is unknown: {self._missing()}"
@@ -141,7 +150,7 @@ class JobPublisher(Publisher):
         settings = settings_of(response)
         self._problem = topic_problem(self._subscription, settings, None)
         if self._problem is None:
-            self._publisher = PubSubPublisher(self._broker, settings.topic, settings.topic)
+            self.topic = settings.topic
         return True
 
     def _missing(self) -> str:

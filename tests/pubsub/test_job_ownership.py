@@ -1,6 +1,8 @@
 """A subscription that has a job's name is used only if it receives what the job's topic confirms."""
 
+import os
 import re
+import sys
 
 import pytest
 import trio
@@ -12,6 +14,7 @@ from links.errors import LinkRefused, PublishNotAccepted
 from links.pubsub import job_publisher
 from links.pubsub.wire import raw
 from settlement import DeadLetter
+from tests.support.programs import ROOT
 from tests.support.pubsub_fixtures import full_name
 from tests.support.pubsub_jobs import Shop
 from tests.support.waiting import until
@@ -247,7 +250,8 @@ async def test_concurrent_publishes_share_one_lookup_and_keep_their_order(embedd
     started = []
 
     async def publish(number):
-        await trio.sleep(number / 2000)
+        for _ in range(number * 10):  # The calls begin before, during and after the lookup.
+            await trio.lowlevel.checkpoint()
         started.append(number)
         await shop.app.publish(shop.job, number, key="ada")
 
@@ -258,6 +262,17 @@ async def test_concurrent_publishes_share_one_lookup_and_keep_their_order(embedd
     embedded.faults.denied.clear()
     await shop.finish()
     assert [message for message, _ in shop.calls] == started
+
+
+async def test_a_cancelled_lookup_publishes_nothing_and_holds_up_no_later_call(shop, embedded):
+    delete_subscription(shop)
+    embedded.faults.mute.add("GetSubscription")
+    async with shop.app.open(consume=False):
+        with trio.move_on_after(0.05):
+            await shop.app.publish(shop.job, 1, key="ada")
+        embedded.faults.mute.clear()
+        with pytest.raises(PublishNotAccepted, match="does not exist"):
+            await shop.app.publish(shop.job, 2, key="ada")
 
 
 @pytest.mark.parametrize("denied", ["GetSubscription", "ListTopicSubscriptions"])
@@ -345,3 +360,26 @@ async def test_a_replay_keeps_the_dead_letters_of_a_deleted_topic(embedded, addr
     with pytest.raises(LinkRefused, match="nothing was replayed"):
         await DeadLetters(shop.app.subscription(shop.job)).replay(limit=1)
     assert shop.size("orders.dead") == 1
+
+
+# --- the command
+
+
+async def test_the_create_command_names_the_cause_once(shop, address, tmp_path):
+    delete_topic(shop)
+    (tmp_path / "program.py").write_text(
+        "from actors import App, Job\n"
+        "from links.pubsub import PubSubBroker\n"
+        f"app = App(PubSubBroker('shop', emulator={address!r}))\n"
+        "app.add(Job('orders', int))\n"
+    )
+    done = await trio.run_process(
+        [sys.executable, "-m", "actors.cli", "create", "program:app"],
+        cwd=tmp_path,
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        capture_stderr=True,
+        check=False,
+    )
+    assert done.returncode != 0
+    assert done.stderr.decode().count("nothing was created") == 1
+    assert TOPIC not in shop.store.topics
