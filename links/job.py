@@ -26,7 +26,8 @@ class Job(Generic[T]):
 
     Args:
         name: The name of the queue, table or topic: up to 40 letters, digits, underscores and hyphens. It begins with a
-            letter, but not with `dead_`. In a database, it must differ from the names of your own tables.
+            letter, but not with `dead_`. In a database, it must differ from the names of your own tables. SQLite
+            ignores its case.
         model: The type of the messages; anything that `from_json` accepts.
         lax: Whether to accept values of another JSON type, such as `"2"` for an `int`.
         unique_key: Whether messages can have unique keys, which schedules, `replace` and `cancel` need.

@@ -159,12 +159,14 @@ class JobPublisher(PubSubPublisher):
     async def _look_up_namesake(self, connection: PubSubConnection, topic: str) -> bool:
         """Implement `_look_up` for a job that has the topic and the subscription of its name."""
         problem = None
+        is_missing = False
         try:
             settings = await read_settings(connection, self._subscription)
         except LinkRefused as error:
             if status_of(error) != "NOT_FOUND":
                 raise
             problem = self._missing()
+            is_missing = True
         else:
             if settings is not None:
                 problem = topic_problem(self._subscription, settings, topic)
@@ -179,10 +181,14 @@ class JobPublisher(PubSubPublisher):
         if others and problem is not None:
             self._warn(f"only the other subscriptions of {topic!r} receive its jobs, because {problem}")
             problem = None
+        elif others is None and is_missing:
+            # Even an account that may only publish can be told NOT_FOUND, and refusing it could stop a sound program.
+            self._warn(f"Pub/Sub discards its jobs unless {topic!r} has another subscription, because {problem}")
+            problem = None
         elif others == [] and problem is None:
             problem = f"topic {topic!r} has no subscription, so Pub/Sub would discard it; run `trio-settlement create`"
         self._problem = problem
-        return others is not None or problem is not None
+        return others is not None or problem is not None or is_missing
 
     def _warn(self, warning: str | None) -> None:
         if warning is not None and warning != self._latest_warning:

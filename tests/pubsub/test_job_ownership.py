@@ -275,8 +275,13 @@ async def test_a_cancelled_lookup_publishes_nothing_and_holds_up_no_later_call(s
             await shop.app.publish(shop.job, 2, key="ada")
 
 
-@pytest.mark.parametrize("denied", ["GetSubscription", "ListTopicSubscriptions"])
-@pytest.mark.parametrize("mistake", [delete_subscription, recreate_topic, detach])
+@pytest.mark.parametrize(
+    ("mistake", "denied"),
+    [
+        *((mistake, "GetSubscription") for mistake in (delete_subscription, recreate_topic, detach)),
+        *((mistake, "ListTopicSubscriptions") for mistake in (recreate_topic, detach)),
+    ],
+)
 async def test_either_lookup_is_enough_to_refuse_a_publish(shop, embedded, mistake, denied):
     mistake(shop)
     embedded.faults.denied.add(denied)
@@ -285,13 +290,18 @@ async def test_either_lookup_is_enough_to_refuse_a_publish(shop, embedded, mista
             await shop.app.publish(shop.job, 1)
 
 
-async def test_a_publisher_may_serve_a_consumer_that_has_its_own_source(shop, caplog):
+@pytest.mark.parametrize(
+    ("denied", "warning"),
+    [((), "only the other subscriptions"), (["ListTopicSubscriptions"], "discards its jobs unless")],
+)
+async def test_a_publisher_may_serve_a_consumer_that_has_its_own_source(shop, embedded, caplog, denied, warning):
+    embedded.faults.denied.update(denied)
     delete_subscription(shop)
     subscribe(shop, "mailer", "orders")
     async with shop.app.open(consume=False):
         await shop.app.publish(shop.job, 1)
     assert shop.size("mailer") == 1
-    assert "only the other subscriptions" in caplog.text
+    assert warning in caplog.text
 
 
 async def test_a_publisher_notices_a_loss_when_its_lookup_is_old_and_a_repair_at_once(shop, embedded, monkeypatch):
