@@ -7,11 +7,14 @@ would leave their connections open until a full garbage collection.
 
 from __future__ import annotations
 
-import sys
+import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from importlib import import_module
-from typing import Any, TypeVar
+from typing import TypeVar
+
+from actors.session.django_guard import django_db as _django_db
+from actors.session.django_guard import unless_held
 
 R = TypeVar("R")
 
@@ -51,11 +54,20 @@ async def await_with_django(function: Callable[[], Awaitable[R]]) -> R:
                 with suppress(django_db.Error):
                     connection.close()
 
+    # This variable lets the ORM run on the loop, where a task inherits the connections of whoever has opened the app.
+    runs_on_loop = bool(os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"))
+    if runs_on_loop:
+        for inherited in django_db.connections.all(initialized_only=True):
+            del django_db.connections[inherited.alias]
+
     asgiref = import_module("asgiref.sync")
     async with asgiref.ThreadSensitiveContext():
         try:
             return await function()
         finally:
+            if runs_on_loop:
+                with suppress(django_db.Error):
+                    django_db.connections.close_all()
             await asgiref.sync_to_async(close_connections)()  # noqa: ASYNC102 -- asyncio cancels only once
 
 
@@ -63,20 +75,13 @@ def close_lost_connections(raised: BaseException) -> None:
     """After a function on trio has raised Django's error for a lost connection, close that connection.
 
     Django refuses its blocking ORM on an asyncio loop, but not on trio. All handlers then share the connections of
-    trio's thread, so one that still works has to stay open.
+    trio's thread, so one that still works has to stay open. So does one in another task's transaction, whose commit
+    has to fail.
     """
     django_db = _django_db()
     if django_db is None or not isinstance(raised, (django_db.OperationalError, django_db.InterfaceError)):
         return
-    for connection in django_db.connections.all():
-        if connection.connection is not None and not connection.is_usable():
+    for connection in map(unless_held, django_db.connections.all()):
+        if connection is not None and connection.connection is not None and not connection.is_usable():
             with suppress(django_db.Error):
                 connection.close()
-
-
-def _django_db() -> Any:
-    """Return the module `django.db`, or None unless the program has imported it and configured Django."""
-    settings = getattr(sys.modules.get("django.conf"), "settings", None)
-    if settings is None or not settings.configured:
-        return None
-    return sys.modules.get("django.db")

@@ -19,6 +19,7 @@ from actors.portal.base import BasePortal, publish_within
 from actors.portal.handler_tasks import HandlerTasks, NoEventLoop, never_began
 from actors.portal.start_limit import POLL_INTERVAL, StartLimit
 from actors.runtime import Runtime, run_during_block
+from actors.session.django_guard import guarding_django
 from actors.subscription import check_handler
 from links.abc import Publisher, in_background, log
 from links.runtime import trio_function
@@ -151,7 +152,7 @@ class BarePortal(AsyncioPortal):
         async def run() -> None:
             RUN_IN_ASYNCIO.set(self._handler_tasks.call)
             try:
-                with scope:
+                with scope, guarding_django():  # Middleware and handler transactions run on trio.
                     async with run_during_block(runtime):
                         started.set_result(None)
                         await runtime.finished()

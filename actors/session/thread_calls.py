@@ -11,7 +11,8 @@ the wait for the thread, and the thread decides what follows:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final, TypeVar
 
@@ -19,7 +20,7 @@ import trio
 
 from actors.session.handler_threads import HandlerThreads
 
-__all__ = ["THREAD_CALLS", "ThreadCalls"]
+__all__ = ["THREAD_CALLS", "UNINTERRUPTIBLE", "ThreadCalls", "uninterruptible"]
 
 R = TypeVar("R")
 
@@ -76,3 +77,17 @@ class ThreadCalls:
 
 THREAD_CALLS: Final[ContextVar[ThreadCalls | None]] = ContextVar("trio_settlement.thread_calls", default=None)
 """In the handler of a job, the thread calls of its worker."""
+
+UNINTERRUPTIBLE: Final[ContextVar[list[None]]] = ContextVar("trio_settlement.uninterruptible")
+"""In any handler, a list with an item for each thread that its worker waits for without `ThreadCalls`."""
+
+
+@contextmanager
+def uninterruptible() -> Generator[None]:
+    """Tell the current worker, if any, that its call is in a thread during this block, so that its reports are true."""
+    threads = UNINTERRUPTIBLE.get([])
+    threads.append(None)
+    try:
+        yield
+    finally:
+        threads.pop()

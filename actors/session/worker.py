@@ -24,6 +24,7 @@ Cancellation: the handler has no outcome, so its delivery stays unsettled.
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Any, NoReturn, cast
@@ -43,8 +44,8 @@ from actors.session.outcomes import Handled, Outcomes, describe, fields_of
 from actors.session.postponer import Postponer
 from actors.session.pre_settlement import PreSettlement
 from actors.session.settler import Settler
-from actors.session.task_context import TaskContext
-from actors.session.thread_calls import THREAD_CALLS, ThreadCalls
+from actors.session.task_context import AFTER_CALL, TaskContext
+from actors.session.thread_calls import THREAD_CALLS, UNINTERRUPTIBLE, ThreadCalls
 from actors.subscription import AnySubscription, OfJob, Subscription
 from actors.supervision.breaker import BreakerMember
 from actors.supervision.drain import Drain
@@ -148,12 +149,18 @@ class Worker:
         self._cancelled = False
         """Whether the worker's current cancel scope was cancelled."""
         self.thread_calls = ThreadCalls(context.threads)
+        self._other_threads: list[None] = []
         self._report = CallReport(context.recorder)
 
     @property
     def deliveries(self) -> Sequence[Received[Any]]:
         """The deliveries of the running handler call. This is valid only while `in_handler` is true."""
         return self._current
+
+    @property
+    def in_thread(self) -> bool:
+        """Whether the handler is running in a thread, which cancellation cannot interrupt."""
+        return self.thread_calls.running or bool(self._other_threads)
 
     async def run(self) -> None:
         """Handle deliveries until the backlog ends. Raises `HandlerFailed`, and the link's errors."""
@@ -164,7 +171,8 @@ class Worker:
         if isinstance(self._subscription, OfJob):
             THREAD_CALLS.set(self.thread_calls)
         CALL_REPORT.set(self._report)
-        self._context = TaskContext(CALL_REPORT, THREAD_CALLS)
+        UNINTERRUPTIBLE.set(self._other_threads)
+        self._context = TaskContext(CALL_REPORT, THREAD_CALLS, UNINTERRUPTIBLE)
 
     def _end_report_unless_committing(self, batch: Iterable[Received[Any]]) -> None:
         """End the report of a call that can no longer fail, so that its span does not wait for the settlement."""
@@ -284,7 +292,11 @@ class Worker:
         self._current = (received,)
         try:
             with self._new_scope(), trio.move_on_after(_ON_DEAD_LETTER_LIMIT) as limit:
-                await function(*arguments)
+                try:
+                    await function(*arguments)
+                finally:
+                    if self._context.changed():
+                        await self._clean_up_call()  # noqa: ASYNC102 -- not a cancellation point
             if limit.cancelled_caught:
                 raise trio.TooSlowError(f"it was cancelled after {_ON_DEAD_LETTER_LIMIT:g} s")
         except Exception as error:  # noqa: BLE001 -- its errors stop nothing
@@ -371,12 +383,26 @@ class Worker:
             finally:
                 self.in_handler = False
                 if self._context.changed():
-                    keep_context()
-                    await self._context.restore()  # noqa: ASYNC102 -- not a cancellation point
+                    await self._clean_up_call()  # noqa: ASYNC102 -- not a cancellation point
         except Exception as error:  # noqa: BLE001 -- the policy handles any exception
             return None, error
         except BaseExceptionGroup as group:
             self._raise_rest(group, batch)
+
+    async def _clean_up_call(self) -> None:
+        """Restore the context variables that a call has set, and run its `AFTER_CALL`. Cancellation: not raised here.
+
+        The error from `AFTER_CALL` is raised unless the call is already ending with an exception.
+        """
+        keep_context()
+        after_call = AFTER_CALL.get(None)
+        error = None if after_call is None else after_call()
+        await self._context.restore()
+        if error is not None and sys.exception() is None:
+            try:
+                raise error
+            finally:
+                del error  # Its traceback refers to this frame.
 
     def _wrapped(self, handler: Callable[[Any], Awaitable[object]]) -> Callable[[Any], Awaitable[object]]:
         """Wrap the handler in the time limit, and in the reports to the breaker, which must see that limit's error."""
@@ -532,8 +558,7 @@ class SingleWorker(Worker):
                     finally:
                         self.in_handler = False
                         if self._context.changed():
-                            keep_context()
-                            await self._context.restore()  # noqa: ASYNC102 -- not a cancellation point
+                            await self._clean_up_call()  # noqa: ASYNC102 -- not a cancellation point
                 except Exception as error:  # noqa: BLE001 -- the policy handles any exception
                     called = None, error
                     break
