@@ -20,6 +20,7 @@ from actors.app.calling import Loop
 from actors.app.unawaited import is_called_by_def_handler
 from actors.event_loops import name_remedy
 from actors.runtime import Runtime, run_during_block, until_cancelled
+from actors.session.django_guard import guarding_django
 from actors.supervision.connection import keep_connected
 from links.abc import Broker, in_background, log
 from links.errors import LinkBroken
@@ -82,6 +83,8 @@ class Service:
             stack.enter_context(self._while_open(self))
             if loop == "trio":
                 run = run_during_block
+                if self.runtime is not None:
+                    stack.enter_context(guarding_django())
                 for broker in self.brokers:
                     await stack.enter_async_context(keep_connected(broker, **options))
             else:
