@@ -9,6 +9,7 @@ from typing import TypeVar
 import trio
 
 from actors.reporting.calls import keep_context
+from actors.session.thread_calls import uninterruptible
 from links.runtime import trio_function
 from settlement.callables import sync_call_problem
 
@@ -54,6 +55,7 @@ def in_thread(handler: Callable[[D], R]) -> Callable[[D], Awaitable[R]]:
     @trio_function
     @wraps(handler, updated=())
     async def threaded(delivery: D) -> R:
-        return await trio.to_thread.run_sync(call, delivery, limiter=trio.CapacityLimiter(1))
+        with uninterruptible():
+            return await trio.to_thread.run_sync(call, delivery, limiter=trio.CapacityLimiter(1))
 
     return threaded

@@ -81,6 +81,15 @@ __all__ = ["LinkActor"]
 
 HEALTHY_AFTER: Final = 60.0
 """Seconds after which an idle link counts as healthy."""
+_LOST: Final = "%s: the lease of delivery %s was lost, so its processing is cancelled. "
+_LOST_IN_THREAD: Final = (
+    "%s: the lease of delivery %s was lost, but its handler runs on in a thread and can still have effects, until it "
+    "returns or calls trio.from_thread.check_cancelled(). Its outcome will be ignored. "
+)
+_AFTER_LOSS: Final = (
+    "Unless the message was deleted, it may be handled again. If this recurs while the broker is reachable, use a "
+    "longer lease and check that no handler blocks the event loop"
+)
 
 
 class LinkActor:
@@ -413,15 +422,11 @@ class LinkActor:
         end = partial(in_flight.lose, FinalStatus.SUPERSEDED) if message.confirmed else in_flight.expire
         lost = [each for each in message.deliveries if end(each)]
         message.done.set()
+        in_threads = self._pool.deliveries_in_threads()
         for received in lost[:LOGGED_AT_ONCE]:
-            log.warning(
-                "%s: the lease of delivery %s was lost, so its processing is cancelled and the message may be handled "
-                "again. If this recurs while the broker is reachable, use a longer lease and check that no handler "
-                "blocks the event loop",
-                name,
-                received.delivery.id,
-                extra=log_fields(name, received.delivery),
-            )
+            text = _LOST_IN_THREAD if received in in_threads else _LOST
+            text += _AFTER_LOSS
+            log.warning(text, name, received.delivery.id, extra=log_fields(name, received.delivery))
         if more := len(lost[LOGGED_AT_ONCE:]):
             log.warning("%s: %d more lease(s) were lost at the same time", name, more, extra=log_fields(name))
 

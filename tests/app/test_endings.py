@@ -277,6 +277,40 @@ async def test_a_thread_that_outlasts_a_drain_by_minutes_counts_while_its_job_is
     assert len(app.broker.ready("work")) == 1 - acked
 
 
+@pytest.mark.parametrize("kind", ["def", "batch", "in_thread", "async"])
+async def test_the_log_says_whether_the_handler_of_a_lost_lease_runs_on(kind, mock_clock, caplog):
+    began = trio.Event()
+    may_end = threading.Event()
+
+    def blocks(_delivery):
+        trio.from_thread.run_sync(began.set)
+        may_end.wait(PATIENCE)
+
+    async def waits(_delivery):
+        began.set()
+        await trio.sleep_forever()
+
+    app = App(MemoryBroker())
+    job = Job("work", int, source=app.broker.queue("work", lease=30))
+    options = {"size": 1} if kind == "batch" else {}
+    app.handle(job, **options)({"in_thread": in_thread(blocks), "async": waits}.get(kind, blocks))
+    app.broker.fill("work", [b"1"])
+
+    async with app.open() as runtime:
+        await began.wait()
+        runtime.drain()
+        app.broker.expire("work")
+        for _ in range(20):
+            mock_clock.jump(1)
+            await trio.testing.wait_all_tasks_blocked()
+        may_end.set()
+
+    (record,) = [each for each in caplog.messages if "was lost" in each]
+    assert ("its processing is cancelled" in record) is (kind == "async")
+    assert ("runs on in a thread" in record) is (kind != "async")
+    assert "Unless the message was deleted" in record
+
+
 @pytest.mark.parametrize("uses_loop", [False, True])
 def test_a_decorator_that_passes_a_coroutine_on_keeps_its_context_and_its_loop(loop, uses_loop):
     tenant = ContextVar("tenant")
