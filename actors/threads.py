@@ -9,6 +9,7 @@ from typing import TypeVar
 import trio
 
 from actors.reporting.calls import keep_context
+from actors.session.raised import note_raised
 from actors.session.thread_calls import uninterruptible
 from links.runtime import trio_function
 from settlement.callables import sync_call_problem
@@ -49,6 +50,9 @@ def in_thread(handler: Callable[[D], R]) -> Callable[[D], Awaitable[R]]:
     def call(delivery: D) -> R:
         try:
             return handler(delivery)
+        except BaseException as raised:
+            note_raised(raised)
+            raise
         finally:
             keep_context()
 

@@ -19,6 +19,7 @@ from actors.event_loops import NeverBegan, lacks_asyncio, lacks_trio, needing_as
 from actors.exits import raise_as_error
 from actors.reporting.calls import keep_context
 from actors.session.handler_threads import call_in_own_thread
+from actors.session.raised import note_raised
 from actors.session.thread_calls import THREAD_CALLS
 from actors.subscription import is_async
 from links.abc import log
@@ -54,6 +55,7 @@ def _on_loop(function: AsyncFunction, loop: Loop) -> AsyncFunction:
             return await function(*arguments)
         except BaseException as raised:
             keep_context()
+            note_raised(raised)
             close_lost_connections(raised)
             raise_as_error(raised, trio.Cancelled)
             raise
@@ -129,6 +131,7 @@ class _PlainFunction:
             result = call_with_django(partial(call_checking_awaits, call))
         except BaseException as raised:
             keep_context()
+            note_raised(raised)
             raise_as_error(raised, trio.Cancelled)
             raise
         return result, copy_context()

@@ -20,6 +20,7 @@ from actors.portal.handler_tasks import HandlerTasks, NoEventLoop, never_began
 from actors.portal.start_limit import POLL_INTERVAL, StartLimit
 from actors.runtime import Runtime, run_during_block
 from actors.session.django_guard import guarding_django
+from actors.session.raised import note_raised
 from actors.subscription import check_handler
 from links.abc import Publisher, in_background, log
 from links.runtime import trio_function
@@ -196,6 +197,7 @@ async def await_as_job(call: Awaitable[R]) -> R:
     try:
         return await call
     except BaseException as raised:
+        note_raised(raised)
         raise_as_error(raised, asyncio.CancelledError)
         raise
 

@@ -19,6 +19,7 @@ import trio
 
 from actors.event_loops import NeverBegan
 from actors.reporting.calls import keep_context
+from actors.session.raised import note_raised
 from links.abc import log
 from links.runtime import PROBLEMS
 
@@ -98,6 +99,8 @@ class HandlerTasks:
             return cast("R", call.task.result())
         except asyncio.CancelledError as error:  # noqa: ASYNC103 -- it belongs to the other task
             raise RuntimeError("the asyncio handler was cancelled, but not by the runtime") from error  # noqa: ASYNC104
+        finally:
+            call.task = None  # The traceback of its exception refers to the call, which would make a cycle.
 
     def _send(self) -> None:
         calls = self._unsent
@@ -132,6 +135,9 @@ class HandlerTasks:
             raise asyncio.CancelledError
         try:
             return await call.function()
+        except BaseException as raised:
+            note_raised(raised)
+            raise
         finally:
             call.context = copy_context()
             self._finished.append(call)

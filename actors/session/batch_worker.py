@@ -36,7 +36,8 @@ class BatchWorker(Worker):
             try:
                 await self._handle([received for received in batch if self._may_start(received)])
             finally:
-                self._report.end()
+                self._end_call()
+            del batch  # An idle worker must not keep its last bodies in memory.
 
     async def _handle(self, batch: list[Received[Any]]) -> None:
         """Decode a batch, call the handler with its readable deliveries, and apply every outcome."""

@@ -73,7 +73,7 @@ def guarding_django() -> Generator[None]:
 
 
 def unless_held(connection: Any) -> Any:
-    """Return an item of Django's `connections` for use without any effect on transactions, or None if a task has one."""
+    """Return the real connection for an item of Django's `connections`, or None if a task has a transaction on it."""
     if type(connection) is not _StandIn:
         return connection
     shared: _SharedConnection = vars(connection)["_shared"]

@@ -32,6 +32,7 @@ from typing import Any, NoReturn, cast
 import attrs
 import trio
 
+from actors.errors import HandlerFailed
 from actors.event_loops import NeverBegan, name_remedy
 from actors.reporting.calls import CALL_REPORT, CallReport, keep_context
 from actors.reporting.json_log import named_in_log
@@ -43,6 +44,7 @@ from actors.session.lease_keeper import LeaseKeeper
 from actors.session.outcomes import Handled, Outcomes, describe, fields_of
 from actors.session.postponer import Postponer
 from actors.session.pre_settlement import PreSettlement
+from actors.session.raised import RAISED, Raised
 from actors.session.settler import Settler
 from actors.session.task_context import AFTER_CALL, TaskContext
 from actors.session.thread_calls import THREAD_CALLS, UNINTERRUPTIBLE, ThreadCalls
@@ -150,6 +152,7 @@ class Worker:
         """Whether the worker's current cancel scope was cancelled."""
         self.thread_calls = ThreadCalls(context.threads)
         self._other_threads: list[None] = []
+        self._raised = Raised()
         self._report = CallReport(context.recorder)
 
     @property
@@ -172,7 +175,18 @@ class Worker:
             THREAD_CALLS.set(self.thread_calls)
         CALL_REPORT.set(self._report)
         UNINTERRUPTIBLE.set(self._other_threads)
-        self._context = TaskContext(CALL_REPORT, THREAD_CALLS, UNINTERRUPTIBLE)
+        RAISED.set(self._raised)
+        self._context = TaskContext(CALL_REPORT, THREAD_CALLS, UNINTERRUPTIBLE, RAISED)
+
+    def _end_call(self) -> None:
+        """End the report of a call whose outcome has been passed on, and free the variables that it has left."""
+        self._report.end()
+        if not self._raised:
+            return
+        if isinstance(sys.exception(), HandlerFailed):
+            self._raised.clear()  # The runtime stops, and a debugger or an error tracker can still use the variables.
+        else:
+            self._raised.free_variables()
 
     def _end_report_unless_committing(self, batch: Iterable[Received[Any]]) -> None:
         """End the report of a call that can no longer fail, so that its span does not wait for the settlement."""
@@ -295,11 +309,12 @@ class Worker:
                 try:
                     await function(*arguments)
                 finally:
-                    if self._context.changed():
+                    if AFTER_CALL.get(None) is not None:
                         await self._clean_up_call()  # noqa: ASYNC102 -- not a cancellation point
             if limit.cancelled_caught:
                 raise trio.TooSlowError(f"it was cancelled after {_ON_DEAD_LETTER_LIMIT:g} s")
         except Exception as error:  # noqa: BLE001 -- its errors stop nothing
+            self._raised.append(error)
             name_remedy(error)
             log.exception(
                 "%s: on_dead_letter failed for %s, which does not keep it from being dead-lettered",
@@ -385,6 +400,7 @@ class Worker:
                 if self._context.changed():
                     await self._clean_up_call()  # noqa: ASYNC102 -- not a cancellation point
         except Exception as error:  # noqa: BLE001 -- the policy handles any exception
+            self._raised.append(error)
             return None, error
         except BaseExceptionGroup as group:
             self._raise_rest(group, batch)
@@ -399,10 +415,7 @@ class Worker:
         error = None if after_call is None else after_call()
         await self._context.restore()
         if error is not None and sys.exception() is None:
-            try:
-                raise error
-            finally:
-                del error  # Its traceback refers to this frame.
+            raise error
 
     def _wrapped(self, handler: Callable[[Any], Awaitable[object]]) -> Callable[[Any], Awaitable[object]]:
         """Wrap the handler in the time limit, and in the reports to the breaker, which must see that limit's error."""
@@ -460,6 +473,7 @@ class Worker:
 
     def _raise_rest(self, group: BaseExceptionGroup[BaseException], batch: Sequence[Received[Any]]) -> NoReturn:
         """Log the errors of a cancelled handler, and raise the rest of the group."""
+        self._raised.append(group)
         errors, rest = group.split(Exception)
         if group.subgroup(NeverBegan) is None:
             self._log_error_after_cancellation(batch, errors)
@@ -529,7 +543,7 @@ class SingleWorker(Worker):
                 try:
                     following = await handling
                 finally:
-                    self._report.end()
+                    self._end_call()
             received = following or backlog.take() or await backlog.receive()
 
     async def _handle(self, received: Received[Any], backlog: Backlog) -> Received[Any] | None:  # noqa: PLR0915 -- inlined for speed
@@ -560,6 +574,7 @@ class SingleWorker(Worker):
                         if self._context.changed():
                             await self._clean_up_call()  # noqa: ASYNC102 -- not a cancellation point
                 except Exception as error:  # noqa: BLE001 -- the policy handles any exception
+                    self._raised.append(error)
                     called = None, error
                     break
                 except BaseExceptionGroup as group:
@@ -575,7 +590,7 @@ class SingleWorker(Worker):
                 if not plan.plain or received.commits or ending is SKIPPED:
                     break
                 if self._report.context is not None:
-                    self._report.end()
+                    self._end_call()
                 self._settler.submit(Settlement(received, plan))
                 self._current = ()
                 if self._awaits_settlement:

@@ -478,7 +478,7 @@ async def middleware_beside_asyncio():
 
     meeting.a_waits = trio.Event()
     meeting.b_ended = trio.Event()
-    app.handle(FIRST, max_attempts=1, concurrency=2, middleware=[around])(print)
+    app.handle(FIRST, max_attempts=1, concurrency=2, middleware=[around])(lambda _: None)
     return await finish(app, (FIRST, "a"), (FIRST, "b"))
 
 
@@ -505,7 +505,7 @@ def main():
     os.environ["DJANGO_ALLOW_ASYNC_UNSAFE"] = "1"
     play("async_unsafe", lambda: asyncio.run(on_asyncio(unsafe=True)))
     assert [each for each in sys.meta_path if type(each).__module__.startswith("actors")] == []
-    print(json.dumps(results))
+    json.dump(results, sys.stdout)
 
 
 if __name__ == "__main__":

@@ -1,15 +1,18 @@
-"""The app of `test_endings`. It has a job for each kind of handler, and each message names an ending.
+"""The app of `test_endings`. It has two jobs for each kind of handler, one with limits. Each message names an ending.
 
 It runs in the current folder, on the event loop that `LOOP` names. As a script, it is opened under the given host.
+The garbage collector is off, so that a reference cycle keeps a call's variables for good.
 """
 
 import asyncio
 import functools
+import gc
 import multiprocessing
 import os
 import signal
 import sys
 import time
+import weakref
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -19,11 +22,12 @@ import trio
 
 from actors import App, Job
 from links.sql import SqlBroker
-from settlement import DeadLetter, RetryAfter
+from settlement import Breaker, DeadLetter, RetryAfter
 
 POLL = 0.05
 RAISED = {
     "error": lambda: KeyError("missing"),
+    "group": lambda: ExceptionGroup("tasks", [KeyError("missing"), ValueError("wrong")]),
     "SystemExit": lambda: SystemExit(2),
     "KeyboardInterrupt": KeyboardInterrupt,
     "CancelledError": asyncio.CancelledError,
@@ -32,9 +36,23 @@ RAISED = {
 RETURNED = {"None": None, "DeadLetter": DeadLetter("unwanted"), "result": {"pages": 3}, "list": [1, 2], "zero": 0}
 
 
-def record(*fields):
-    with Path("calls").open("a") as calls:
+def record(*fields, file="calls"):
+    with Path(file).open("a") as calls:
         calls.write("\t".join(map(str, fields)) + "\n")
+
+
+class Variable:
+    """Stands for a large local variable of a call, and records when it is made and when it is freed."""
+
+    def __init__(self, delivery):
+        fields = delivery.source, delivery.message
+        record(*fields, "+1", file="variables")
+        weakref.finalize(self, record_freed, os.getpid(), fields).atexit = False
+
+
+def record_freed(process, fields):
+    if process == os.getpid():  # A forked child has a copy.
+        record(*fields, "-1", file="variables")
 
 
 def begin(delivery):
@@ -46,6 +64,11 @@ def end(ending):
     if ending in RAISED:
         error = RAISED[ending]()
         raise error
+    if ending == "chained error":
+        try:
+            end("error")
+        except KeyError as error:
+            raise ValueError("the lookup failed") from error
     return RETURNED[ending]
 
 
@@ -70,7 +93,8 @@ def until_cancelled():
 
 def blocking(delivery):
     ending = begin(delivery)
-    if ending == "drained":
+    _variable = Variable(delivery)
+    if ending in ("drained", "too slow"):
         until_cancelled()
     if ending.startswith("late "):
         with suppress(trio.Cancelled):  # This is how the thread learns that the grace period is over.
@@ -88,8 +112,9 @@ async def exit_now():
 
 async def asynchronous(delivery):
     ending = begin(delivery)
+    _variable = Variable(delivery)
     await anyio.lowlevel.checkpoint()
-    if ending == "drained":
+    if ending in ("drained", "too slow"):
         await anyio.sleep_forever()
     if ending.startswith("late "):
         with suppress(anyio.get_cancelled_exc_class()):
@@ -133,10 +158,12 @@ async def awaits_afterwards(call_next, delivery):
 
 def on_dead_letter(delivery, _cause):
     record(delivery.source, delivery.message, "hook")
+    _variable = Variable(delivery)
     sys.exit("a hook's exit stops nothing either")
 
 
 def make_app():
+    gc.disable()
     app = App(
         SqlBroker("sqlite:///jobs.db"),
         loop=os.environ["LOOP"],
@@ -146,7 +173,9 @@ def make_app():
     )
 
     def handle(kind, handler, **options):
-        app.handle(Job(kind, str), concurrency=8, max_attempts=2, on_error=RetryAfter(0), **options)(handler)
+        options |= {"max_attempts": 2, "on_error": RetryAfter(0)}
+        app.handle(Job(kind, str), concurrency=8, **options)(handler)
+        app.handle(Job(f"{kind}_limited", str), within=0.5, breaker=Breaker(on=ConnectionError), **options)(handler)
 
     handle("async_plain", asynchronous)
     handle("async_decorated", passes_the_coroutine_on)

@@ -1,7 +1,8 @@
-"""However a job's handler ends, that affects only its own delivery, and finished work is not repeated."""
+"""However a handler ends, that affects only its own delivery, repeats no finished work, and frees its variables."""
 
 import asyncio
 import functools
+import gc
 import json
 import os
 import signal
@@ -9,7 +10,10 @@ import sqlite3
 import subprocess
 import sys
 import threading
-from contextlib import closing
+import traceback
+import weakref
+from collections import Counter
+from contextlib import closing, suppress
 from contextvars import ContextVar
 from typing import NamedTuple
 
@@ -21,10 +25,10 @@ from actors import App, Job, Subscription, in_thread
 from actors.errors import HandlerFailed
 from links.memory import MemoryBroker
 from links.sql import Table, insert
-from settlement import Drop, FailFast, Policy
+from settlement import Breaker, Drop, FailFast, Policy, RetryAfter
 from settlement.groups import leaves
 from tests.support.programs import ROOT, python
-from tests.support.waiting import PATIENCE, block_until
+from tests.support.waiting import PATIENCE, UNTIL_FULL, block_until, until
 
 
 class Result(NamedTuple):
@@ -45,6 +49,8 @@ ENDINGS = {
     "None": (ACKED, ACKED),
     "DeadLetter": (DEAD_AT_ONCE, DEAD_AT_ONCE),
     "error": (FAILED, FAILED),
+    "chained error": (FAILED, FAILED),
+    "group": (FAILED, FAILED),
     "SystemExit": (FAILED, FAILED),
     "KeyboardInterrupt": (FAILED, FAILED),
     "CancelledError": (FAILED, FAILED),
@@ -63,6 +69,7 @@ ENDINGS_IN_A_DRAIN = {
     "late DeadLetter": (GIVEN_BACK, DEAD_AT_ONCE),
 }
 KINDS = ["async_plain", "async_decorated", "async_batch", "def_plain", "def_decorated", "def_batch", "def_middleware"]
+TOO_SLOW = {(f"{kind}_limited", "too slow"): FAILED for kind in KINDS}
 PROGRAM = "tests.app.endings_program"
 RUN = ["actors.cli", "run", f"{PROGRAM}:make_app"]
 # A program that opens the app itself keeps its own SIGINT handler, and its own asyncio loop, which a task's exit ends.
@@ -94,6 +101,8 @@ class Records:
     def __init__(self, folder, database):
         self.calls = folder / "calls"
         self.calls.touch()
+        self.variables = folder / "variables"
+        self.variables.touch()
         self.database = database
 
     def publish(self, messages):
@@ -118,6 +127,14 @@ class Records:
         query = f"SELECT attempt FROM {table} WHERE body = ?"  # noqa: S608 -- the test's own table
         return self.database.execute(query, [body]).fetchall()
 
+    def unfreed(self):
+        """Return the messages for which a call's variable is still in memory."""
+        alive = Counter()
+        for line in self.variables.read_text().split("\n")[:-1]:
+            kind, ending, change = line.split("\t")
+            alive[kind, ending] += int(change)
+        return sorted(+alive)
+
     def have_begun(self, messages):
         return all(each.calls for each in self.results(messages).values())
 
@@ -131,7 +148,7 @@ class Records:
 def test_every_ending_of_every_kind_of_handler_affects_only_its_own_delivery(host, tmp_path):
     loop, command, left_out = HOSTS[host]
     neighbor = {("neighbor", "None"): ACKED}
-    ordinary = cases(ENDINGS, left_out)
+    ordinary = cases(ENDINGS, left_out) | TOO_SLOW
     drained = cases(ENDINGS_IN_A_DRAIN)
     log = tmp_path / "log"
 
@@ -143,7 +160,7 @@ def test_every_ending_of_every_kind_of_handler_affects_only_its_own_delivery(hos
 
     with closing(sqlite3.connect(tmp_path / "jobs.db", timeout=PATIENCE)) as database, log.open("w") as output:
         database.execute("PRAGMA journal_mode = WAL").fetchall()
-        for kind in [*KINDS, "neighbor"]:
+        for kind in [*KINDS, *(kind for kind, _ in TOO_SLOW), "neighbor"]:
             database.executescript(Table.standard(kind).ddl("sqlite"))
         records = Records(tmp_path, database)
         records.publish(neighbor)
@@ -153,6 +170,7 @@ def test_every_ending_of_every_kind_of_handler_affects_only_its_own_delivery(hos
                 wait_for(records.have_begun, neighbor)
                 records.publish(ordinary)
                 wait_for(records.have_ended, ordinary)
+                block_until(lambda: not records.unfreed(), worker, explain=records.unfreed)  # while workers are idle
                 (tmp_path / "others ended").touch()
                 wait_for(records.have_ended, neighbor)
                 records.publish(drained)
@@ -166,6 +184,82 @@ def test_every_ending_of_every_kind_of_handler_affects_only_its_own_delivery(hos
                 worker.kill()
         expected = {**neighbor, **ordinary, **drained}
         assert records.results(expected) == expected
+        assert records.unfreed() == []
+
+
+@pytest.fixture
+def without_garbage_collector():
+    gc.disable()
+    yield
+    gc.enable()
+
+
+async def hides_errors(call_next, delivery):
+    with suppress(ConnectionError):
+        await call_next(delivery)
+
+
+@pytest.mark.usefixtures("without_garbage_collector")
+@pytest.mark.parametrize(
+    ("options", "calls"),
+    [
+        pytest.param({"breaker": Breaker(on=ConnectionError, after=2, wait=300)}, 2, id="open breaker"),
+        pytest.param({"on_error": RetryAfter(3600)}, 2, id="delay"),
+        pytest.param({"middleware": [hides_errors]}, 2, id="middleware"),
+        pytest.param({"size": 2, "wait": UNTIL_FULL, "isolate_failures": True, "max_attempts": 1}, 3, id="split batch"),
+    ],
+)
+async def test_variables_are_freed_although_the_error_is_kept_with_its_traceback(options, calls):
+    errors = []
+    variables = []
+
+    def upload(_picture):
+        errors.append(ConnectionError())
+        raise errors[-1]
+
+    app = App(MemoryBroker())
+    app.broker.fill("work", [b"1", b"2"])
+
+    @app.handle(JOB, **options)
+    async def work(_delivery):
+        picture = set()
+        variables.append(weakref.ref(picture))
+        await trio.to_thread.run_sync(upload, picture)
+
+    async with app.open() as runtime:
+        await until(lambda: len(errors) == calls and not any(each() is not None for each in variables))
+        runtime.drain()
+    assert "in upload" in "".join(traceback.format_exception(errors[0]))
+
+
+async def test_freeing_variables_does_not_disturb_a_task_that_shares_the_error():
+    errors = []
+    handled = trio.Event()
+    went_on = []
+
+    async def share():
+        own = "still here"
+        try:
+            raise ConnectionError
+        except ConnectionError as error:
+            errors.append(error)
+        await handled.wait()
+        went_on.append(own)
+
+    app = App(MemoryBroker())
+
+    @app.handle(JOB, max_attempts=1)
+    async def work(delivery):
+        if delivery.message == 1:
+            raise errors[0]
+        handled.set()
+
+    async with trio.open_nursery() as nursery, app.in_memory() as test:
+        nursery.start_soon(share)
+        await until(lambda: errors)
+        await app.publish_many(JOB, [1, 2])
+        await test.finished()
+    assert went_on == ["still here"]
 
 
 def test_the_cause_of_a_dead_letter_says_what_to_do_instead(loop):
