@@ -84,7 +84,9 @@ class HandlerTasks:
                 raise never_began(cancelled) from None  # noqa: ASYNC104 -- the group holds it
             with trio.move_on_after(self._close_timeout, shield=True):
                 await self._cancel(call)
-            if not call.done.is_set():
+            if call.done.is_set():
+                call.task = None  # The traceback of its exception refers to the call, which would make a cycle.
+            else:
                 log.warning(
                     "an asyncio handler is still running %g s after it was cancelled; its outcome will be ignored and "
                     "the message may be handled twice. Do not block the event loop or suppress CancelledError",

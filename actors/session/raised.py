@@ -4,23 +4,26 @@ An exception refers to the frames that it has passed, and so to their variables.
 exception, as in `trio.to_thread.run_sync`, in `asyncio.run`, and in the worker itself. The variables would then stay
 until a garbage collection, which large objects do not bring forward. During an outage, that happens to every call.
 
-So the frames are cleared. Whoever has kept the exception can still print its traceback.
+So each traceback is replaced by one with empty frames, which whoever has kept the exception can still print. Clearing
+the real frames is not enough, because they keep their closures. It is also unsafe for coroutines: before Python 3.13,
+it would end any other task that the exception has passed.
 """
 
 from __future__ import annotations
 
-import gc
-import sys
+import inspect
 import traceback
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
 from contextvars import ContextVar
-from types import FrameType
+from functools import lru_cache
+from types import FrameType, FunctionType, TracebackType
 from typing import Final, cast
 
 __all__ = ["RAISED", "Raised", "note_raised"]
 
+_RESUMABLE: Final = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 _MOST_KEPT: Final = 8
 """The most exceptions that are kept for one call. Middleware may call the handler any number of times."""
 
@@ -32,19 +35,20 @@ class Raised(deque[BaseException]):
         super().__init__(maxlen=_MOST_KEPT)
 
     def free_variables(self) -> None:
-        """Forget the exceptions, and clear the finished frames of these and of all that are linked to them."""
-        seen: dict[int, BaseException] = {}
+        """Forget the exceptions, and detach them and all that are linked to them from their frames."""
+        seen = set[int]()
         pending: list[BaseException | None] = [self.pop() for _ in range(len(self))]
         while pending:
             error = pending.pop()
             if error is None or id(error) in seen:
                 continue
-            seen[id(error)] = error
+            seen.add(id(error))
+            _clear_plain_frames(error.__traceback__)
+            # An assignment would fail on a frozen dataclass.
+            BaseException.with_traceback(error, _without_variables(error.__traceback__))
             pending += [error.__cause__, error.__context__]
             if isinstance(error, BaseExceptionGroup):
                 pending += cast("BaseExceptionGroup[BaseException]", error).exceptions
-        for frame in {frame for error in seen.values() for frame in _frames(error)}:
-            _clear_if_finished(frame)
 
 
 RAISED: Final[ContextVar[Raised]] = ContextVar("trio_settlement.raised")
@@ -57,23 +61,28 @@ def note_raised(error: BaseException) -> None:
         raised.append(error)
 
 
-def _frames(error: BaseException) -> Iterator[FrameType]:
-    """Yield the frames that an exception has passed, and their callers, which they keep in memory too."""
-    seen = set[FrameType]()
-    for passed, _ in traceback.walk_tb(error.__traceback__):
-        frame: FrameType | None = passed
-        while frame is not None and frame not in seen:
-            seen.add(frame)
-            yield frame
-            frame = frame.f_back
+def _clear_plain_frames(original: TracebackType | None) -> None:
+    """Clear the finished frames of plain functions, for cycles through the traceback itself, as with `exc_info`."""
+    for frame, _ in traceback.walk_tb(original):
+        if not frame.f_code.co_flags & _RESUMABLE:
+            with suppress(RuntimeError):  # The function is still running.
+                frame.clear()
 
 
-def _clear_if_finished(frame: FrameType) -> None:
-    if sys.version_info >= (3, 13):
-        with suppress(RuntimeError):  # The frame is running or suspended.
-            frame.clear()
-    # Before Python 3.13, clearing a suspended frame closes its coroutine, which may belong to a task that has shared
-    # the exception. These versions let the garbage collector track a frame only once it has finished.
-    elif gc.is_tracked(frame):
-        frame.clear()
-        frame.f_locals  # noqa: B018 -- this empties the copy of the variables that an earlier reader has left
+def _without_variables(original: TracebackType | None) -> TracebackType | None:
+    """Return a traceback with the same files, functions and lines, whose frames refer to nothing."""
+    copy = None
+    for frame, line in reversed([*traceback.walk_tb(original)]):
+        copy = TracebackType(copy, _empty_frame(frame.f_code.co_filename, frame.f_code.co_name), -1, line or 0)
+    return copy
+
+
+@lru_cache(maxsize=1024)
+def _empty_frame(file: str, function: str) -> FrameType:
+    """Return a frame with these names. It comes from a generator that has not started, and so has no caller."""
+
+    def template() -> Iterator[None]:
+        yield
+
+    code = template.__code__.replace(co_filename=file, co_name=function, co_qualname=function)
+    return cast("FrameType", FunctionType(code, {})().gi_frame)

@@ -112,8 +112,10 @@ async def exit_now():
 
 async def asynchronous(delivery):
     ending = begin(delivery)
-    _variable = Variable(delivery)
+    variable = Variable(delivery)
     await anyio.lowlevel.checkpoint()
+    if ending == "error in a thread":
+        await anyio.to_thread.run_sync(lambda _variable: end("error"), variable)
     if ending in ("drained", "too slow"):
         await anyio.sleep_forever()
     if ending.startswith("late "):

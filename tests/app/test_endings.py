@@ -1,6 +1,7 @@
 """However a handler ends, that affects only its own delivery, repeats no finished work, and frees its variables."""
 
 import asyncio
+import dataclasses
 import functools
 import gc
 import json
@@ -50,6 +51,7 @@ ENDINGS = {
     "DeadLetter": (DEAD_AT_ONCE, DEAD_AT_ONCE),
     "error": (FAILED, FAILED),
     "chained error": (FAILED, FAILED),
+    "error in a thread": (FAILED, None),
     "group": (FAILED, FAILED),
     "SystemExit": (FAILED, FAILED),
     "KeyboardInterrupt": (FAILED, FAILED),
@@ -209,7 +211,8 @@ async def hides_errors(call_next, delivery):
         pytest.param({"size": 2, "wait": UNTIL_FULL, "isolate_failures": True, "max_attempts": 1}, 3, id="split batch"),
     ],
 )
-async def test_variables_are_freed_although_the_error_is_kept_with_its_traceback(options, calls):
+async def test_variables_are_freed_although_the_error_is_kept_with_its_traceback(options, calls, caplog):
+    caplog.set_level("CRITICAL", "trio_settlement")  # pytest would keep the log's records, with the real frames.
     errors = []
     variables = []
 
@@ -229,37 +232,36 @@ async def test_variables_are_freed_although_the_error_is_kept_with_its_traceback
     async with app.open() as runtime:
         await until(lambda: len(errors) == calls and not any(each() is not None for each in variables))
         runtime.drain()
-    assert "in upload" in "".join(traceback.format_exception(errors[0]))
+    assert "in upload\n    raise errors[-1]" in "".join(traceback.format_exception(errors[0]))
 
 
-async def test_freeing_variables_does_not_disturb_a_task_that_shares_the_error():
-    errors = []
+async def test_freeing_variables_harms_neither_a_frozen_error_nor_a_task_that_shares_it():
+    @dataclasses.dataclass(frozen=True)
+    class FrozenError(Exception):
+        pass
+
+    shared = FrozenError()
     handled = trio.Event()
-    went_on = []
 
-    async def share():
-        own = "still here"
-        try:
-            raise ConnectionError
-        except ConnectionError as error:
-            errors.append(error)
+    async def share(task_status):
+        with suppress(FrozenError):
+            raise shared
+        task_status.started()
         await handled.wait()
-        went_on.append(own)
 
     app = App(MemoryBroker())
 
     @app.handle(JOB, max_attempts=1)
     async def work(delivery):
         if delivery.message == 1:
-            raise errors[0]
+            raise shared
         handled.set()
 
     async with trio.open_nursery() as nursery, app.in_memory() as test:
-        nursery.start_soon(share)
-        await until(lambda: errors)
+        await nursery.start(share)
         await app.publish_many(JOB, [1, 2])
         await test.finished()
-    assert went_on == ["still here"]
+        assert test.dead(JOB) == [1]
 
 
 def test_the_cause_of_a_dead_letter_says_what_to_do_instead(loop):
