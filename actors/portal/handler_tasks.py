@@ -19,6 +19,7 @@ import trio
 
 from actors.event_loops import NeverBegan
 from actors.reporting.calls import keep_context
+from actors.session.raised import note_raised
 from links.abc import log
 from links.runtime import PROBLEMS
 
@@ -83,7 +84,9 @@ class HandlerTasks:
                 raise never_began(cancelled) from None  # noqa: ASYNC104 -- the group holds it
             with trio.move_on_after(self._close_timeout, shield=True):
                 await self._cancel(call)
-            if not call.done.is_set():
+            if call.done.is_set():
+                call.task = None  # The traceback of its exception refers to the call, which would make a cycle.
+            else:
                 log.warning(
                     "an asyncio handler is still running %g s after it was cancelled; its outcome will be ignored and "
                     "the message may be handled twice. Do not block the event loop or suppress CancelledError",
@@ -98,6 +101,8 @@ class HandlerTasks:
             return cast("R", call.task.result())
         except asyncio.CancelledError as error:  # noqa: ASYNC103 -- it belongs to the other task
             raise RuntimeError("the asyncio handler was cancelled, but not by the runtime") from error  # noqa: ASYNC104
+        finally:
+            call.task = None  # The traceback of its exception refers to the call, which would make a cycle.
 
     def _send(self) -> None:
         calls = self._unsent
@@ -132,6 +137,9 @@ class HandlerTasks:
             raise asyncio.CancelledError
         try:
             return await call.function()
+        except BaseException as raised:
+            note_raised(raised)
+            raise
         finally:
             call.context = copy_context()
             self._finished.append(call)

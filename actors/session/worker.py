@@ -24,6 +24,7 @@ Cancellation: the handler has no outcome, so its delivery stays unsettled.
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Any, NoReturn, cast
@@ -31,6 +32,7 @@ from typing import Any, NoReturn, cast
 import attrs
 import trio
 
+from actors.errors import HandlerFailed
 from actors.event_loops import NeverBegan, name_remedy
 from actors.reporting.calls import CALL_REPORT, CallReport, keep_context
 from actors.reporting.json_log import named_in_log
@@ -42,9 +44,10 @@ from actors.session.lease_keeper import LeaseKeeper
 from actors.session.outcomes import Handled, Outcomes, describe, fields_of
 from actors.session.postponer import Postponer
 from actors.session.pre_settlement import PreSettlement
+from actors.session.raised import RAISED, Raised
 from actors.session.settler import Settler
-from actors.session.task_context import TaskContext
-from actors.session.thread_calls import THREAD_CALLS, ThreadCalls
+from actors.session.task_context import AFTER_CALL, TaskContext
+from actors.session.thread_calls import THREAD_CALLS, UNINTERRUPTIBLE, ThreadCalls
 from actors.subscription import AnySubscription, OfJob, Subscription
 from actors.supervision.breaker import BreakerMember
 from actors.supervision.drain import Drain
@@ -148,12 +151,19 @@ class Worker:
         self._cancelled = False
         """Whether the worker's current cancel scope was cancelled."""
         self.thread_calls = ThreadCalls(context.threads)
+        self._other_threads: list[None] = []
+        self._raised = Raised()
         self._report = CallReport(context.recorder)
 
     @property
     def deliveries(self) -> Sequence[Received[Any]]:
         """The deliveries of the running handler call. This is valid only while `in_handler` is true."""
         return self._current
+
+    @property
+    def in_thread(self) -> bool:
+        """Whether the handler is running in a thread, which cancellation cannot interrupt."""
+        return self.thread_calls.running or bool(self._other_threads)
 
     async def run(self) -> None:
         """Handle deliveries until the backlog ends. Raises `HandlerFailed`, and the link's errors."""
@@ -164,7 +174,19 @@ class Worker:
         if isinstance(self._subscription, OfJob):
             THREAD_CALLS.set(self.thread_calls)
         CALL_REPORT.set(self._report)
-        self._context = TaskContext(CALL_REPORT, THREAD_CALLS)
+        UNINTERRUPTIBLE.set(self._other_threads)
+        RAISED.set(self._raised)
+        self._context = TaskContext(CALL_REPORT, THREAD_CALLS, UNINTERRUPTIBLE, RAISED)
+
+    def _end_call(self) -> None:
+        """End the report of a call whose outcome has been passed on, and free the variables that it has left."""
+        self._report.end()
+        if not self._raised:
+            return
+        if isinstance(sys.exception(), HandlerFailed):
+            self._raised.clear()  # The runtime stops, and a debugger or an error tracker can still use the variables.
+        else:
+            self._raised.free_variables()
 
     def _end_report_unless_committing(self, batch: Iterable[Received[Any]]) -> None:
         """End the report of a call that can no longer fail, so that its span does not wait for the settlement."""
@@ -284,10 +306,15 @@ class Worker:
         self._current = (received,)
         try:
             with self._new_scope(), trio.move_on_after(_ON_DEAD_LETTER_LIMIT) as limit:
-                await function(*arguments)
+                try:
+                    await function(*arguments)
+                finally:
+                    if AFTER_CALL.get(None) is not None:
+                        await self._clean_up_call()  # noqa: ASYNC102 -- not a cancellation point
             if limit.cancelled_caught:
                 raise trio.TooSlowError(f"it was cancelled after {_ON_DEAD_LETTER_LIMIT:g} s")
         except Exception as error:  # noqa: BLE001 -- its errors stop nothing
+            self._raised.append(error)
             name_remedy(error)
             log.exception(
                 "%s: on_dead_letter failed for %s, which does not keep it from being dead-lettered",
@@ -371,12 +398,24 @@ class Worker:
             finally:
                 self.in_handler = False
                 if self._context.changed():
-                    keep_context()
-                    await self._context.restore()  # noqa: ASYNC102 -- not a cancellation point
+                    await self._clean_up_call()  # noqa: ASYNC102 -- not a cancellation point
         except Exception as error:  # noqa: BLE001 -- the policy handles any exception
+            self._raised.append(error)
             return None, error
         except BaseExceptionGroup as group:
             self._raise_rest(group, batch)
+
+    async def _clean_up_call(self) -> None:
+        """Restore the context variables that a call has set, and run its `AFTER_CALL`. Cancellation: not raised here.
+
+        The error from `AFTER_CALL` is raised unless the call is already ending with an exception.
+        """
+        keep_context()
+        after_call = AFTER_CALL.get(None)
+        error = None if after_call is None else after_call()
+        await self._context.restore()
+        if error is not None and sys.exception() is None:
+            raise error
 
     def _wrapped(self, handler: Callable[[Any], Awaitable[object]]) -> Callable[[Any], Awaitable[object]]:
         """Wrap the handler in the time limit, and in the reports to the breaker, which must see that limit's error."""
@@ -434,6 +473,7 @@ class Worker:
 
     def _raise_rest(self, group: BaseExceptionGroup[BaseException], batch: Sequence[Received[Any]]) -> NoReturn:
         """Log the errors of a cancelled handler, and raise the rest of the group."""
+        self._raised.append(group)
         errors, rest = group.split(Exception)
         if group.subgroup(NeverBegan) is None:
             self._log_error_after_cancellation(batch, errors)
@@ -503,7 +543,7 @@ class SingleWorker(Worker):
                 try:
                     following = await handling
                 finally:
-                    self._report.end()
+                    self._end_call()
             received = following or backlog.take() or await backlog.receive()
 
     async def _handle(self, received: Received[Any], backlog: Backlog) -> Received[Any] | None:  # noqa: PLR0915 -- inlined for speed
@@ -532,9 +572,9 @@ class SingleWorker(Worker):
                     finally:
                         self.in_handler = False
                         if self._context.changed():
-                            keep_context()
-                            await self._context.restore()  # noqa: ASYNC102 -- not a cancellation point
+                            await self._clean_up_call()  # noqa: ASYNC102 -- not a cancellation point
                 except Exception as error:  # noqa: BLE001 -- the policy handles any exception
+                    self._raised.append(error)
                     called = None, error
                     break
                 except BaseExceptionGroup as group:
@@ -550,7 +590,7 @@ class SingleWorker(Worker):
                 if not plan.plain or received.commits or ending is SKIPPED:
                     break
                 if self._report.context is not None:
-                    self._report.end()
+                    self._end_call()
                 self._settler.submit(Settlement(received, plan))
                 self._current = ()
                 if self._awaits_settlement:

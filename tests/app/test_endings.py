@@ -1,7 +1,9 @@
-"""However a job's handler ends, that affects only its own delivery, and finished work is not repeated."""
+"""However a handler ends, that affects only its own delivery, repeats no finished work, and frees its variables."""
 
 import asyncio
+import dataclasses
 import functools
+import gc
 import json
 import os
 import signal
@@ -9,7 +11,10 @@ import sqlite3
 import subprocess
 import sys
 import threading
-from contextlib import closing
+import traceback
+import weakref
+from collections import Counter
+from contextlib import closing, suppress
 from contextvars import ContextVar
 from typing import NamedTuple
 
@@ -21,10 +26,10 @@ from actors import App, Job, Subscription, in_thread
 from actors.errors import HandlerFailed
 from links.memory import MemoryBroker
 from links.sql import Table, insert
-from settlement import Drop, FailFast, Policy
+from settlement import Breaker, Drop, FailFast, Policy, RetryAfter
 from settlement.groups import leaves
 from tests.support.programs import ROOT, python
-from tests.support.waiting import PATIENCE, block_until
+from tests.support.waiting import PATIENCE, UNTIL_FULL, block_until, until
 
 
 class Result(NamedTuple):
@@ -45,6 +50,9 @@ ENDINGS = {
     "None": (ACKED, ACKED),
     "DeadLetter": (DEAD_AT_ONCE, DEAD_AT_ONCE),
     "error": (FAILED, FAILED),
+    "chained error": (FAILED, FAILED),
+    "error in a thread": (FAILED, None),
+    "group": (FAILED, FAILED),
     "SystemExit": (FAILED, FAILED),
     "KeyboardInterrupt": (FAILED, FAILED),
     "CancelledError": (FAILED, FAILED),
@@ -63,6 +71,7 @@ ENDINGS_IN_A_DRAIN = {
     "late DeadLetter": (GIVEN_BACK, DEAD_AT_ONCE),
 }
 KINDS = ["async_plain", "async_decorated", "async_batch", "def_plain", "def_decorated", "def_batch", "def_middleware"]
+TOO_SLOW = {(f"{kind}_limited", "too slow"): FAILED for kind in KINDS}
 PROGRAM = "tests.app.endings_program"
 RUN = ["actors.cli", "run", f"{PROGRAM}:make_app"]
 # A program that opens the app itself keeps its own SIGINT handler, and its own asyncio loop, which a task's exit ends.
@@ -94,6 +103,8 @@ class Records:
     def __init__(self, folder, database):
         self.calls = folder / "calls"
         self.calls.touch()
+        self.variables = folder / "variables"
+        self.variables.touch()
         self.database = database
 
     def publish(self, messages):
@@ -118,6 +129,14 @@ class Records:
         query = f"SELECT attempt FROM {table} WHERE body = ?"  # noqa: S608 -- the test's own table
         return self.database.execute(query, [body]).fetchall()
 
+    def unfreed(self):
+        """Return the messages for which a call's variable is still in memory."""
+        alive = Counter()
+        for line in self.variables.read_text().split("\n")[:-1]:
+            kind, ending, change = line.split("\t")
+            alive[kind, ending] += int(change)
+        return sorted(+alive)
+
     def have_begun(self, messages):
         return all(each.calls for each in self.results(messages).values())
 
@@ -131,7 +150,7 @@ class Records:
 def test_every_ending_of_every_kind_of_handler_affects_only_its_own_delivery(host, tmp_path):
     loop, command, left_out = HOSTS[host]
     neighbor = {("neighbor", "None"): ACKED}
-    ordinary = cases(ENDINGS, left_out)
+    ordinary = cases(ENDINGS, left_out) | TOO_SLOW
     drained = cases(ENDINGS_IN_A_DRAIN)
     log = tmp_path / "log"
 
@@ -143,7 +162,7 @@ def test_every_ending_of_every_kind_of_handler_affects_only_its_own_delivery(hos
 
     with closing(sqlite3.connect(tmp_path / "jobs.db", timeout=PATIENCE)) as database, log.open("w") as output:
         database.execute("PRAGMA journal_mode = WAL").fetchall()
-        for kind in [*KINDS, "neighbor"]:
+        for kind in [*KINDS, *(kind for kind, _ in TOO_SLOW), "neighbor"]:
             database.executescript(Table.standard(kind).ddl("sqlite"))
         records = Records(tmp_path, database)
         records.publish(neighbor)
@@ -153,6 +172,7 @@ def test_every_ending_of_every_kind_of_handler_affects_only_its_own_delivery(hos
                 wait_for(records.have_begun, neighbor)
                 records.publish(ordinary)
                 wait_for(records.have_ended, ordinary)
+                block_until(lambda: not records.unfreed(), worker, explain=records.unfreed)  # while workers are idle
                 (tmp_path / "others ended").touch()
                 wait_for(records.have_ended, neighbor)
                 records.publish(drained)
@@ -166,6 +186,82 @@ def test_every_ending_of_every_kind_of_handler_affects_only_its_own_delivery(hos
                 worker.kill()
         expected = {**neighbor, **ordinary, **drained}
         assert records.results(expected) == expected
+        assert records.unfreed() == []
+
+
+@pytest.fixture
+def without_garbage_collector():
+    gc.disable()
+    yield
+    gc.enable()
+
+
+async def hides_errors(call_next, delivery):
+    with suppress(ConnectionError):
+        await call_next(delivery)
+
+
+@pytest.mark.usefixtures("without_garbage_collector")
+@pytest.mark.parametrize(
+    ("options", "calls"),
+    [
+        pytest.param({"breaker": Breaker(on=ConnectionError, after=2, wait=300)}, 2, id="open breaker"),
+        pytest.param({"on_error": RetryAfter(3600)}, 2, id="delay"),
+        pytest.param({"middleware": [hides_errors]}, 2, id="middleware"),
+        pytest.param({"size": 2, "wait": UNTIL_FULL, "isolate_failures": True, "max_attempts": 1}, 3, id="split batch"),
+    ],
+)
+async def test_variables_are_freed_although_the_error_is_kept_with_its_traceback(options, calls, caplog):
+    caplog.set_level("CRITICAL", "trio_settlement")  # pytest would keep the log's records, with the real frames.
+    errors = []
+    variables = []
+
+    def upload(_picture):
+        errors.append(ConnectionError())
+        raise errors[-1]
+
+    app = App(MemoryBroker())
+    app.broker.fill("work", [b"1", b"2"])
+
+    @app.handle(JOB, **options)
+    async def work(_delivery):
+        picture = set()
+        variables.append(weakref.ref(picture))
+        await trio.to_thread.run_sync(upload, picture)
+
+    async with app.open() as runtime:
+        await until(lambda: len(errors) == calls and not any(each() is not None for each in variables))
+        runtime.drain()
+    assert "in upload\n    raise errors[-1]" in "".join(traceback.format_exception(errors[0]))
+
+
+async def test_freeing_variables_harms_neither_a_frozen_error_nor_a_task_that_shares_it():
+    @dataclasses.dataclass(frozen=True)
+    class FrozenError(Exception):
+        pass
+
+    shared = FrozenError()
+    handled = trio.Event()
+
+    async def share(task_status):
+        with suppress(FrozenError):
+            raise shared
+        task_status.started()
+        await handled.wait()
+
+    app = App(MemoryBroker())
+
+    @app.handle(JOB, max_attempts=1)
+    async def work(delivery):
+        if delivery.message == 1:
+            raise shared
+        handled.set()
+
+    async with trio.open_nursery() as nursery, app.in_memory() as test:
+        await nursery.start(share)
+        await app.publish_many(JOB, [1, 2])
+        await test.finished()
+        assert test.dead(JOB) == [1]
 
 
 def test_the_cause_of_a_dead_letter_says_what_to_do_instead(loop):
@@ -275,6 +371,40 @@ async def test_a_thread_that_outlasts_a_drain_by_minutes_counts_while_its_job_is
 
     assert runtime.ledger("work").acked == acked
     assert len(app.broker.ready("work")) == 1 - acked
+
+
+@pytest.mark.parametrize("kind", ["def", "batch", "in_thread", "async"])
+async def test_the_log_says_whether_the_handler_of_a_lost_lease_runs_on(kind, mock_clock, caplog):
+    began = trio.Event()
+    may_end = threading.Event()
+
+    def blocks(_delivery):
+        trio.from_thread.run_sync(began.set)
+        may_end.wait(PATIENCE)
+
+    async def waits(_delivery):
+        began.set()
+        await trio.sleep_forever()
+
+    app = App(MemoryBroker())
+    job = Job("work", int, source=app.broker.queue("work", lease=30))
+    options = {"size": 1} if kind == "batch" else {}
+    app.handle(job, **options)({"in_thread": in_thread(blocks), "async": waits}.get(kind, blocks))
+    app.broker.fill("work", [b"1"])
+
+    async with app.open() as runtime:
+        await began.wait()
+        runtime.drain()
+        app.broker.expire("work")
+        for _ in range(20):
+            mock_clock.jump(1)
+            await trio.testing.wait_all_tasks_blocked()
+        may_end.set()
+
+    (record,) = [each for each in caplog.messages if "was lost" in each]
+    assert ("its processing is cancelled" in record) is (kind == "async")
+    assert ("runs on in a thread" in record) is (kind != "async")
+    assert "Unless the message was deleted" in record
 
 
 @pytest.mark.parametrize("uses_loop", [False, True])
