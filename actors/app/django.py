@@ -13,15 +13,14 @@ from contextlib import suppress
 from importlib import import_module
 from typing import TypeVar
 
-from actors.session.django_guard import django_db as _django_db
-from actors.session.django_guard import unless_held
+from actors.session.django_guard import loaded_django_db, unless_held
 
 R = TypeVar("R")
 
 
 def call_with_django(function: Callable[[], R]) -> R:
     """Call a blocking function in the current worker thread, and then close the thread's connections."""
-    django_db = _django_db()
+    django_db = loaded_django_db()
     if django_db is None:
         return function()
     django_db.close_old_connections()  # Other users of trio's threads may have left one here.
@@ -43,7 +42,7 @@ async def await_with_django(function: Callable[[], Awaitable[R]]) -> R:
 
     Cancellation: the connections are closed when the ORM's running call has ended.
     """
-    django_db = _django_db()
+    django_db = loaded_django_db()
     if django_db is None:
         return await function()
 
@@ -78,7 +77,7 @@ def close_lost_connections(raised: BaseException) -> None:
     trio's thread, so one that still works has to stay open. So does one in another task's transaction, whose commit
     has to fail.
     """
-    django_db = _django_db()
+    django_db = loaded_django_db()
     if django_db is None or not isinstance(raised, (django_db.OperationalError, django_db.InterfaceError)):
         return
     for connection in map(unless_held, django_db.connections.all()):

@@ -30,7 +30,7 @@ from actors.reporting.calls import CALL_REPORT
 from actors.session.task_context import AFTER_CALL
 from links.abc import log
 
-__all__ = ["django_db", "guarding_django", "unless_held"]
+__all__ = ["guarding_django", "loaded_django_db", "unless_held"]
 
 _REMEDY: Final = (
     "Make the handler a plain def, or use App(…, loop='asyncio') and run each transaction in one call of sync_to_async"
@@ -49,7 +49,7 @@ _LEFT_OPEN: Final = (
 )
 
 
-def django_db() -> Any:
+def loaded_django_db() -> Any:
     """Return the module `django.db`, or None unless the program has imported it and configured Django."""
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
     if settings is None or not settings.configured:
@@ -160,7 +160,7 @@ class _SharedConnection:
         needed = bool(self.held or self.undone)
         if needed != self._stands_in:
             self._stands_in = needed
-            django_db().connections[self.connection.alias] = _StandIn(self) if needed else self.connection
+            loaded_django_db().connections[self.connection.alias] = _StandIn(self) if needed else self.connection
 
     def admit(self) -> _Transaction | None:
         """Make way for the current task to use the connection, or return its transaction that was rolled back."""
@@ -197,14 +197,14 @@ class _SharedConnection:
             self.undone.append(transaction)
             # After one of these errors, Django has closed the connection, which also rolls back.
             for _ in range(transaction.level - transaction.base - transaction.manual):
-                with suppress(django_db().Error):
+                with suppress(loaded_django_db().Error):
                     connection.atomic_blocks[-1].__exit__(RuntimeError, None, None)
             if transaction.manual:
                 try:
                     connection.rollback()
                     connection.set_autocommit(connection.settings_dict["AUTOCOMMIT"])
-                except django_db().Error:
-                    with suppress(django_db().Error):
+                except loaded_django_db().Error:
+                    with suppress(loaded_django_db().Error):
                         connection.close()
 
     def leave(self, transaction: _Transaction) -> None:
@@ -308,8 +308,8 @@ class _Guard(trio.abc.Instrument):
         self._listen()
         if self._signal is None:
             sys.meta_path = [self, *sys.meta_path]  # Changing the list would disturb an import in another thread.
-        elif django_db() is not None:
-            for connection in django_db().connections.all(initialized_only=True):
+        elif loaded_django_db() is not None:
+            for connection in loaded_django_db().connections.all(initialized_only=True):
                 self._watch(connection)
 
     def close(self) -> None:
@@ -344,7 +344,7 @@ class _Guard(trio.abc.Instrument):
         if threading.get_ident() != self._thread:
             return
         # A connection that the program has made for itself is not shared.
-        if any(each is connection for each in django_db().connections.all(initialized_only=True)):
+        if any(each is connection for each in loaded_django_db().connections.all(initialized_only=True)):
             self._watch(connection)
 
     def _watch(self, connection: Any) -> None:

@@ -67,7 +67,7 @@ def test_waiting_handlers_delay_no_other_call_and_each_call_has_its_own_context(
 
 def test_calls_that_are_ready_together_return_from_asyncio_together(monkeypatch):
     # If another test has configured Django, each call would end only when a thread has closed its connections.
-    monkeypatch.setattr("actors.app.django._django_db", lambda: None)
+    monkeypatch.setattr("actors.app.django.loaded_django_db", lambda: None)
     app = app_with_backlog(CONCURRENCY, "asyncio")
     all_ready = trio.Event()
     ready = []
