@@ -43,7 +43,7 @@ from links.sharing import ConnectionState, SharedConnection
 from settlement.aliases import AttributeAlias, InheritsKeywordAliases, ShadowableAlias, keyword_aliases, link_overrides
 from settlement.attempts import REPLAY_HEADER, RETRY_HEADER
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, publishable
-from settlement.failures import FAILURE_HEADERS, PLACE_HEADER, FailureRecord
+from settlement.failures import FAILURE_HEADERS, PLACE_HEADER, WORKER_HEADER, FailureRecord
 from settlement.ledger import FinalStatus
 from settlement.outcomes import Duration, Retry, as_seconds
 from settlement.plans import Plan, Publish, Step
@@ -952,7 +952,7 @@ class QueueAdmin:
 
     def clears(self, header: str) -> bool:
         """Return whether a replay to this queue removes a header, because it describes earlier attempts."""
-        return header in FAILURE_HEADERS or header in (PLACE_HEADER, RETRY_HEADER, REPLAY_HEADER)
+        return header in FAILURE_HEADERS or header in (PLACE_HEADER, WORKER_HEADER, RETRY_HEADER, REPLAY_HEADER)
 
     def replayed(self, received: Received[Any], added: Mapping[str, bytes]) -> OutgoingMessage:
         """Convert a dead letter of any transport to a new message for this queue. Raises `ValueError`."""

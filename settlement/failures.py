@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, Final
@@ -12,7 +13,7 @@ from settlement.delivery import Delivery
 from settlement.groups import leaves
 from settlement.outcomes import DeadLetter, Outcome, Retry
 
-__all__ = ["FAILURE_HEADERS", "PLACE_HEADER", "FailureRecord"]
+__all__ = ["FAILURE_HEADERS", "PLACE_HEADER", "WORKER_HEADER", "FailureRecord"]
 
 FAILURE_HEADERS: Final = (
     "x-failure-error-type",
@@ -24,11 +25,15 @@ FAILURE_HEADERS: Final = (
 """The names of the headers that every `FailureRecord` has, in the order of its attributes."""
 PLACE_HEADER: Final = "x-failure-place"
 """The name of the header that holds `FailureRecord.place`, unless that is empty."""
+WORKER_HEADER: Final = "x-failure-worker"
+"""The name of the header that holds `FailureRecord.host` and `FailureRecord.pid`, followed by the record's time."""
 
 _MAX_BYTES: Final = 1000
 """The most bytes in the value of a failure header. Pub/Sub allows 1,024 bytes per attribute."""
 _DESCRIBED_ERRORS: Final = 3
 """How many distinct exceptions of an exception group are quoted in its description."""
+_WORKER: Final = re.compile(r"(?P<host>.*) (?P<pid>[0-9]{1,20}) (?P<time>\S+)", re.DOTALL)
+"""Matches a result of `worker_text`."""
 
 
 @attrs.frozen
@@ -36,8 +41,8 @@ class FailureRecord:
     """Why a message was dead-lettered. `Policy(record_failure=True)` stores it in the dead letter's headers.
 
     The headers are `x-failure-error-type`, `x-failure-reason`, `x-failure-attempts`, `x-failure-source`,
-    `x-failure-time` (ISO 8601, in UTC) and, if there is a place, `x-failure-place`. If they do not fit, or the message
-    is too malformed to take them, it is dead-lettered without them and a warning is logged.
+    `x-failure-time` (ISO 8601, in UTC), `x-failure-worker` and, if there is a place, `x-failure-place`. If they do not
+    fit, or the message is too malformed to take them, it is dead-lettered without them and a warning is logged.
 
     A job of an `App` that is waiting for a retry has such a record too, in a queue table or in memory.
 
@@ -49,6 +54,9 @@ class FailureRecord:
         source: The queue, table, group or subscription that the message came from.
         time: When the last delivery failed, by the consumer's clock.
         place: The fully qualified identity of the source where its name alone is ambiguous, or an empty string.
+        host: The host name of the worker in which the delivery failed. None if the worker has not recorded it, which
+            releases before 0.5.0 do not.
+        pid: That worker's process id, or None if `host` is None.
     """
 
     error_type: str
@@ -57,6 +65,9 @@ class FailureRecord:
     source: str
     time: datetime
     place: str = ""
+    # Not compared, so that programs which compare with the earlier fields keep working.
+    host: str | None = attrs.field(default=None, kw_only=True, eq=False)
+    pid: int | None = attrs.field(default=None, kw_only=True, eq=False)
 
     @classmethod
     def from_headers(cls, headers: Mapping[str, bytes]) -> FailureRecord | None:
@@ -71,20 +82,52 @@ class FailureRecord:
         try:
             error_type, reason, attempts, source, time = (headers[name].decode() for name in FAILURE_HEADERS)
             place = headers.get(PLACE_HEADER, b"").decode()
-            return cls(error_type, reason, int(attempts), source, datetime.fromisoformat(time), place)
+            record = cls(error_type, reason, int(attempts), source, datetime.fromisoformat(time), place)
         except (KeyError, ValueError):
             return None
+        return with_worker(record, headers.get(WORKER_HEADER, b"").decode(errors="replace"))
 
     @property
     def headers(self) -> Mapping[str, bytes]:
         """The record as headers that every transport accepts: UTF-8 of bounded length, without NUL characters."""
         values = (self.error_type, self.reason, str(self.attempts), self.source, self.time.isoformat())
         headers = dict[str, bytes](zip(FAILURE_HEADERS, map(_encode, values), strict=True))
-        return {**headers, PLACE_HEADER: _encode(self.place)} if self.place else headers
+        if self.place:
+            headers[PLACE_HEADER] = _encode(self.place)
+        if worker := worker_text(self):
+            headers[WORKER_HEADER] = worker.encode()
+        return headers
 
 
-def failure_of(delivery: Delivery[Any], outcome: Outcome, error: Exception | None, now: datetime) -> FailureRecord:
-    """Build the record for a delivery that `outcome` dead-letters."""
+def worker_text(record: FailureRecord) -> str:
+    """Return the stored form of a record's host and process, or an empty string if it names none.
+
+    The text ends with the record's time. An older release that fails the message again replaces only the parts that
+    it knows, and the time then shows that this text belongs to an earlier failure.
+    """
+    if record.host is None or record.pid is None:
+        return ""
+    return _encode(f"{record.host} {record.pid} {record.time.isoformat()}").decode()
+
+
+def with_worker(record: FailureRecord, text: object) -> FailureRecord:
+    """Add the host and process from a result of `worker_text`, unless that is malformed or of another record."""
+    found = _WORKER.fullmatch(text) if isinstance(text, str) else None
+    if found is None or found["time"] != record.time.isoformat():
+        return record
+    return attrs.evolve(record, host=found["host"], pid=int(found["pid"]))
+
+
+def failure_of(
+    delivery: Delivery[Any],
+    outcome: Outcome,
+    error: Exception | None,
+    now: datetime,
+    *,
+    host: str | None = None,
+    pid: int | None = None,
+) -> FailureRecord:
+    """Build the record for a delivery that `outcome` dead-letters, in the process that `host` and `pid` name."""
     error_type = ""
     reason = outcome.reason if isinstance(outcome, DeadLetter) else ""
     if error is not None:
@@ -94,17 +137,20 @@ def failure_of(delivery: Delivery[Any], outcome: Outcome, error: Exception | Non
         reason = ": ".join(filter(None, (reason, error_text)))
     elif not isinstance(outcome, DeadLetter):
         reason = "the handler requested a retry, but no attempts were left"
-    return FailureRecord(error_type, reason, delivery.attempt, delivery.source, now)
+    return FailureRecord(error_type, reason, delivery.attempt, delivery.source, now, host=host, pid=pid)
 
 
-def retry_cause(delivery: Delivery[Any], error: Exception | None, now: datetime) -> FailureRecord:
+def retry_cause(
+    delivery: Delivery[Any], error: Exception | None, now: datetime, *, host: str | None = None, pid: int | None = None
+) -> FailureRecord:
     """Build the record for a delivery that is retried. Its texts are limited in the same way as a dead letter's."""
-    if error is None:
-        return FailureRecord("", "the handler requested a retry", delivery.attempt, delivery.source, now)
-    failure = failure_of(delivery, Retry(), error, now)
-    error_type = _encode(failure.error_type).decode()
-    reason = _encode(failure.reason).decode()
-    return FailureRecord(error_type, reason, delivery.attempt, delivery.source, now)
+    error_type = ""
+    reason = "the handler requested a retry"
+    if error is not None:
+        failure = failure_of(delivery, Retry(), error, now)
+        error_type = _encode(failure.error_type).decode()
+        reason = _encode(failure.reason).decode()
+    return FailureRecord(error_type, reason, delivery.attempt, delivery.source, now, host=host, pid=pid)
 
 
 def describe_error(error: Exception) -> str:

@@ -26,11 +26,11 @@ from links.sql.writing.unique_keys import KeyAction, check_table_for
 from settlement.aliases import keyword_aliases
 from settlement.attempts import REPLAY_HEADER
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, check_message, check_unique_key, publishable
-from settlement.failures import FAILURE_HEADERS, PLACE_HEADER
+from settlement.failures import FAILURE_HEADERS, PLACE_HEADER, WORKER_HEADER
 from settlement.outcomes import Ack, Duration, Outcome, due_time
 from settlement.sql import ID_HEADER
 
-_ADDED_BY_REPLAYS = frozenset({*FAILURE_HEADERS, PLACE_HEADER, REPLAY_HEADER, ID_HEADER})
+_ADDED_BY_REPLAYS = frozenset({*FAILURE_HEADERS, PLACE_HEADER, WORKER_HEADER, REPLAY_HEADER, ID_HEADER})
 """The headers that dead-lettering and replaying add to a row, and that must not change its forwarded id."""
 _ORIGIN = "x-origin-of-"
 """The prefix of the header that tells for which message `forward` made an id. The id header's name follows it.

@@ -22,7 +22,7 @@ from links.abc import Received
 from links.sql.table import Table, fields_of
 from settlement.attempts import attempt, header_count
 from settlement.delivery import NO_HEADERS, Delivery, new_delivery
-from settlement.failures import FAILURE_HEADERS, PLACE_HEADER, FailureRecord
+from settlement.failures import FAILURE_HEADERS, PLACE_HEADER, FailureRecord, with_worker, worker_text
 from settlement.policy import Policy
 from settlement.sql import CAUSE_HEADER, former_id
 
@@ -185,6 +185,8 @@ def cause_member(failure: FailureRecord) -> str:
         "source": failure.source,
         "time": failure.time.isoformat(),
     }
+    if worker := worker_text(failure):
+        fields["worker"] = worker
     # Without braces inside it, a regular expression can find the end of the record.
     inside = json.dumps(fields)[1:-1].replace("{", r"\u007b").replace("}", r"\u007d")
     return f'"{CAUSE_HEADER}": {{{inside}}}'
@@ -203,8 +205,10 @@ def retry_failure(headers_column: Any) -> FailureRecord | None:
                 "attempts": int(attempts),
                 "source": str(source),
                 "time": str(time),
+                **optional,
             }:
-                return FailureRecord(error_type, reason, attempts, source, dt.datetime.fromisoformat(time))
+                record = FailureRecord(error_type, reason, attempts, source, dt.datetime.fromisoformat(time))
+                return with_worker(record, optional.get("worker"))
             case _:
                 pass
     return None

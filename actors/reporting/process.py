@@ -1,0 +1,21 @@
+"""Names the current process, in the same way for failure records and for the status page."""
+
+from __future__ import annotations
+
+import os
+import socket
+from typing import TypedDict
+
+__all__ = ["Process", "this_process"]
+
+
+class Process(TypedDict):
+    """A process, by the name of its host and its id there."""
+
+    host: str
+    pid: int
+
+
+def this_process() -> Process:
+    """Look up the current process. The result is not cached, because a fork changes it."""
+    return {"host": socket.gethostname(), "pid": os.getpid()}
