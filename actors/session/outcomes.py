@@ -13,6 +13,7 @@ import attrs
 from actors.errors import HandlerCrashed, HandlerFailed
 from actors.event_loops import name_remedy
 from actors.reporting.calls import CALL_REPORT
+from actors.reporting.process import this_process
 from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder
 from actors.subscription import AnySubscription, OfJob
 from links.abc import Received, log, log_fields
@@ -219,11 +220,12 @@ class Outcomes:
         if not self._refunds and isinstance(handled.ending, RetryAfter) and not handled.ending.counted:
             plan = counted_anyway(plan, "this transport cannot give an attempt back")
         if self.records_retries and plan.line in _RETRYING:
-            plan = with_retry_cause(self._source, plan, retry_cause(delivery, handled.cause, datetime.now(UTC)))
+            cause = retry_cause(delivery, handled.cause, datetime.now(UTC), **this_process())
+            plan = with_retry_cause(self._source, plan, cause)
         if plan.plain:
             return plan
         if self._policy.record_failure and plan.line is FinalStatus.DEAD_LETTERED:
-            failure = failure_of(delivery, handled.ending, handled.cause, datetime.now(UTC))
+            failure = failure_of(delivery, handled.ending, handled.cause, datetime.now(UTC), **this_process())
             plan = self._source.with_failure_record(plan, failure)
         if not self._tentative(plan):
             self._recorder.decided(delivery, plan, handled.ending, handled.cause)
@@ -247,7 +249,7 @@ class Outcomes:
         delivery = self._read(handled.received)
         if isinstance(delivery, Exception):
             return None
-        return delivery, failure_of(delivery, handled.ending, handled.cause, datetime.now(UTC))
+        return delivery, failure_of(delivery, handled.ending, handled.cause, datetime.now(UTC), **this_process())
 
 
 def missing_connections(error: Exception) -> list[Unavailable]:
