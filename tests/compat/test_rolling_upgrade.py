@@ -18,7 +18,8 @@ from typing import Any
 import pytest
 
 from links.sql import InboxTable, Table
-from links.sql.model.codec import retry_failure
+from links.sql.model.codec import load_headers, retry_failure
+from settlement import FailureRecord
 from tests.compat.worker import TIMEOUT
 from tests.support.outbox_fixtures import RECORDS, RecordTables
 from tests.support.programs import ROOT
@@ -502,11 +503,13 @@ def test_rows_with_the_cause_of_a_retry_are_shared(backend: Backend, workers: li
     assert "x-retry-cause" not in stored("dead_emails")[0]
 
     assert replay(old) == [["hi", "third"]]
-    assert fail_once(old, "fourth") == [1, ["tenant"]]
-    assert fail_once(new, "fifth") == [2, ["tenant"]]
+    # The release's replay leaves the header that it does not know.
+    assert fail_once(old, "fourth") == [1, ["tenant", "x-failure-worker"]]
+    assert fail_once(new, "fifth") == [2, ["tenant", "x-failure-worker"]]
     assert cause() == ("fifth", 2)
 
     # The release's dead letter keeps the cause, and the current version's replay removes it.
     fail_once(old, "sixth")
+    assert FailureRecord.from_headers(load_headers(*stored("dead_emails"))).host is None
     assert replay(new) == [["hi", "sixth"]]
     assert json.loads(*stored("emails")) == {"tenant": "7"}
