@@ -7,17 +7,27 @@ middleware has reset its context variables. So both sides write to the worker's 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context, ContextVar, copy_context
 from functools import wraps
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
+from weakref import proxy
 
 from actors.reporting.recorder import LedgerRecorder
-from links.abc import log, log_fields
+from links.abc import Received, log, log_fields
 
 __all__ = ["CALL_REPORT", "CallReport", "keep_context", "keeping_context", "when_call_ends"]
 
 _Listener: TypeAlias = Callable[[Exception | None], None]
+
+
+class Caller(Protocol):
+    """The worker that makes a handler call."""
+
+    @property
+    def deliveries(self) -> Sequence[Received[Any]]:
+        """The deliveries of the running call."""
+        ...
 
 
 class CallReport:
@@ -26,8 +36,9 @@ class CallReport:
     A worker reuses one report, because one for each call would be slow.
     """
 
-    def __init__(self, recorder: LedgerRecorder) -> None:
+    def __init__(self, recorder: LedgerRecorder, worker: Caller) -> None:
         self._recorder = recorder
+        self.worker: Caller = proxy(worker)  # The worker owns the report, so a plain reference would make a cycle.
         self._failure: Exception | None = None
         self.listeners: list[_Listener] = []
         self.context: Context | None = None

@@ -148,7 +148,7 @@ class Worker:
         self._cancelled = False
         """Whether the worker's current cancel scope was cancelled."""
         self.thread_calls = ThreadCalls(context.threads)
-        self._report = CallReport(context.recorder)
+        self._report = CallReport(context.recorder, self)
 
     @property
     def deliveries(self) -> Sequence[Received[Any]]:
