@@ -5,8 +5,11 @@ Cancellation ends the link session first. The delay timer then has one close tim
 
 from __future__ import annotations
 
+import heapq
+from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 import trio
@@ -14,7 +17,7 @@ import trio
 from actors.events import EventDispatcher, StateChanged
 from actors.reporting.blocking import BlockingWatch
 from actors.reporting.handler_problems import HandlerProblems
-from actors.reporting.health import Statistics
+from actors.reporting.health import RunningCall, Statistics
 from actors.reporting.recorder import LedgerRecorder
 from actors.session.link_actor import LinkActor
 from actors.session.services import Services
@@ -51,6 +54,8 @@ RECONNECT_WAIT: Final = 60.0
 """The seconds that a link waits for a new connection after finding its own broken, before it tries that again."""
 SLOW_ATTACH: Final = 5.0
 """Seconds after which a subscription that is changing links, or has been resumed, is degraded."""
+LISTED: Final = 5
+"""The most running calls that are listed for a subscription, and the most ids for a batch."""
 
 
 def warn_of_default_drop(subscription: AnySubscription) -> None:
@@ -116,11 +121,14 @@ class RunningSubscription:
         """The scope of the current pass through the loop. It is cancelled only while there is no link."""
         self._connection_in_use = 0
         """The number of the broker's connection on which the latest session began. It rises with each reconnect."""
+        self._now: Callable[[], float] = float
+        """Reads the runtime's clock from any thread. It returns 0.0 until `run` starts."""
 
     async def run(self, startup: StartUp) -> None:
         """Run until drained. Raises `LinkGaveUp` and `HandlerFailed`."""
         warn_of_default_drop(self.subscription)
         self._gate = startup.gate
+        self._now = trio.lowlevel.current_clock().current_time
         try:
             async with trio.open_nursery() as nursery:
                 problems = HandlerProblems(
@@ -306,6 +314,22 @@ class RunningSubscription:
         """Return whether a delivery has been in flight since `time`, on trio's clock."""
         session = self._session
         return session is not None and session.was_busy_since(time)
+
+    def longest_calls(self) -> list[RunningCall]:
+        """Return the few handler calls that have been running longest, oldest first. Any thread may call this."""
+        session = self._session
+        if session is None:
+            return []
+        busy = [worker for worker in session.pool.workers if worker.in_handler]
+        calls: list[RunningCall] = []
+        for worker in heapq.nsmallest(LISTED, busy, key=attrgetter("since")):
+            since = worker.since
+            batch = worker.deliveries
+            # In the runtime's thread, the worker may have gone on to another call meanwhile.
+            if batch and worker.in_handler and worker.since == since:
+                ids = tuple(received.delivery.id for received in batch[:LISTED])
+                calls.append(RunningCall(ids, len(batch), self._now() - since))
+        return sorted(calls, key=attrgetter("age"), reverse=True)
 
     @property
     def paused(self) -> bool:

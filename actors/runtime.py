@@ -18,7 +18,7 @@ from actors.event_loops import RUN_IN_ASYNCIO, needs_asyncio
 from actors.events import DrainStarted, EventDispatcher, Observer
 from actors.middleware import with_middleware
 from actors.reporting.blocking import BlockingWatch
-from actors.reporting.health import Health, Problem, Statistics
+from actors.reporting.health import Health, Problem, RunningCall, Statistics
 from actors.reporting.waiting import wait_for, wait_until
 from actors.running_subscription import RunningSubscription
 from actors.schedule import Schedule
@@ -621,6 +621,11 @@ def uses_asyncio(runtime: Runtime) -> bool:
 def running_schedules(runtime: Runtime) -> Mapping[str, RunningSchedule]:
     """Internal. Return what is known about each schedule, by name."""
     return runtime._schedules  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+
+
+def longest_calls(runtime: Runtime, name: str) -> list[RunningCall]:
+    """Internal. Return a subscription's longest running calls, oldest first. Any thread may call this."""
+    return runtime._named(name).longest_calls()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
 
 def unconsumed(runtime: Runtime) -> list[AnySubscription]:

@@ -11,7 +11,7 @@ import attrs
 
 from actors.monitoring.history import Reading
 from actors.monitoring.sampler import Sample
-from actors.reporting.health import Problem, Statistics
+from actors.reporting.health import Problem, RunningCall, Statistics
 from actors.session.progress import OPERATION as PROGRESS
 from links.runtime import LINK
 
@@ -21,6 +21,8 @@ _ENOUGH_DELIVERIES: Final = 5
 """The fewest deliveries by which a job's failures are judged. The period grows until it has this many, if it can."""
 _FEWEST_FAILURES: Final = 3
 """How many recent deliveries must have failed before the status page calls a job failing."""
+_FAILURES_OVER: Final = 300.0
+"""The seconds without a failure after which a job is no longer failing, even if nothing has succeeded since."""
 _OLD_BACKLOG: Final = 300.0
 """The age in seconds from which a backlog needs attention. The manual's Backlog alert has the same limit."""
 _UNITS: Final = ((86400, "d"), (3600, "h"), (60, "min"))
@@ -38,6 +40,7 @@ class JobFacts:
         dead: The latest count of its dead letters.
         stuck_after: The seconds after which a call counts as stuck, or None for never.
         listable: Whether the `jobs` commands work on its queue.
+        calls: Its longest running calls, oldest first.
     """
 
     name: str
@@ -47,6 +50,7 @@ class JobFacts:
     dead: Sample
     stuck_after: float | None
     listable: bool
+    calls: Sequence[RunningCall] = ()
 
 
 @attrs.frozen
@@ -59,7 +63,7 @@ class Concern:
         summary: What is wrong.
         evidence: The figures that show it.
         advice: What to do next. If there is a command, this introduces it.
-        command: A line for a shell, in which `APP` stands for the application, or None.
+        command: A line for a shell, or None.
     """
 
     kind: Literal["problem", "failing", "stuck", "backlog", "dead_letters", "paused"]
@@ -70,15 +74,21 @@ class Concern:
     command: str | None = None
 
 
-def needing_attention(jobs: Sequence[JobFacts], problems: Sequence[Problem]) -> list[Concern]:
-    """Return the concerns, the most urgent kind first. Within a kind, the jobs keep their order."""
-    concerns = list(_health_problems(problems))
+def needing_attention(
+    jobs: Sequence[JobFacts], problems: Sequence[Problem], reference: str | None = None
+) -> list[Concern]:
+    """Return the concerns, the most urgent kind first. Within a kind, the jobs keep their order.
+
+    Their commands name the application by `reference`, or by `APP` if that is None.
+    """
+    app = reference or "APP"
+    concerns = list(_health_problems(problems, app))
     for rule in (_failing, _stuck, _backlog, _new_dead_letters, _paused):
-        concerns += filter(None, map(rule, jobs))
+        concerns += filter(None, (rule(job, app) for job in jobs))
     return concerns
 
 
-def _health_problems(problems: Sequence[Problem]) -> Iterator[Concern]:
+def _health_problems(problems: Sequence[Problem], app: str) -> Iterator[Concern]:
     """Yield one concern for each failing operation, because an outage gives every job the same problem."""
     affected: dict[str, list[str]] = {}
     for problem in problems:
@@ -92,12 +102,12 @@ def _health_problems(problems: Sequence[Problem]) -> Iterator[Concern]:
         command = None
         if operation in ("the connection", LINK):
             advice += " Test the broker and its queues:"
-            command = "trio-settlement check APP"
+            command = _command("check", app)
         yield Concern("problem", names, summary, evidence, advice, command)
 
 
-def _failing(job: JobFacts) -> Concern | None:
-    if job.statistics is None:
+def _failing(job: JobFacts, app: str) -> Concern | None:
+    if job.statistics is None or _failures_have_stopped(job.readings):
         return None
     now = job.readings[-1]
     start = _start_of_recent_deliveries(job.readings)
@@ -116,8 +126,17 @@ def _failing(job: JobFacts) -> Concern | None:
     if not job.listable:
         return Concern("failing", [job.name], summary, evidence, "This worker's log has the tracebacks.")
     # This has no `--state retrying`, because a retry that waits in a backlog is ready.
-    command = _command("jobs list", job, "--summary")
+    command = _command("jobs list", app, "-s", job.name, "--summary")
     return Concern("failing", [job.name], summary, evidence, "See the causes:", command)
+
+
+def _failures_have_stopped(readings: Sequence[Reading]) -> bool:
+    """Return whether the latest failure is old. On a quiet queue, too few deliveries follow it to outweigh it."""
+    now = readings[-1]
+    after_latest_failure = next(each for each in readings if each.totals.failed == now.totals.failed)
+    has_succeeded_since = now.totals.succeeded > after_latest_failure.totals.succeeded
+    needed = _SHORTEST_PERIOD if has_succeeded_since else _FAILURES_OVER
+    return now.time - after_latest_failure.time >= needed
 
 
 def _start_of_recent_deliveries(readings: Sequence[Reading]) -> Reading:
@@ -129,22 +148,29 @@ def _start_of_recent_deliveries(readings: Sequence[Reading]) -> Reading:
     return readings[0]
 
 
-def _stuck(job: JobFacts) -> Concern | None:
-    if job.statistics is None or job.stuck_after is None:
+def _stuck(job: JobFacts, app: str) -> Concern | None:
+    if not job.calls or job.stuck_after is None:
         return None
-    running_for = job.statistics.oldest_handler
-    if running_for is None or running_for < job.stuck_after:
+    call = job.calls[0]
+    if call.age < job.stuck_after:
         return None
 
     summary = "a call seems stuck"
-    evidence = f"It has run here for {_duration(running_for)}, and stuck_after is {job.stuck_after:g} s."
+    evidence = f"It has run here for {_duration(call.age)}, and stuck_after is {job.stuck_after:g} s."
     if not job.listable:
-        return Concern("stuck", [job.name], summary, evidence, "This worker's log names the delivery.")
-    command = _command("jobs list", job, "--state", "running")
-    return Concern("stuck", [job.name], summary, evidence, "See what is running:", command)
+        return Concern("stuck", [job.name], summary, evidence, "The list of running calls names the delivery.")
+    job_id = call.ids[0]
+    # A terminal acts on pasted control characters, whatever the quoting.
+    if not job_id.isprintable():
+        command = _command("jobs list", app, "-s", job.name, "--state", "running")
+        return Concern("stuck", [job.name], summary, evidence, "See what is running:", command)
+    end_of_options = ["--"] if job_id.startswith("-") else []
+    command = _command("jobs show", app, "-s", job.name, *end_of_options, job_id)
+    advice = "See the job:" if call.deliveries == 1 else "See the first job of its batch:"
+    return Concern("stuck", [job.name], summary, evidence, advice, command)
 
 
-def _backlog(job: JobFacts) -> Concern | None:
+def _backlog(job: JobFacts, app: str) -> Concern | None:
     depth = job.queue.depth
     if not depth.ready:
         return None
@@ -162,8 +188,8 @@ def _backlog(job: JobFacts) -> Concern | None:
     elif job.statistics.paused:
         evidence += " The job is paused."
     if not job.listable:
-        return Concern("backlog", [job.name], summary, evidence, "Count it again:", "trio-settlement stats APP")
-    command = _command("jobs list", job, "--state", "ready")
+        return Concern("backlog", [job.name], summary, evidence, "Count it again:", _command("stats", app))
+    command = _command("jobs list", app, "-s", job.name, "--state", "ready")
     return Concern("backlog", [job.name], summary, evidence, "See what is waiting:", command)
 
 
@@ -182,7 +208,7 @@ def _is_not_shrinking(job: JobFacts) -> bool:
     return all(earlier <= later for earlier, later in pairwise(counts))
 
 
-def _new_dead_letters(job: JobFacts) -> Concern | None:
+def _new_dead_letters(job: JobFacts, app: str) -> Concern | None:
     first = job.readings[0]
     now = job.readings[-1]
     from_here = now.totals.since(first.totals).dead_lettered
@@ -198,16 +224,16 @@ def _new_dead_letters(job: JobFacts) -> Concern | None:
         return None
 
     evidence = f"{new:,} reached its dead-letter destination in the last {_duration(now.time - first.time)}."
-    command = _command("dead list", job, "--summary")
+    command = _command("dead list", app, "-s", job.name, "--summary")
     return Concern("dead_letters", [job.name], "there are new dead letters", evidence, "See the causes:", command)
 
 
-def _paused(job: JobFacts) -> Concern | None:
+def _paused(job: JobFacts, app: str) -> Concern | None:
     if job.statistics is None or not job.statistics.paused:
         return None
     evidence = "This worker starts no calls. If the program paused the job, the program must resume it."
     advice = "If the pause command was used:"
-    return Concern("paused", [job.name], "it is paused", evidence, advice, _command("resume", job))
+    return Concern("paused", [job.name], "it is paused", evidence, advice, _command("resume", app, "-s", job.name))
 
 
 def _covering(readings: Sequence[Reading], seconds: float) -> Sequence[Reading]:
@@ -217,8 +243,8 @@ def _covering(readings: Sequence[Reading], seconds: float) -> Sequence[Reading]:
     return readings[-(later + 1) :]
 
 
-def _command(words: str, job: JobFacts, *options: str) -> str:
-    return shlex.join(["trio-settlement", *words.split(), "APP", "-s", job.name, *options])
+def _command(words: str, *arguments: str) -> str:
+    return shlex.join(["trio-settlement", *words.split(), *arguments])
 
 
 def _duration(seconds: float) -> str:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
-import socket
 import time
 from datetime import UTC, datetime
 from itertools import pairwise
@@ -16,7 +14,8 @@ from actors.monitoring.counts import copy_counts, delivery_counts
 from actors.monitoring.history import STEP, History
 from actors.monitoring.sampler import INTERVAL, Sampler, monitored
 from actors.reporting.health import Health, Statistics
-from actors.runtime import running_schedules
+from actors.reporting.process import this_process
+from actors.runtime import longest_calls, running_schedules
 from actors.subscription import AnySubscription
 from actors.supervision.scheduler import RunningSchedule
 from links.abc import ConnectionState
@@ -44,7 +43,8 @@ def empty_status_json() -> dict[str, object]:
     """Return the response of `/status.json` until there is a runtime."""
     return {
         "clock": time.monotonic(),  # not trio's, because the server may run under asyncio
-        "worker": {"host": socket.gethostname(), "pid": os.getpid()},
+        "worker": this_process(),
+        "app": None,
         "health": health_json(STARTING),
         "attention": [],
         "brokers": [],
@@ -56,8 +56,11 @@ def empty_status_json() -> dict[str, object]:
     }
 
 
-def status_json(history: History) -> dict[str, object]:
-    """Return the response of `/status.json` for the runtime whose history this is."""
+def status_json(history: History, reference: str | None) -> dict[str, object]:
+    """Return the response of `/status.json` for the runtime whose history this is.
+
+    `reference` is the application's `MODULE:NAME`, if that is known.
+    """
     runtime = history.runtime
     health = runtime.health()
     sampler = Sampler.of(runtime)
@@ -78,6 +81,7 @@ def status_json(history: History) -> dict[str, object]:
             dead=sampler.sample(name, dead=True),
             stuck_after=subscription.stuck_after,
             listable=_is_listable(subscription),
+            calls=longest_calls(runtime, name) if name in statistics else (),
         )
         jobs.append(job)
         queue = _queue(subscription, job)
@@ -85,11 +89,13 @@ def status_json(history: History) -> dict[str, object]:
             unconsumed.append(queue)
         else:
             consumer = _consumer(subscription, job.statistics, runtime.ledger(name))
-            consumed.append({**queue, **consumer, "history": _history(job)})
+            calls = [attrs.asdict(each) for each in job.calls]
+            consumed.append({**queue, **consumer, "history": _history(job), "longest_calls": calls})
 
     return empty_status_json() | {
+        "app": reference,
         "health": health_json(health),
-        "attention": [attrs.asdict(each) for each in needing_attention(jobs, health.problems)],
+        "attention": [attrs.asdict(each) for each in needing_attention(jobs, health.problems, reference)],
         "brokers": [
             {"name": each.name, "connected": connection_of(each).state is ConnectionState.UP}
             for each in runtime.brokers

@@ -6,6 +6,8 @@ const POLL_MS = 1000;
 const TIMEOUT_MS = 5000;
 const SHOWN_NAMES = 3;
 const SHOWN_OF_A_KIND = 2;
+const SHOWN_CALLS = 10;
+const SHOWN_FROM_SECONDS = 1;
 const UNITS = [[86400, "d"], [3600, "h"], [60, "min"]];
 
 // The kinds of concern, the most urgent first.
@@ -116,13 +118,15 @@ function calmBanner(health, jobs) {
   return element("p", "banner neutral", bold("This worker sees nothing that needs attention."), caveat);
 }
 
-function drawAttention({ attention, health }, jobs) {
+function drawAttention({ app, attention, health }, jobs) {
   if (!attention.length) {
     update(byId("attention"), [calmBanner(health, jobs)]);
     return;
   }
   const heading = element("h2", "", "Needs attention ");
-  if (attention.some((each) => each.command)) heading.append(note("Replace APP with your app, such as shop:app"));
+  if (app === null && attention.some((each) => each.command)) {
+    heading.append(note("Replace APP with your app, such as shop:app"));
+  }
   const groups = Object.keys(KINDS).map((kind) => concernsOfKind(kind, attention));
   update(byId("attention"), [element("section", "", heading, ...groups)]);
 }
@@ -229,6 +233,33 @@ function drawJobs({ subscriptions, depth_interval: interval }, jobs) {
   byId("jobs").parentElement.hidden = !jobs.length;
   byId("counts-age").textContent = countsAge(jobs, interval);
   update(byId("jobs"), [element("tr", "headings groups", ...titles), ...tableRows(columns, jobs)]);
+}
+
+// The running calls
+
+function callIds({ ids, deliveries }) {
+  const shown = ids.flatMap((id) => [element("code", "", id), " "]);
+  return deliveries > ids.length ? [...shown, muted(`and ${format(deliveries - ids.length)} more`)] : shown;
+}
+
+// Each job's longest call is listed before any job's second, so that one slow job does not hide another's stuck call.
+// Brief calls are left out, because the table would change at every refresh.
+function drawCalls({ subscriptions }) {
+  const calls = subscriptions
+    .flatMap((job) => job.longest_calls.map((call, rank) => ({ ...call, rank, job: job.subscription })))
+    .filter((call) => call.age >= SHOWN_FROM_SECONDS);
+  const longestOfEachJob = calls.filter((call) => call.rank === 0).length;
+  const shown = calls
+    .sort((a, b) => a.rank - b.rank || b.age - a.age)
+    .slice(0, Math.max(SHOWN_CALLS, longestOfEachJob))
+    .sort((a, b) => b.age - a.age);
+  const columns = [
+    { label: "Job", className: "name", content: (call) => bold(call.job) },
+    { label: "Running for", className: "main", content: (call) => duration(call.age) },
+    { label: "Id", className: "ids", content: callIds },
+  ];
+  byId("calls").parentElement.hidden = !shown.length;
+  update(byId("calls"), tableRows(columns, shown));
 }
 
 // The chart of all jobs together
@@ -362,6 +393,7 @@ async function refresh() {
   drawHeader(status);
   drawAttention(status, jobs);
   drawJobs(status, jobs);
+  drawCalls(status);
   drawActivity(status);
   drawSchedules(status);
   drawLedgers(status);

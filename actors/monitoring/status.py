@@ -42,7 +42,7 @@ class StatusApp(Instrument):
     """An ASGI application that reports on the runtime to which it was last passed as an instrument.
 
     It runs under any ASGI server, also in another thread than the runtime. It has no authentication, and shows names,
-    counts and the classes of errors, but no messages, credentials or error texts.
+    counts, the ids of running deliveries and the classes of errors, but no messages, credentials or error texts.
 
     It serves a page at `/`, the page's data at `/status.json`, the health at `/live` and `/ready`, and `/metrics`. In
     the data, a figure that is not known is `null`, and a schedule's next tick is calculated by this process's clock.
@@ -51,7 +51,9 @@ class StatusApp(Instrument):
 
     The page puts first what needs attention: health problems, jobs whose recent calls mostly fail, calls that have run
     for `stuck_after`, backlogs older than five minutes, dead letters of the last ten minutes, and pauses. The data has
-    these under `attention`, and the app's jobs that this worker does not consume under `unconsumed`.
+    these under `attention`, and the app's jobs that this worker does not consume under `unconsumed`. Each
+    subscription has its five `longest_calls`, with the `age` of each in seconds and the `ids` of its first deliveries.
+    Commands name the app as it was given to `trio-settlement run`, and otherwise as `APP`.
 
     Args:
         metrics: What to serve at `/metrics`, if anything. Pass it to the runtime too.
@@ -63,6 +65,8 @@ class StatusApp(Instrument):
         self._depth_interval = check_interval(depth_interval)
         self._metrics = metrics
         self._history: History | None = None
+        self._reference: str | None = None
+        """The `MODULE:NAME` of the application, if it is known."""
         self._files = {
             path: ((files("actors.monitoring") / name).read_bytes(), f"{kind}; charset=utf-8")
             for path, (name, kind) in _FILES.items()
@@ -155,7 +159,14 @@ class StatusApp(Instrument):
     def _status(self) -> dict[str, object]:
         if self._history is None:
             return empty_status_json()
-        return status_json(self._history)
+        return status_json(self._history, self._reference)
+
+
+def name_application(runtime: Runtime, reference: str) -> None:
+    """Internal. Make the commands on a runtime's status pages name the application by this `MODULE:NAME`."""
+    for instrument in runtime.instruments:
+        if isinstance(instrument, StatusApp):
+            instrument._reference = reference  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
 
 def _json(status: int, value: object) -> tuple[int, bytes, str]:

@@ -9,7 +9,7 @@ import attrs
 from actors.state import SubscriptionState
 from settlement.aliases import renamed_field
 
-__all__ = ["Health", "Problem", "Statistics"]
+__all__ = ["Health", "Problem", "RunningCall", "Statistics"]
 
 
 @attrs.frozen
@@ -54,6 +54,21 @@ class Health:
     def degraded(self) -> bool:
         """Whether there are any `problems`."""
         return bool(self.problems)
+
+
+@attrs.frozen
+class RunningCall:
+    """Internal. A handler call that is in progress.
+
+    Attributes:
+        ids: The ids of its first few deliveries.
+        deliveries: The number of its deliveries, which is more than one for a batch.
+        age: The seconds for which it has run.
+    """
+
+    ids: tuple[str, ...]
+    deliveries: int
+    age: float
 
 
 @renamed_field("in_hand", "in_flight")

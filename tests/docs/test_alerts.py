@@ -139,8 +139,15 @@ def test_a_database_outage_is_one_alert(tmp_path):
 
 
 def test_a_worker_that_stays_down_is_noticed_and_hides_no_failures(healthy, tmp_path):
-    failing = [changed(healthy, dict.fromkeys(FAILED_CALLS, minute)) for minute in range(6)]
-    assert_alerts(tmp_path, [[healthy] * 6 + failing, [healthy] + [None] * 11], "NotConsuming", "HandlersFailing")
+    failing = [changed(healthy, dict.fromkeys(FAILED_CALLS, 5 * minute)) for minute in range(7)]
+    assert_alerts(tmp_path, [[healthy] * 6 + failing, [healthy] + [None] * 12], "NotConsuming", "HandlersFailing")
+
+
+@pytest.mark.parametrize("failures", [[5], [1, 2, 3, 4, 5], [4, 4, 5]])
+def test_the_attempts_of_one_bad_message_on_a_quiet_queue_are_no_outage(failures, healthy, tmp_path):
+    counts = [0] * 6 + failures + [5] * 10
+    failing = [changed(healthy, dict.fromkeys(FAILED_CALLS, count)) for count in counts]
+    assert_alerts(tmp_path, [failing, [healthy] * len(counts)])
 
 
 def test_workers_that_are_no_longer_scraped_are_noticed(healthy, tmp_path):
@@ -150,7 +157,7 @@ def test_workers_that_are_no_longer_scraped_are_noticed(healthy, tmp_path):
 def test_a_deploy_raises_no_alert_and_hides_no_failures(healthy, tmp_path):
     deploy = [healthy] * 5 + [None]
     assert_alerts(tmp_path, [deploy + [healthy] * 70] * WORKERS)
-    failing = [changed(healthy, dict.fromkeys(FAILED_CALLS, minute)) for minute in range(6)]
+    failing = [changed(healthy, dict.fromkeys(FAILED_CALLS, 5 * minute)) for minute in range(6)]
     assert_alerts(tmp_path, [deploy + failing] * WORKERS, "HandlersFailing")
 
 

@@ -10,7 +10,7 @@ from actors.monitoring.attention import JobFacts, needing_attention
 from actors.monitoring.history import Reading, Totals
 from actors.monitoring.sampler import Sample
 from actors.monitoring.status import StatusApp
-from actors.reporting.health import Problem
+from actors.reporting.health import Problem, RunningCall
 from links.abc import Depth
 from links.memory import MemoryBroker
 from links.sql import SqlBroker
@@ -35,6 +35,8 @@ def job(
     name="q",
     stuck_after=300,
     listable=True,
+    call_age=None,
+    call_id="17",
     **state,
 ):
     """Each list has a figure for each of the latest minutes. Its first one also applies to the minutes before."""
@@ -47,7 +49,9 @@ def job(
         readings.append(Reading(readings[-1].time + 60, totals, *counts))
     statistics = Statistics(attached=True, degraded=(), in_flight=0, waiting=0, restarts=0, **state)
     queue = Sample(Depth(ready[-1], oldest_age=oldest_age), count_age)
-    return JobFacts(name, readings, statistics, queue, Sample(Depth(dead[-1]), count_age), stuck_after, listable)
+    dead_letters = Sample(Depth(dead[-1]), count_age)
+    calls = [] if call_age is None else [RunningCall((call_id,), 1, call_age)]
+    return JobFacts(name, readings, statistics, queue, dead_letters, stuck_after, listable, calls)
 
 
 CASES = {
@@ -55,13 +59,16 @@ CASES = {
     "a bad deploy after many successes": (job(succeeded=[1000, 0], failed=[0, 20]), "failing"),
     "a repair after many failures": (job(succeeded=[0, 20], failed=[1000, 0]), None),
     "a rare job that always fails": (job(failed=[0, 1, 0, 1, 0, 1, 0, 0]), "failing"),
+    "failures, and then nothing for four minutes": (job(failed=[0, 5, 0, 0, 0, 0]), "failing"),
+    "failures, and then nothing for five minutes": (job(failed=[0, 5, 0, 0, 0, 0, 0]), None),
+    "failures, and then a success": (job(failed=[0, 5, 0], succeeded=[0, 0, 1]), None),
     "two failures": (job(failed=[0, 2]), None),
     "half fail": (job(succeeded=[10], failed=[10]), None),
     "most fail": (job(succeeded=[10], failed=[11]), "failing"),
     "most ask to be called later": (job(postponed=[100], failed=[5]), None),
-    "a long call": (job(oldest_handler=299), None),
-    "a stuck call": (job(oldest_handler=30, stuck_after=30), "stuck"),
-    "calls may take any time": (job(oldest_handler=9999, stuck_after=None), None),
+    "a long call": (job(call_age=299), None),
+    "a stuck call": (job(call_age=30, stuck_after=30), "stuck"),
+    "calls may take any time": (job(call_age=9999, stuck_after=None), None),
     "a large but young backlog": (job(ready=[100_000], oldest_age=299), None),
     "an old backlog": (job(ready=[1], oldest_age=301), "backlog"),
     "no ages, and growing": (job(ready=[5, 6, 7]), "backlog"),
@@ -85,24 +92,37 @@ def test_a_job_needs_attention_only_for_a_reason(facts, kind):
 
 
 def troubled(**options):
-    return job(failed=[9], oldest_handler=400, ready=[1], oldest_age=400, dead=[0, 1], paused=True, **options)
+    return job(failed=[9], call_age=400, ready=[1], oldest_age=400, dead=[0, 1], paused=True, **options)
 
 
 def test_the_most_urgent_comes_first_and_a_name_is_one_argument_of_its_command():
     name = "Tom's $orders; all"
-    assert [shlex.split(each.command) for each in needing_attention([troubled(name=name)], [])] == [
-        ["trio-settlement", "jobs", "list", "APP", "-s", name, "--summary"],
-        ["trio-settlement", "jobs", "list", "APP", "-s", name, "--state", "running"],
-        ["trio-settlement", "jobs", "list", "APP", "-s", name, "--state", "ready"],
-        ["trio-settlement", "dead", "list", "APP", "-s", name, "--summary"],
-        ["trio-settlement", "resume", "APP", "-s", name],
+    assert [shlex.split(each.command) for each in needing_attention([troubled(name=name)], [], "shop:app")] == [
+        ["trio-settlement", "jobs", "list", "shop:app", "-s", name, "--summary"],
+        ["trio-settlement", "jobs", "show", "shop:app", "-s", name, "17"],
+        ["trio-settlement", "jobs", "list", "shop:app", "-s", name, "--state", "ready"],
+        ["trio-settlement", "dead", "list", "shop:app", "-s", name, "--summary"],
+        ["trio-settlement", "resume", "shop:app", "-s", name],
     ]
+
+
+@pytest.mark.parametrize(
+    ("call_id", "command"),
+    [
+        ("$(halt) now", "jobs show APP -s q '$(halt) now'"),
+        ("-1", "jobs show APP -s q -- -1"),
+        ("a\x03halt\n", "jobs list APP -s q --state running"),
+    ],
+)
+def test_the_id_of_a_stuck_call_can_be_pasted(call_id, command):
+    (concern,) = needing_attention([job(call_age=400, call_id=call_id)], [])
+    assert concern.command == f"trio-settlement {command}"
 
 
 def test_jobs_list_is_not_advised_where_it_would_be_refused():
     concerns = needing_attention([troubled(listable=False)], [])
     assert len(concerns) == 5
-    assert "jobs list" not in str(concerns)
+    assert "trio-settlement jobs" not in str(concerns)
 
 
 def test_an_outage_is_one_concern_and_comes_first():
@@ -161,6 +181,33 @@ async def test_the_first_load_shows_an_incident_and_a_later_one_that_it_is_over(
         page = await load(status)
         assert {name for _, name in found(page)} <= {"slow"}  # which may still be retried
         assert {each["history"]["seconds"] for each in page["subscriptions"]} == {605}
+
+
+async def test_the_longest_calls_are_listed_oldest_first(autojump_clock):
+    status = StatusApp()
+    app = App(MemoryBroker(), instruments=[status], grace=0)
+    singles = Job("singles", str)
+    batches = Job("batches", str)
+    ids = {singles: [], batches: []}
+
+    @app.handle(singles, concurrency=8)
+    async def handle_one(delivery):
+        ids[singles].append(delivery.id)
+        await trio.sleep_forever()
+
+    @app.handle(batches, size=7)
+    async def handle_batch(batch):
+        ids[batches] += [each.id for each in batch]
+        await trio.sleep_forever()
+
+    async with app.open():
+        await app.publish_many(batches, ["private"] * 7)
+        for _ in range(7):
+            await app.publish(singles, "private")
+            await trio.sleep(1)
+        calls = {each["name"]: each["longest_calls"] for each in (await load(status))["subscriptions"]}
+    assert calls["singles"] == [{"ids": [ids[singles][n]], "deliveries": 1, "age": 7 - n} for n in range(5)]
+    assert calls["batches"] == [{"ids": ids[batches][:5], "deliveries": 7, "age": 7}]
 
 
 async def test_a_job_without_a_handler_is_shown_and_needs_attention_only_for_its_backlog(autojump_clock):

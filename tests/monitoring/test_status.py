@@ -4,7 +4,9 @@ import itertools
 import os
 import re
 import socket
+import sqlite3
 import sys
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 
 import httpx  # noqa: ASYNC127 -- the locked test client
@@ -15,12 +17,13 @@ from starlette.routing import Mount, Router
 
 from actors import Runtime, Schedule, Subscription, open_runtime
 from actors.monitoring.metrics import Metrics
-from actors.monitoring.status import StatusApp
+from actors.monitoring.status import StatusApp, name_application
 from links.memory import MemoryBroker
 from links.sql import SqlBroker, Table
 from settlement import Policy, Retry
 from tests.actors.doubles import answers, numbered
 from tests.support.chromium import render
+from tests.support.waiting import until
 
 
 def mounted(app):
@@ -193,6 +196,28 @@ async def test_the_page_in_chromium(tmp_path, nursery):
     assert re.fullmatch(r"in \d+ \w+ \d+-01-01 03:00:00", cells["Next tick"])
     assert {"running", "ready", "connected", "delay timer"} <= set(re.findall(r">([^<]+)<", dom))
     assert '<path class="succeeded"' in dom
+
+
+@pytest.mark.long
+@pytest.mark.servers
+@pytest.mark.sqlite
+async def test_the_id_of_a_stuck_call_stays_text_in_chromium(tmp_path, nursery):
+    with closing(sqlite3.connect(tmp_path / "db", isolation_level=None)) as database:
+        database.execute("CREATE TABLE q (id TEXT PRIMARY KEY NOT NULL, body BLOB, locked_until REAL, attempt INTEGER)")
+        database.execute("INSERT INTO q VALUES ('<i>1</i>', 'private', NULL, 0)")
+    table = Table("q", id="id", payload="body", locked_until="locked_until", attempt="attempt")
+    subscription = Subscription(SqlBroker(f"sqlite:///{tmp_path}/db").queue(table), answers(taking=999), stuck_after=1)
+    app = StatusApp()
+    (url,) = await nursery.start(app.serve, 0)
+    async with open_runtime(subscription, instruments=[app], grace=0) as runtime:
+        name_application(runtime, "shop:app")
+        await until(lambda: (runtime.statistics()["q"].oldest_handler or 0) > 1)
+        dom, console = await render(url, tmp_path, "--virtual-time-budget=500")
+    assert console == []
+    assert "<i>" not in dom
+    assert '<td class="ids" data-label="Id"><code>&lt;i&gt;1&lt;/i&gt;</code>' in dom
+    assert "trio-settlement jobs show shop:app -s q '&lt;i&gt;1&lt;/i&gt;'" in re.sub("<.*?>", "", dom)
+    assert "APP" not in dom
 
 
 @pytest.mark.slow
