@@ -29,6 +29,7 @@ from actors.app.placement import Placement, PlacementForTest
 from actors.app.service import Service
 from actors.app.signatures import BatchDecorator, Decorator, HandlerOptions, RuntimeOptions
 from actors.app.unawaited import mark_as_async, must_be_awaited
+from actors.reporting.job_log import with_job_log
 from actors.runtime import Instrument, Runtime, follow_pauses, unconsumed
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription, BatchSubscription, Subscription
@@ -511,10 +512,17 @@ class App(Generic[S]):
         create: bool = False,
         broker: Broker | None = None,
         lifespan: Lifespan[S] | None = None,
+        log_jobs: bool = False,
     ) -> AbstractAsyncContextManager[Runtime, None]: ...
     @overload
     def open(
-        self, *, consume: bool, create: bool = False, broker: Broker | None = None, lifespan: Lifespan[S] | None = None
+        self,
+        *,
+        consume: bool,
+        create: bool = False,
+        broker: Broker | None = None,
+        lifespan: Lifespan[S] | None = None,
+        log_jobs: bool = False,
     ) -> AbstractAsyncContextManager[Runtime | None, None]: ...
     def open(
         self,
@@ -523,6 +531,7 @@ class App(Generic[S]):
         create: bool = False,
         broker: Broker | None = None,
         lifespan: Lifespan[S] | None = None,
+        log_jobs: bool = False,
     ) -> AbstractAsyncContextManager[Runtime | None, Any]:
         """Run the app in the background of an `async with` block. Leaving the block normally drains it.
 
@@ -540,6 +549,9 @@ class App(Generic[S]):
                 brokers, sources, dead letters, schedules, inboxes and `SqlBroker.transaction` move to it too. Any other
                 use of the app's broker raises an error. Pauses move in the same way, or else are not followed.
             lifespan: A lifespan to use in place of the app's, such as one that yields a test's client.
+            log_jobs: Whether to log a line for each delivery of each handler call, as `run --log-jobs` does. The lines
+                are INFO records of the logger `trio_settlement.jobs`, whatever the level of the root logger. They go
+                to standard error if no log handler takes INFO.
 
         Returns:
             An async context manager that yields the running `Runtime`, or None if the app only publishes.
@@ -556,7 +568,7 @@ class App(Generic[S]):
         if broker is not None and broker is not self.broker:
             _check_broker(broker)
             placement = PlacementForTest(broker, [self.broker], self._jobs.values(), in_memory=False)
-        return self._opened(placement, lifespan, consume=consume, create=create)
+        return self._opened(placement, lifespan, consume=consume, create=create, log_jobs=log_jobs)
 
     @asynccontextmanager
     async def in_memory(self, *, lifespan: Lifespan[S] | None = None) -> AsyncGenerator[AppTest, None]:
@@ -596,7 +608,7 @@ class App(Generic[S]):
 
     @asynccontextmanager
     async def _opened(
-        self, placement: Placement, lifespan: Lifespan[S] | None, *, consume: bool, create: bool
+        self, placement: Placement, lifespan: Lifespan[S] | None, *, consume: bool, create: bool, log_jobs: bool
     ) -> AsyncGenerator[Runtime | None]:
         """Run the app during a block, or join the run that a test has opened. Cancellation: as for `open`."""
         running = self._service_of_test()
@@ -605,7 +617,7 @@ class App(Generic[S]):
             yield running.runtime if consume else None
             return
         with placement.enforced():
-            service = self._service(placement, lifespan, consume=consume)
+            service = self._service(placement, lifespan, consume=consume, log_jobs=log_jobs)
             if create:
                 await self._create(placement)
             async with service.open():
@@ -660,10 +672,13 @@ class App(Generic[S]):
         *,
         consume: bool = True,
         choice: Choice = Choice(),
+        log_jobs: bool = False,
         **overrides: Any,
     ) -> Service:
         """Build one run of the app, with a runtime unless it only publishes. This does no I/O."""
         options = {**self._options, **overrides}
+        if log_jobs:
+            options = with_job_log(options)
         _check_lifespan(lifespan)
         service = Service(
             self._loop, lifespan or self._lifespan or nullcontext, options, partial(self._publishing_to, placement)

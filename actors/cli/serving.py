@@ -19,8 +19,9 @@ from actors.cli.signals import escalating
 from actors.cli.terminal import Terminal
 from actors.monitoring.counts import copy_counts, delivery_counts
 from actors.monitoring.sampler import INTERVAL
-from actors.monitoring.status import StatusApp
+from actors.monitoring.status import StatusApp, name_application
 from actors.portal.asyncio_portal import run_asyncio
+from actors.reporting.job_log import with_job_log
 from actors.runtime import Instrument, Runtime, add_instrument, unconsumed, uses_asyncio
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription
@@ -49,6 +50,7 @@ _ESCALATION: Final = {
 )
 @click.option("--grace", type=float, metavar="SECONDS", help="How long a drain waits for handlers.  [default: 15]")
 @click.option("--log-level", type=click.Choice(["debug", "info", "warning", "error"]), default="info")
+@click.option("--log-jobs", is_flag=True, help="Log each finished call: its job, id, key, attempt, time and outcome.")
 def run(
     terminal: Terminal,
     application: Application,
@@ -59,6 +61,7 @@ def run(
     host: str,
     depth_interval: float,
     grace: float | None,
+    log_jobs: bool,
 ) -> int:
     """Consume until stopped.
 
@@ -72,6 +75,8 @@ def run(
         raise click.UsageError("--grace does not apply to a Runtime; pass grace= when you create it")
     if (only or excepted) and isinstance(application, Runtime):
         raise click.UsageError("--only and --except do not apply to a Runtime; name an App or a list of subscriptions")
+    if log_jobs and isinstance(application, Runtime):
+        raise click.UsageError("--log-jobs does not apply to a Runtime; name an App or a list of subscriptions")
 
     status = None
     metrics = None if port is None else _metrics(application)
@@ -79,11 +84,12 @@ def run(
         instruments = _instruments(application)
         if metrics not in instruments:
             options["instruments"] = [metrics, *instruments]
-    service = _service(application, Choice(only, excepted), options)
+    service = _service(application, Choice(only, excepted), options, log_jobs=log_jobs)
     runtime = cast("Runtime", service.runtime)
     if port is not None:
         status = StatusApp(metrics=metrics, depth_interval=depth_interval or None)
         add_instrument(runtime, status)
+    name_application(runtime, click.get_current_context().params["reference"])
 
     terminal.serving = True
     code = trio.run(_serve, terminal, service, status, host, port or 0)
@@ -91,10 +97,12 @@ def run(
     return code
 
 
-def _service(application: Application, choice: Choice, options: dict[str, Any]) -> Service:
+def _service(application: Application, choice: Choice, options: dict[str, Any], *, log_jobs: bool) -> Service:
     """Build the service that runs an application's schedules, and the subscriptions that `choice` selects."""
     if isinstance(application, App):
-        return service_of(application, choice, **options)
+        return service_of(application, choice, log_jobs=log_jobs, **options)
+    if log_jobs:
+        options = with_job_log(options)
     left_out: list[AnySubscription] = []
     if not isinstance(application, Runtime):
         chosen, left_out = choice.split([each for each in application if not isinstance(each, Schedule)])

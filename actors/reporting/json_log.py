@@ -8,16 +8,21 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from links.abc import log
 from settlement.delivery import Delivery
 
-__all__ = ["json_fields", "named_in_log", "naming_calls"]
+__all__ = ["JOB_LOGGER", "json_fields", "named_in_log", "naming_calls"]
 
+JOB_LOGGER: Final = f"{log.name}.jobs"
+"""The name of the logger that writes a line for each delivery of each handler call."""
 _OWN_FIELDS: Final = ("subscription", "delivery_id", "attempt")
+_JOB_FIELDS: Final = (*_OWN_FIELDS, "key", "duration", "outcome", "error_type")
 _BLANK_RECORD: Final = logging.LogRecord("", logging.NOTSET, "", 0, "", None, None)
 _STANDARD_ATTRIBUTES: Final = frozenset({*vars(_BLANK_RECORD), "message", "asctime"})
+_ORDINARY_NUMBERS: Final = 2**63
+"""Numbers of a smaller magnitude are valid JSON, and need no check. NaN is not among them."""
 
 _NAMES_CALLS: Final = ContextVar("trio_settlement.names_calls", default=False)
 _CALL: Final[ContextVar[tuple[str, str | None, int | None] | None]] = ContextVar("trio_settlement.call", default=None)
@@ -60,25 +65,27 @@ def json_fields(record: logging.LogRecord) -> dict[str, Any]:
 
     The application's fields are nested under `extra`, so that their names cannot collide with the others.
     """
-    extra = {str(name): _json_value(value) for name, value in vars(record).items() if name not in _STANDARD_ATTRIBUTES}
+    extra = {str(name): value for name, value in vars(record).items() if name not in _STANDARD_ATTRIBUTES}
     fields: dict[str, Any] = {
         "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
         "logger": record.name,
     }
     call = _CALL.get()
-    if call is None or record.name == log.name:
-        for name in _OWN_FIELDS:
-            fields[name] = extra.pop(name, None)
+    if call is None or record.name in (log.name, JOB_LOGGER):
+        for name in _JOB_FIELDS if record.name == JOB_LOGGER else _OWN_FIELDS:
+            fields[name] = _json_value(extra.pop(name, None))
     else:
         fields.update(zip(_OWN_FIELDS, call, strict=True))
     if extra:
-        fields["extra"] = extra
+        fields["extra"] = {name: _json_value(value) for name, value in extra.items()}
     return fields
 
 
 def _json_value(value: object) -> object:
     """Return a copy of a value in strict JSON, or its text if it has none, as with NaN or a list that holds itself."""
     if value is None or isinstance(value, str):
+        return value
+    if type(value) in (int, float) and abs(cast("float", value)) < _ORDINARY_NUMBERS:
         return value
     with suppress(Exception):
         return json.loads(json.dumps(value, allow_nan=False, default=str))

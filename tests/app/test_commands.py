@@ -133,6 +133,8 @@ def test_run_serves_its_status_and_leaves_the_lifespan_after_cancelling_the_hand
         for path in ("ready", "status.json", "metrics"):
             with urlopen(f"{url}/{path}") as response:  # noqa: S310 -- the worker on loopback
                 assert response.status == 200
+                if path == "status.json":
+                    assert json.load(response)["app"] == "worker:app"
         process.terminate()
         assert any("3600 s to finish" in each for each in messages)
         process.send_signal(signal.SIGINT)
