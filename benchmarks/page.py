@@ -40,7 +40,7 @@ PANELS: Final = {
 """The cases in each panel of the chart. They share our rounds."""
 SECTIONS: Final = {
     "summary": f"({'|'.join(SUMMARY)})$",
-    "metrics": "amqp-metrics",
+    "metrics": "amqp-metrics|app-trio-log-jobs",
     "ordered": r"\w+-ordered",
     "options": (
         r"\w+-dead-letters|postgres-publish-notify|app-insert-commits|.*-async-commit|memory-(serial|app)"

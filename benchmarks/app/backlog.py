@@ -18,6 +18,7 @@ from benchmarks.app.programs import APP
 from benchmarks.rounds import ROUND_TIMEOUT
 from benchmarks.sql.delay_proxy import delayed
 from benchmarks.sql.processes import Program, Worker
+from benchmarks.stopwatch import Timing
 
 ROUND_TRIP: Final = 0.002
 """The seconds that are added to each round trip if the server is `far`."""
@@ -91,10 +92,15 @@ def check_every_job_works(database: Database, worker: Worker, *, jobs: int, **op
     finished(database, APP, worker, earlier_calls + jobs, jobs=jobs)
 
 
-def rate(
-    new_database: NewDatabase, program: Program, *, count: int, jobs: int = 1, far: bool = False, **options: Any
-) -> float:
+def rate(new_database: NewDatabase, program: Program, **options: Any) -> float:
     """Return the messages per second at which a worker with these options finishes a new backlog."""
+    return timing(new_database, program, **options).rate
+
+
+def timing(
+    new_database: NewDatabase, program: Program, *, count: int, jobs: int = 1, far: bool = False, **options: Any
+) -> Timing:
+    """Return the rate and the CPU time with which a worker with these options finishes a new backlog."""
     warm_up = int(count * WARM_UP_SHARE)
     with new_database() as database, ExitStack() as stack:
         fill(database, program, count, jobs=jobs)
@@ -104,4 +110,5 @@ def rate(
         with program.worker("work", url, jobs=jobs, warm_up=warm_up, **options) as worker:
             worker.signal()
             ended = finished(database, program, worker, count, jobs=jobs)
-            return (count - warm_up) / (ended - worker.progress()["began"])
+            progress = worker.progress()
+            return Timing.of(count - warm_up, progress["cpu"] - progress["cpu_before"], ended - progress["began"])

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 import time
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, Literal
 
 import trio
@@ -41,8 +43,8 @@ async def _report_arrival(delivery: Delivery[Stamped]) -> None:
     program.arrived(delivery.message.stamp)
 
 
-async def _consume(app: App[None]) -> None:
-    async with app.open() as runtime:
+async def _consume(app: App[None], *, log_jobs: bool) -> None:
+    async with app.open(log_jobs=log_jobs) as runtime:
         await runtime.finished()
 
 
@@ -86,8 +88,9 @@ def work(
     runs_on: Literal["trio", "asyncio", "threads"] = "trio",
     some_ordered: bool = False,
     quiet: bool = False,
+    job_log: str | None = None,
 ) -> None:
-    """With `quiet`, a further job prints how late each of its handlers starts."""
+    """With `quiet`, a further job prints how late each of its handlers starts. `job_log` is a file to log jobs in."""
     counting = threading.Lock()
 
     async def on_trio(_delivery: Delivery[Email]) -> None:
@@ -116,13 +119,17 @@ def work(
     if quiet:
         app.handle(QUIET)(_report_arrival)
 
+    consume = partial(_consume, app, log_jobs=job_log is not None)
+    if job_log is not None:
+        logging.basicConfig(filename=job_log, format="%(asctime)s %(levelname)s %(message)s")
+
     progress = program.serve(warm_up)
     if runs_on == "asyncio":
         import uvloop  # noqa: PLC0415 -- the other cases run without it
 
-        uvloop.run(_consume(app))
+        uvloop.run(consume())
     else:
-        trio.run(_consume, app)
+        trio.run(consume)
 
 
 def start(url: str, *, jobs: int, create: bool) -> None:

@@ -37,7 +37,7 @@ class Worker:
         self._process.stdin.write(b"\n")
 
     def progress(self) -> dict[str, Any]:
-        """Return `calls`, `began` and the `cpu` seconds so far."""
+        """Return `calls`, `began`, the `cpu` seconds so far, and the `cpu_before` it began."""
         self.signal()
         answer = self.read()
         assert isinstance(answer, dict), "a message was handled twice"

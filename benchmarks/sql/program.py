@@ -31,11 +31,14 @@ class Progress:
     def __init__(self, warm_up: int = 0) -> None:
         self.calls, self._warm_up = 0, warm_up
         self.began: float | None = None
+        self.cpu_before = 0.0
+        """The process's CPU seconds at that time."""
 
     def tick(self) -> None:
         """Count a handler call."""
         if self.calls == self._warm_up:
             self.began = time.time()
+            self.cpu_before = time.process_time()
         self.calls += 1
 
 
@@ -50,7 +53,8 @@ def serve(warm_up: int = 0) -> Progress:
 
     def answer() -> None:
         for _ in sys.stdin:
-            say({"calls": progress.calls, "began": progress.began, "cpu": time.process_time()})
+            cpu = {"cpu": time.process_time(), "cpu_before": progress.cpu_before}
+            say({"calls": progress.calls, "began": progress.began, **cpu})
         os._exit(0)
 
     say("ready")
