@@ -8,9 +8,9 @@ thread runs on after its lease is lost.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import attrs
 import trio
@@ -29,8 +29,11 @@ __all__ = ["with_job_log"]
 
 _SPLIT: Final = "split"
 """The outcome of a delivery whose batch has failed, and that gets a call of its own instead of a final status."""
+_TEMPLATE: Final = "%s: delivery %s (attempt %d): %s after %.3f s%s"
 
 _log: Final = logging.getLogger(JOB_LOGGER)
+_Line: TypeAlias = tuple["_Call", Delivery[Any], str]
+"""A call, one of its deliveries, and that delivery's outcome."""
 
 
 @attrs.define(eq=False)
@@ -42,14 +45,14 @@ class _Call:
         seconds: How long it ran.
         error_type: The class name of its failure, if it has one.
         ended: Whether its duration and failure are known.
-        unwritten: Deliveries whose outcome is known, with that outcome, until the call has ended.
+        unwritten: The lines whose outcome is known, until the call has ended.
     """
 
     subscription: str
     seconds: float = 0.0
     error_type: str | None = None
     ended: bool = False
-    unwritten: list[tuple[Delivery[Any], str]] = attrs.field(factory=list[tuple[Delivery[Any], str]])
+    unwritten: list[_Line] | None = None
 
 
 class _JobLog(Instrument):
@@ -97,8 +100,9 @@ class _JobLog(Instrument):
         if failure is not None:
             call.error_type = type(leaves(failure)[0]).__name__
         if call.unwritten:
-            self._write(_record(call, delivery, outcome) for delivery, outcome in call.unwritten)
-            call.unwritten.clear()
+            lines = call.unwritten
+            call.unwritten = None
+            self._write(lines)
 
     def observe(self, event: Event) -> None:
         """Take the final statuses from the ledger's entries."""
@@ -107,19 +111,20 @@ class _JobLog(Instrument):
 
     def _conclude(self, deliveries: Iterable[Delivery[Any]], outcome: str) -> None:
         """Give deliveries their outcome. Those for which the handler was never called get no line."""
-        records: list[logging.LogRecord] = []
+        lines: list[_Line] = []
         for delivery in deliveries:
             call = self._calls.pop(delivery, None)
             if call is None:
                 continue
             if call.ended:
-                records.append(_record(call, delivery, outcome))
+                lines.append((call, delivery, outcome))
             else:
-                call.unwritten.append((delivery, outcome))
-        self._write(records)
+                call.unwritten = call.unwritten or []
+                call.unwritten.append((call, delivery, outcome))
+        self._write(lines)
 
-    def _write(self, records: Iterable[logging.LogRecord]) -> None:
-        """Pass records to the application's log handlers, or to standard error if none of those takes INFO.
+    def _write(self, lines: Iterable[_Line]) -> None:
+        """Pass lines to the application's log handlers, or to standard error if none of those takes INFO.
 
         The user has asked for these lines, so the levels of the logger's ancestors do not apply. This is decided anew
         each time, because an application may configure logging in its lifespan.
@@ -128,7 +133,7 @@ class _JobLog(Instrument):
             return
         _log.disabled = False  # dictConfig and fileConfig disable the loggers that exist already
         handle = _log.handle if _has_handler_for_info(_log) else self._standard_error.handle
-        for record in records:
+        for record in _records(lines):
             handle(record)
 
 
@@ -151,25 +156,42 @@ def _has_handler_for_info(logger: logging.Logger) -> bool:
     return logger.propagate and logger.parent is not None and _has_handler_for_info(logger.parent)
 
 
-def _record(call: _Call, delivery: Delivery[Any], outcome: str) -> logging.LogRecord:
-    """Build a delivery's line. Its id and key are users' text, so neither may break the line."""
+def _records(lines: Iterable[_Line]) -> Iterator[logging.LogRecord]:
+    """Yield a record for each of the lines that are written together.
+
+    Most of a record's cost is in looking up the time, the thread and the process. Later records copy those from the
+    first, unless the application has a record factory of its own.
+    """
+    shared: dict[str, Any] | None = None
+    for call, delivery, outcome in lines:
+        arguments = _arguments(call, delivery, outcome)
+        if shared is None:
+            record = _log.makeRecord(JOB_LOGGER, logging.INFO, __file__, 0, _TEMPLATE, arguments, None)
+            if logging.getLogRecordFactory() is logging.LogRecord:
+                shared = vars(record).copy()
+        else:
+            record = object.__new__(logging.LogRecord)  # `copy.copy` is no faster than the constructor
+            record.__dict__ = shared.copy()
+            record.args = arguments
+        # As `extra`, these would raise KeyError if the application's record factory had set one of them.
+        vars(record).update(
+            subscription=call.subscription,
+            delivery_id=delivery.id,
+            attempt=delivery.attempt,
+            key=delivery.key,
+            duration=call.seconds,
+            outcome=outcome,
+            error_type=call.error_type,
+        )
+        yield record
+
+
+def _arguments(call: _Call, delivery: Delivery[Any], outcome: str) -> tuple[object, ...]:
+    """Return the arguments of `_TEMPLATE`. The id and the key are users' text, so neither may break the line."""
     shown_id = delivery.id if delivery.id.isprintable() else repr(delivery.id)
     details = ""
     if delivery.key is not None:
         details += f", key {delivery.key!r}"
     if call.error_type is not None:
         details += f", error {call.error_type}"
-    template = "%s: delivery %s (attempt %d): %s after %.3f s%s"
-    arguments = (call.subscription, shown_id, delivery.attempt, outcome, call.seconds, details)
-    record = _log.makeRecord(JOB_LOGGER, logging.INFO, __file__, 0, template, arguments, None)
-    # As `extra`, these would raise KeyError if the application's record factory had set one of them.
-    vars(record).update(
-        subscription=call.subscription,
-        delivery_id=delivery.id,
-        attempt=delivery.attempt,
-        key=delivery.key,
-        duration=round(call.seconds, 6),
-        outcome=outcome,
-        error_type=call.error_type,
-    )
-    return record
+    return call.subscription, shown_id, delivery.attempt, outcome, call.seconds, details

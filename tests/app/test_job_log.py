@@ -148,6 +148,26 @@ async def test_each_call_of_a_split_batch_has_its_lines(autojump_clock, caplog):
     ]
 
 
+@pytest.mark.parametrize("own_factory", [False, True])
+async def test_lines_that_are_written_together_have_their_own_text(own_factory, autojump_clock, caplog, request):
+    def factory(*arguments):
+        record = logging.LogRecord(*arguments)
+        record.first_text = record.getMessage()
+        record.attempt = "the application's"
+        return record
+
+    if own_factory:
+        logging.setLogRecordFactory(factory)
+        request.addfinalizer(lambda: logging.setLogRecordFactory(logging.LogRecord))
+    app = App(MemoryBroker())
+    app.handle(ORDERS, size=3)(take_two_seconds)
+    async with app.open(log_jobs=True) as runtime:
+        await app.publish_many(ORDERS, ["1", "2", "3"], key=str)
+        await runtime.wait_for("orders", acked=3)
+    expected = [(f"orders: delivery {n} (attempt 1): acked after 2.000 s, key '{n}'", 1) for n in (1, 2, 3)]
+    assert lines(caplog, "first_text" if own_factory else "message", "attempt") == expected
+
+
 async def run_one_job(**options):
     app = App(MemoryBroker())
     app.handle(ORDERS)(take_two_seconds)
