@@ -42,7 +42,7 @@ RATIOS: Final = {
     "app-jobs-sqlite": 0.8,
     "app-jobs-pickup": 0.5,
     "app-(asyncio|threads)": 1.5,
-    "app-trio-log-jobs": 0.85,
+    "app-trio-log-jobs(-logging)?": 0.85,
     "app-defaults": 2,
     "app-start(-create)?": 1 / 3,  # at most 3 times as long
     "app-idle": 1 / 1.5,  # at most 1.5 times the CPU time

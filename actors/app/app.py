@@ -30,6 +30,7 @@ from actors.app.service import Service
 from actors.app.signatures import BatchDecorator, Decorator, HandlerOptions, RuntimeOptions
 from actors.app.unawaited import mark_as_async, must_be_awaited
 from actors.reporting.job_log import with_job_log
+from actors.reporting.job_output import JobOutput
 from actors.runtime import Instrument, Runtime, follow_pauses, unconsumed
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription, BatchSubscription, Subscription
@@ -617,7 +618,7 @@ class App(Generic[S]):
             yield running.runtime if consume else None
             return
         with placement.enforced():
-            service = self._service(placement, lifespan, consume=consume, log_jobs=log_jobs)
+            service = self._service(placement, lifespan, consume=consume, job_output=JobOutput() if log_jobs else None)
             if create:
                 await self._create(placement)
             async with service.open():
@@ -672,13 +673,13 @@ class App(Generic[S]):
         *,
         consume: bool = True,
         choice: Choice = Choice(),
-        log_jobs: bool = False,
+        job_output: JobOutput | None = None,
         **overrides: Any,
     ) -> Service:
         """Build one run of the app, with a runtime unless it only publishes. This does no I/O."""
         options = {**self._options, **overrides}
-        if log_jobs:
-            options = with_job_log(options)
+        if job_output is not None:
+            options = with_job_log(options, job_output)
         _check_lifespan(lifespan)
         service = Service(
             self._loop, lifespan or self._lifespan or nullcontext, options, partial(self._publishing_to, placement)

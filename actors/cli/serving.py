@@ -22,6 +22,7 @@ from actors.monitoring.sampler import INTERVAL
 from actors.monitoring.status import StatusApp, name_application
 from actors.portal.asyncio_portal import run_asyncio
 from actors.reporting.job_log import with_job_log
+from actors.reporting.job_output import JobOutput
 from actors.runtime import Instrument, Runtime, add_instrument, unconsumed, uses_asyncio
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription
@@ -84,7 +85,8 @@ def run(
         instruments = _instruments(application)
         if metrics not in instruments:
             options["instruments"] = [metrics, *instruments]
-    service = _service(application, Choice(only, excepted), options, log_jobs=log_jobs)
+    job_output = JobOutput(terminal, terminal.as_json) if log_jobs else None
+    service = _service(application, Choice(only, excepted), options, job_output)
     runtime = cast("Runtime", service.runtime)
     if port is not None:
         status = StatusApp(metrics=metrics, depth_interval=depth_interval or None)
@@ -97,12 +99,14 @@ def run(
     return code
 
 
-def _service(application: Application, choice: Choice, options: dict[str, Any], *, log_jobs: bool) -> Service:
+def _service(
+    application: Application, choice: Choice, options: dict[str, Any], job_output: JobOutput | None
+) -> Service:
     """Build the service that runs an application's schedules, and the subscriptions that `choice` selects."""
     if isinstance(application, App):
-        return service_of(application, choice, log_jobs=log_jobs, **options)
-    if log_jobs:
-        options = with_job_log(options)
+        return service_of(application, choice, job_output=job_output, **options)
+    if job_output is not None:
+        options = with_job_log(options, job_output)
     left_out: list[AnySubscription] = []
     if not isinstance(application, Runtime):
         chosen, left_out = choice.split([each for each in application if not isinstance(each, Schedule)])

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from links.abc import log
 from settlement.delivery import Delivery
@@ -21,8 +21,6 @@ _OWN_FIELDS: Final = ("subscription", "delivery_id", "attempt")
 _JOB_FIELDS: Final = (*_OWN_FIELDS, "key", "duration", "outcome", "error_type")
 _BLANK_RECORD: Final = logging.LogRecord("", logging.NOTSET, "", 0, "", None, None)
 _STANDARD_ATTRIBUTES: Final = frozenset({*vars(_BLANK_RECORD), "message", "asctime"})
-_ORDINARY_NUMBERS: Final = 2**63
-"""Numbers of a smaller magnitude are valid JSON, and need no check. NaN is not among them."""
 
 _NAMES_CALLS: Final = ContextVar("trio_settlement.names_calls", default=False)
 _CALL: Final[ContextVar[tuple[str, str | None, int | None] | None]] = ContextVar("trio_settlement.call", default=None)
@@ -84,8 +82,6 @@ def json_fields(record: logging.LogRecord) -> dict[str, Any]:
 def _json_value(value: object) -> object:
     """Return a copy of a value in strict JSON, or its text if it has none, as with NaN or a list that holds itself."""
     if value is None or isinstance(value, str):
-        return value
-    if type(value) in (int, float) and abs(cast("float", value)) < _ORDINARY_NUMBERS:
         return value
     with suppress(Exception):
         return json.loads(json.dumps(value, allow_nan=False, default=str))

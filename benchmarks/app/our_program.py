@@ -6,8 +6,10 @@ import asyncio
 import logging
 import threading
 import time
+from contextlib import ExitStack, redirect_stderr
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, Literal
 
 import trio
@@ -89,8 +91,12 @@ def work(
     some_ordered: bool = False,
     quiet: bool = False,
     job_log: str | None = None,
+    configure_logging: bool = False,
 ) -> None:
-    """With `quiet`, a further job prints how late each of its handlers starts. `job_log` is a file to log jobs in."""
+    """With `quiet`, a further job prints how late each of its handlers starts.
+
+    With `job_log`, the app logs its jobs, and standard error goes to that file.
+    """
     counting = threading.Lock()
 
     async def on_trio(_delivery: Delivery[Email]) -> None:
@@ -120,16 +126,19 @@ def work(
         app.handle(QUIET)(_report_arrival)
 
     consume = partial(_consume, app, log_jobs=job_log is not None)
-    if job_log is not None:
-        logging.basicConfig(filename=job_log, format="%(asctime)s %(levelname)s %(message)s")
-
     progress = program.serve(warm_up)
-    if runs_on == "asyncio":
-        import uvloop  # noqa: PLC0415 -- the other cases run without it
+    with ExitStack() as stack:
+        if job_log is not None:
+            file = stack.enter_context(Path(job_log).open("w", encoding="utf-8"))
+            stack.enter_context(redirect_stderr(file))
+        if configure_logging:
+            logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
+        if runs_on == "asyncio":
+            import uvloop  # noqa: PLC0415 -- the other cases run without it
 
-        uvloop.run(consume())
-    else:
-        trio.run(consume)
+            uvloop.run(consume())
+        else:
+            trio.run(consume)
 
 
 def start(url: str, *, jobs: int, create: bool) -> None:

@@ -31,11 +31,11 @@ def emptied(url: str) -> Generator[Database, None, None]:
         )
 
 
-def with_job_log(new_database: NewDatabase, *, count: int, concurrency: int) -> Timing:
+def with_job_log(new_database: NewDatabase, *, count: int, concurrency: int, **options: Any) -> Timing:
     """Measure an app that logs its jobs in a file, and check that it did."""
     with TemporaryDirectory() as folder:
         path = Path(folder) / "jobs.log"
-        result = timing(new_database, APP, count=count, concurrency=concurrency, job_log=str(path))
+        result = timing(new_database, APP, count=count, concurrency=concurrency, job_log=str(path), **options)
         lines = path.read_text(encoding="utf-8").count(": acked after ")
     # The worker is killed once the table is empty, when the lines of its last settlements may still be unwritten.
     assert count - 4 * concurrency <= lines <= count, f"{lines} lines for {count} messages"
@@ -57,9 +57,10 @@ def comparisons(*, quick: bool) -> Iterator[Comparison]:
             peer = Peer(f"app-{runs_on}", PGQUEUER.name, partial(side, PGQUEUER))
             yield compare(partial(side, APP, runs_on=runs_on), [peer])
 
-        peer = Peer("app-trio-log-jobs", "no job log", partial(timing, new_database, APP, **backlog))
-        ours = partial(with_job_log, new_database, **backlog)
-        yield compare(ours, [peer], rounds=5 if quick else 9, budget=UNLIMITED)
+        for case, configure_logging in (("app-trio-log-jobs", False), ("app-trio-log-jobs-logging", True)):
+            peer = Peer(case, "no job log", partial(timing, new_database, APP, **backlog))
+            ours = partial(with_job_log, new_database, configure_logging=configure_logging, **backlog)
+            yield compare(ours, [peer], rounds=5 if quick else 9, budget=UNLIMITED)
 
         side = partial(rate, new_database, count=1_600 // divisor)
         yield compare(partial(side, APP), [Peer("app-defaults", PROCRASTINATE.name, partial(side, PROCRASTINATE))])

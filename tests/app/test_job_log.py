@@ -1,10 +1,13 @@
 """The job log has one true line for each delivery of each call, and appears however logging is configured."""
 
+import io
 import json
 import logging
+import os
 import subprocess
 import sys
 from collections import Counter
+from datetime import UTC, datetime
 
 import pytest
 import trio
@@ -148,26 +151,6 @@ async def test_each_call_of_a_split_batch_has_its_lines(autojump_clock, caplog):
     ]
 
 
-@pytest.mark.parametrize("own_factory", [False, True])
-async def test_lines_that_are_written_together_have_their_own_text(own_factory, autojump_clock, caplog, request):
-    def factory(*arguments):
-        record = logging.LogRecord(*arguments)
-        record.first_text = record.getMessage()
-        record.attempt = "the application's"
-        return record
-
-    if own_factory:
-        logging.setLogRecordFactory(factory)
-        request.addfinalizer(lambda: logging.setLogRecordFactory(logging.LogRecord))
-    app = App(MemoryBroker())
-    app.handle(ORDERS, size=3)(take_two_seconds)
-    async with app.open(log_jobs=True) as runtime:
-        await app.publish_many(ORDERS, ["1", "2", "3"], key=str)
-        await runtime.wait_for("orders", acked=3)
-    expected = [(f"orders: delivery {n} (attempt 1): acked after 2.000 s, key '{n}'", 1) for n in (1, 2, 3)]
-    assert lines(caplog, "first_text" if own_factory else "message", "attempt") == expected
-
-
 async def run_one_job(**options):
     app = App(MemoryBroker())
     app.handle(ORDERS)(take_two_seconds)
@@ -204,37 +187,71 @@ async def test_a_line_appears_once_however_logging_is_configured(
     assert line in getattr(captured, stream)
 
 
+async def test_a_closed_standard_error_does_not_stop_the_app(autojump_clock):
+    closed = io.StringIO()
+    closed.close()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(logging.root, "handlers", [])
+        patch.setattr(sys, "stderr", closed)
+        await run_one_job(log_jobs=True)
+
+
 WORKER = """
-import signal
-from actors import App, Job
+import logging, signal
+from actors import App, Job, Runtime
 from links.memory import MemoryBroker
 from settlement import OutgoingMessage
 
+ORDERS = Job("orders", str)
 app = App(MemoryBroker())
 app.broker.fill("orders", [OutgoingMessage(b'"private"', key="customer 42")])
 
-@app.handle(Job("orders", str))
+@app.handle(ORDERS)
 async def ship(delivery):
     signal.raise_signal(signal.SIGTERM)
+
+def with_a_file():
+    logging.getLogger("trio_settlement.jobs").addHandler(logging.FileHandler("jobs.log"))
+    return app
+
+subscriptions = [app.subscription(ORDERS)]
+runtime = Runtime(*subscriptions)
 """
 
 
+def run(folder, name, *options):
+    (folder / "shop.py").write_text(WORKER)
+    command = [sys.executable, "-m", "actors.cli", "run", f"shop:{name}", "--log-jobs", "--log-level=error", *options]
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    done = subprocess.run(
+        command, cwd=folder, env=environment, capture_output=True, text=True, timeout=PATIENCE, check=False
+    )
+    return done.stderr
+
+
 @pytest.mark.slow
-def test_run_writes_the_fields_as_json_at_any_log_level(tmp_path, monkeypatch):
-    (tmp_path / "shop.py").write_text(WORKER)
-    monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    command = [sys.executable, "-m", "actors.cli", "run", "shop:app", "--log-jobs", "--json", "--log-level", "error"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE, check=True)
-    line = json.loads(done.stderr)
+@pytest.mark.parametrize("name", ["app", "with_a_file"])
+def test_run_writes_the_fields_as_json_at_any_log_level(name, tmp_path):
+    line = json.loads(run(tmp_path, name, "--json"))
+    message = line.pop("message")
+    assert message.startswith("orders: delivery 1 (attempt 1): acked after ")
     assert line.pop("duration") >= 0
-    assert f"delivery {line.pop('delivery_id')} " in line.pop("message")
-    del line["time"]
+    assert datetime.fromisoformat(line.pop("time")).tzinfo is UTC
     assert line == {
         "level": "info",
         "logger": LOGGER,
         "subscription": "orders",
+        "delivery_id": "1",
         "attempt": 1,
         "key": "customer 42",
         "outcome": "acked",
         "error_type": None,
     }
+    if name == "with_a_file":
+        assert (tmp_path / "jobs.log").read_text() == f"{message}\n"
+
+
+@pytest.mark.slow
+def test_run_logs_a_list_of_subscriptions_and_refuses_a_runtime(tmp_path):
+    assert " Info: orders: delivery 1 (attempt 1): acked after " in run(tmp_path, "subscriptions")
+    assert "--log-jobs does not apply to a Runtime" in run(tmp_path, "runtime")
