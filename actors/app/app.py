@@ -25,11 +25,11 @@ from actors.app.choice import Choice
 from actors.app.handlers import check_annotation
 from actors.app.in_memory import AppTest
 from actors.app.inventory import Inventory, unhandled_jobs
+from actors.app.job_log import with_job_log
 from actors.app.placement import Placement, PlacementForTest
 from actors.app.service import Service
 from actors.app.signatures import BatchDecorator, Decorator, HandlerOptions, RuntimeOptions
 from actors.app.unawaited import mark_as_async, must_be_awaited
-from actors.reporting.job_log import with_job_log
 from actors.reporting.job_output import JobOutput
 from actors.runtime import Instrument, Runtime, follow_pauses, unconsumed
 from actors.schedule import Schedule

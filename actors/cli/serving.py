@@ -13,6 +13,7 @@ import trio
 
 from actors.app.app import App, service_of
 from actors.app.choice import Choice
+from actors.app.job_log import with_job_log
 from actors.app.service import Service
 from actors.cli.application import Application, runtime_of, with_application
 from actors.cli.signals import escalating
@@ -21,7 +22,6 @@ from actors.monitoring.counts import copy_counts, delivery_counts
 from actors.monitoring.sampler import INTERVAL
 from actors.monitoring.status import StatusApp, name_application
 from actors.portal.asyncio_portal import run_asyncio
-from actors.reporting.job_log import with_job_log
 from actors.reporting.job_output import JobOutput
 from actors.runtime import Instrument, Runtime, add_instrument, unconsumed, uses_asyncio
 from actors.schedule import Schedule

@@ -1,4 +1,4 @@
-"""The form of the job log's lines, and where they are written. `actors.reporting.job_log` decides what they say."""
+"""The form of the job log's lines, and where they are written. `actors.app.job_log` decides what they say."""
 
 from __future__ import annotations
 
