@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from links.abc import Publisher, Source
 from links.errors import PublishNotAccepted
 from links.memory import MemoryBroker
 from links.sql import Inbox, InboxTable, SqlBroker, Table, forward, insert, transaction
-from settlement import DeadLetter, Delivery, Outcome, Policy, Retry, RetryAfter
+from settlement import DeadLetter, Delivery, FailureRecord, Outcome, Policy, Retry, RetryAfter
 from settlement.delivery import OutgoingMessage
 from tests.support.mysql_tables import MysqlTables
 from tests.support.outbox_fixtures import BOTH
@@ -221,6 +222,17 @@ async def test_a_follow_up_keeps_its_id_when_it_is_replayed(broker: SqlBroker) -
     await relay(broker.queue(FIRST), memory.publisher("out"), 1)
     before, after = ids_of(memory.ready("out"))
     assert before == after != cause.headers[ID]
+
+
+@pytest.mark.slow
+@pytest.mark.sqlite
+async def test_a_failure_record_does_not_change_an_id(broker: SqlBroker) -> None:
+    record = FailureRecord("E", "", 1, "first", datetime.now(UTC), "main.first", host="web", pid=7)
+    plain = await relayed(broker, FIRST, [OutgoingMessage(b"order")])
+    recorded = await relayed(broker, FIRST, [OutgoingMessage(b"order", record.headers)])
+    (plain_id,) = ids_of(plain)
+    (recorded_id,) = ids_of(recorded)
+    assert plain_id.partition(b"-")[2] == recorded_id.partition(b"-")[2]  # the hash after the row's id
 
 
 @pytest.mark.slow
