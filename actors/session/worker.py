@@ -153,7 +153,7 @@ class Worker:
         self.thread_calls = ThreadCalls(context.threads)
         self._other_threads: list[None] = []
         self._raised = Raised()
-        self._report = CallReport(context.recorder)
+        self._report = CallReport(context.recorder, self)
 
     @property
     def deliveries(self) -> Sequence[Received[Any]]:

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 import time
+from contextlib import ExitStack, redirect_stderr
 from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
 from typing import Any, Final, Literal
 
 import trio
@@ -41,8 +45,8 @@ async def _report_arrival(delivery: Delivery[Stamped]) -> None:
     program.arrived(delivery.message.stamp)
 
 
-async def _consume(app: App[None]) -> None:
-    async with app.open() as runtime:
+async def _consume(app: App[None], *, log_jobs: bool) -> None:
+    async with app.open(log_jobs=log_jobs) as runtime:
         await runtime.finished()
 
 
@@ -86,8 +90,13 @@ def work(
     runs_on: Literal["trio", "asyncio", "threads"] = "trio",
     some_ordered: bool = False,
     quiet: bool = False,
+    job_log: str | None = None,
+    configure_logging: bool = False,
 ) -> None:
-    """With `quiet`, a further job prints how late each of its handlers starts."""
+    """With `quiet`, a further job prints how late each of its handlers starts.
+
+    With `job_log`, the app logs its jobs, and standard error goes to that file.
+    """
     counting = threading.Lock()
 
     async def on_trio(_delivery: Delivery[Email]) -> None:
@@ -116,13 +125,20 @@ def work(
     if quiet:
         app.handle(QUIET)(_report_arrival)
 
+    consume = partial(_consume, app, log_jobs=job_log is not None)
     progress = program.serve(warm_up)
-    if runs_on == "asyncio":
-        import uvloop  # noqa: PLC0415 -- the other cases run without it
+    with ExitStack() as stack:
+        if job_log is not None:
+            file = stack.enter_context(Path(job_log).open("w", encoding="utf-8"))
+            stack.enter_context(redirect_stderr(file))
+        if configure_logging:
+            logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
+        if runs_on == "asyncio":
+            import uvloop  # noqa: PLC0415 -- the other cases run without it
 
-        uvloop.run(_consume(app))
-    else:
-        trio.run(_consume, app)
+            uvloop.run(consume())
+        else:
+            trio.run(consume)
 
 
 def start(url: str, *, jobs: int, create: bool) -> None:
