@@ -19,6 +19,7 @@ from actors.reporting.job_output import Call, JobOutput, Line
 from actors.runtime import Instrument
 from actors.subscription import AnyHandler, AnySubscription
 from actors.supervision.stored_delay_relay import StoredDelayRelay
+from links.abc import Received
 from settlement.delivery import Delivery
 from settlement.groups import leaves
 from settlement.ledger import Ended
@@ -34,7 +35,7 @@ class _JobLog(Instrument):
 
     def __init__(self, output: JobOutput) -> None:
         self._write = output.write
-        self._calls: dict[Delivery[Any], Call] = {}
+        self._calls: dict[Delivery[Any], tuple[Call, Received[Any]]] = {}
         """The latest call of each delivery that has no final status yet."""
 
     def wrap(self, subscription: AnySubscription, handler: AnyHandler) -> AnyHandler:
@@ -64,7 +65,7 @@ class _JobLog(Instrument):
         for received in CALL_REPORT.get().worker.deliveries:
             if received.delivery in self._calls:
                 self._conclude([received.delivery], _SPLIT)
-            self._calls[received.delivery] = call
+            self._calls[received.delivery] = call, received
         return call
 
     def _end(self, call: Call, failure: Exception | None) -> None:
@@ -86,14 +87,15 @@ class _JobLog(Instrument):
         """Give deliveries their outcome. Those for which the handler was never called get no line."""
         lines: list[Line] = []
         for delivery in deliveries:
-            call = self._calls.pop(delivery, None)
-            if call is None:
+            found = self._calls.pop(delivery, None)
+            if found is None:
                 continue
+            call, received = found
             if call.ended:
-                lines.append((call, delivery, outcome))
+                lines.append((call, received, outcome))
             else:
                 call.unwritten = call.unwritten or []
-                call.unwritten.append((call, delivery, outcome))
+                call.unwritten.append((call, received, outcome))
         if lines:
             self._write(lines)
 

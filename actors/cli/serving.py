@@ -51,7 +51,7 @@ _ESCALATION: Final = {
 )
 @click.option("--grace", type=float, metavar="SECONDS", help="How long a drain waits for handlers.  [default: 15]")
 @click.option("--log-level", type=click.Choice(["debug", "info", "warning", "error"]), default="info")
-@click.option("--log-jobs", is_flag=True, help="Log each finished call: its job, id, key, attempt, time and outcome.")
+@click.option("--log-jobs", is_flag=True, help="Log each finished call: its job, id, keys, attempt, time and outcome.")
 def run(
     terminal: Terminal,
     application: Application,

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias
 import attrs
 
 from actors.reporting.json_log import JOB_LOGGER
-from settlement.delivery import Delivery
+from links.abc import Received
 
 __all__ = ["Call", "JobOutput", "Line"]
 
@@ -41,7 +41,7 @@ class Call:
     unwritten: list[Line] | None = None
 
 
-Line: TypeAlias = tuple[Call, Delivery[Any], str]
+Line: TypeAlias = tuple[Call, Received[Any], str]
 """A call, one of its deliveries, and that delivery's outcome."""
 
 
@@ -112,24 +112,29 @@ def _json_lines(lines: Sequence[Line]) -> str:
 
 
 def _arguments(line: Line) -> tuple[object, ...]:
-    """Return the arguments of `_TEMPLATE`. The id and the key are users' text, so neither may break the line."""
-    call, delivery, outcome = line
+    """Return the arguments of `_TEMPLATE`. The id and the keys are users' text, so none may break the line."""
+    call, received, outcome = line
+    delivery = received.delivery
     shown_id = delivery.id if delivery.id.isprintable() else repr(delivery.id)
     details = ""
     if delivery.key is not None:
         details += f", key {delivery.key!r}"
+    if received.unique_key is not None:
+        details += f", unique key {received.unique_key!r}"
     if call.error_type is not None:
         details += f", error {call.error_type}"
     return call.subscription, shown_id, delivery.attempt, outcome, call.seconds, details
 
 
 def _fields(line: Line) -> dict[str, object]:
-    call, delivery, outcome = line
+    call, received, outcome = line
+    delivery = received.delivery
     return {
         "subscription": call.subscription,
         "delivery_id": delivery.id,
         "attempt": delivery.attempt,
         "key": delivery.key,
+        "unique_key": received.unique_key,
         "duration": round(call.seconds, 6),
         "outcome": outcome,
         "error_type": call.error_type,

@@ -268,6 +268,7 @@ class MemoryLink(Link[bytes]):
                 body, body, message.headers, message.attempt, message.count, source, message.id, message.key
             )
             received = Received(delivery, message, expires)
+            received.unique_key = message.unique_key
             unsettled[received] = message
             deliveries.append(received)
         if expires is not None:

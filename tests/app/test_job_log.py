@@ -244,6 +244,7 @@ def test_run_writes_the_fields_as_json_at_any_log_level(name, tmp_path):
         "delivery_id": "1",
         "attempt": 1,
         "key": "customer 42",
+        "unique_key": None,
         "outcome": "acked",
         "error_type": None,
     }

@@ -154,12 +154,11 @@ class TableJobs(JobBrowser):
             self._conditions.state,
             _select_time(reads.retry_after),
             _select_time(reads.processed_at),
-            self._unique_key.as_name if self._unique_key else "NULL",
             *reads.selected(),
         ]
         rows = await self._select(session, f"SELECT {', '.join(columns)} {self._from_ids}{ending}", ids=ids)
         jobs: dict[Any, WaitingJob] = {}
-        for state_index, due, finished_at, unique_key, *values in rows:
+        for state_index, due, finished_at, *values in rows:
             row = reads.row(values)
             received = self._reader.read(row, None)
             delivery = received.delivery
@@ -173,7 +172,7 @@ class TableJobs(JobBrowser):
                 attempt=attempt,
                 due=_time_of(reads.retry_after, due),
                 key=delivery.key,
-                unique_key=_key_text(unique_key),
+                unique_key=received.unique_key,
                 body=delivery.body,
                 headers=dict(delivery.headers),
                 failure=latest_failure(retry_failure(row.headers), attempt),
@@ -300,13 +299,6 @@ def _select_time(column: Column | None) -> str:
 
 def _time_of(column: Column | None, selected: object) -> datetime | None:
     return column.time.moment(selected) if column else None
-
-
-def _key_text(stored: object) -> str | None:
-    """Convert a unique key to the text that was published, which a binary column returns as bytes."""
-    if isinstance(stored, bytes):
-        return stored.decode(errors="backslashreplace")
-    return None if stored is None else str(stored)
 
 
 def _content(job: WaitingJob) -> object:

@@ -52,6 +52,7 @@ class ClaimedRow:
         headers: The headers column.
         key: The partition key column.
         first_attempt: What the attempt column holds before the first delivery.
+        unique_key: The unique key column.
     """
 
     until: Any
@@ -61,6 +62,7 @@ class ClaimedRow:
     headers: Any
     key: Any
     first_attempt: int = 1
+    unique_key: Any = None
 
     @property
     def token(self) -> Token:
@@ -109,6 +111,13 @@ def name_of(value: object) -> str:
             return value.hex()
         case _:
             return str(value)
+
+
+def unique_key_text(stored: object) -> str | None:
+    """Convert a unique key to the text that was published, which a binary column returns as bytes."""
+    if isinstance(stored, bytes):
+        return stored.decode(errors="backslashreplace")
+    return None if stored is None else str(stored)
 
 
 def as_base64(value: bytes) -> dict[str, str]:
@@ -401,4 +410,7 @@ class RowReader(Generic[R]):
         delivery: Delivery[R] = new_delivery(
             body, message, headers, number, redeliveries, self._source, name_of(row.id), key, handle
         )
-        return Received(delivery, Token(row.id, row.until, count), expires, False, kept or unreadable)
+        received = Received(delivery, Token(row.id, row.until, count), expires, False, kept or unreadable)
+        if row.unique_key is not None:
+            received.unique_key = unique_key_text(row.unique_key)
+        return received

@@ -149,10 +149,10 @@ class Statements(ABC, Generic[S]):
             self.next_attempt = counted if self.counts_on_claim else uncounted
             self.increment = f"{self.attempt.sql} = {counted}"
 
-        roles = (table.id, table.attempt, table.payload, table.headers, table.partition_key)
+        roles = (table.id, table.attempt, table.payload, table.headers, table.partition_key, table.unique_key)
         present = [name for name in roles if name]
-        positions = [present.index(name) if name else _ABSENT for name in roles]
-        self._fields = itemgetter(*positions, _FIRST_ATTEMPT)
+        *positions, unique_key = [present.index(name) if name else _ABSENT for name in roles]
+        self._fields = itemgetter(*positions, _FIRST_ATTEMPT, unique_key)
         self._width = len(present)
         self._names = schema.names
 
@@ -170,6 +170,8 @@ class Statements(ABC, Generic[S]):
         number = self.stored_attempt if counted else self.next_attempt
         attempt = [number] if self.attempt else []
         content = [self.schema[name].as_content for name in (table.payload, table.headers, table.partition_key) if name]
+        if table.unique_key:
+            content.append(self.schema[table.unique_key].as_name)
         whole = [] if table.payload else [column.ref for column in self.schema.columns.values()]
         return [self.id.as_id, *attempt, *content, *whole]
 
