@@ -115,7 +115,7 @@ class Browsing:
         elif rows:
             terminal.table(self.view.headings, rows)
         else:
-            terminal.table(("Count", "State", "Example ID", "Cause"), map(_group_row, summary.groups()))
+            terminal.table(("Count", "State", "Example ID", "Cause", "Workers"), map(_group_row, summary.groups()))
         if limit and report.matched == limit and report.scanned != report.total:
             terminal.note("info", f"listed the first {limit}; --limit 0 lists all")
         return self._conclude(report)
@@ -303,7 +303,8 @@ def _cause(error_type: str | None, reason: str | None) -> str | None:
 
 
 def _group_row(group: Group) -> Sequence[object]:
-    return group.count, group.state, group.example, _cause(group.error_type, group.reason)
+    cause = _cause(group.error_type, group.reason)
+    return group.count, group.state, group.example, cause, ", ".join(group.workers) or None
 
 
 def body_cell(body: bytes) -> str:

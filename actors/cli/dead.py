@@ -26,6 +26,7 @@ from actors.cli.filters import (
     selection_of,
     with_options,
 )
+from actors.cli.summary import worker_of
 from actors.cli.terminal import Terminal
 from actors.subscription import AnySubscription
 from links.abc import Source
@@ -51,7 +52,12 @@ def _row(message: DeadMessage) -> Sequence[object]:
 
 
 def _fields(message: DeadMessage) -> Sequence[tuple[str, object]]:
-    return [("ID", message.id), ("Key", message.key), ("Unreadable", message.unreadable)]
+    return [
+        ("ID", message.id),
+        ("Key", message.key),
+        ("Unreadable", message.unreadable),
+        ("Failed in worker", worker_of(message.failure)),
+    ]
 
 
 _VIEW: Final = View("dead letter", ("ID", "Failed (UTC)", "Attempts", "Cause", "Body"), _row, _fields)

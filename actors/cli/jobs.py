@@ -26,6 +26,7 @@ from actors.cli.filters import (
     selection_of,
     with_options,
 )
+from actors.cli.summary import worker_of
 from actors.cli.terminal import USAGE, Terminal
 from actors.subscription import AnySubscription
 
@@ -59,6 +60,7 @@ def _fields(job: WaitingJob) -> Sequence[tuple[str, object]]:
     if job.failure is not None:
         fields += [
             ("Failed (UTC)", f"{time_cell(job.failure.time)}, in attempt {job.failure.attempts}"),
+            ("Failed in worker", worker_of(job.failure)),
             ("Error type", job.failure.error_type),
             ("Reason", job.failure.reason),
         ]

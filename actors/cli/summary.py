@@ -9,12 +9,17 @@ from typing import Final
 import attrs
 
 from actors.admin import DeadMessage, WaitingJob
+from settlement.failures import FailureRecord
 
 _MAX_REASONS: Final = 1000
 """The most groups of messages that a summary counts separately before it combines further failure reasons."""
 _SHOWN_REASONS: Final = 20
 """The most groups of messages that a summary shows separately before it combines the rarer failure reasons."""
 _OTHER_REASONS: Final = "(other reasons)"
+_SHOWN_WORKERS: Final = 3
+"""The most workers that a group names."""
+_OTHER_WORKERS: Final = "(others)"
+_UNKNOWN_WORKER: Final = "(unknown)"
 _WORD: Final = re.compile(r"\w+")
 _DIGIT: Final = re.compile(r"\d")
 _VARIES: Final = "*"
@@ -30,6 +35,7 @@ class Group:
         reason: The recorded reason, if any, with an asterisk for each number or id that differs between the messages.
         count: How many messages there are.
         example: The id of one of them.
+        workers: The workers that recorded their failures, as `HOST:PID`. After the first three comes `(others)`.
     """
 
     state: str
@@ -37,6 +43,14 @@ class Group:
     reason: str | None
     count: int
     example: str
+    workers: list[str] = attrs.Factory(list[str])
+
+
+def worker_of(failure: FailureRecord | None) -> str | None:
+    """Name the worker that recorded a failure as `HOST:PID`, or return None if the record does not tell."""
+    if failure is None or failure.host is None:
+        return None
+    return f"{failure.host}:{failure.pid}"
 
 
 class Summary:
@@ -52,6 +66,7 @@ class Summary:
         if message.failure is not None:
             group.error_type = message.failure.error_type
             group.reason = message.failure.reason
+            group.workers = [worker_of(message.failure) or _UNKNOWN_WORKER]
         _merge(self._groups, group, _MAX_REASONS)
 
     def groups(self) -> list[Group]:
@@ -72,6 +87,8 @@ def _merge(groups: dict[object, Group], new: Group, most: int) -> None:
     if known is new:
         return
     known.count += new.count
+    workers = [*dict.fromkeys([*known.workers, *new.workers])]
+    known.workers = workers if len(workers) <= _SHOWN_WORKERS else [*workers[:_SHOWN_WORKERS], _OTHER_WORKERS]
     if known.reason and new.reason and known.reason != new.reason:
         known.reason = _common_words(known.reason, new.reason)
 

@@ -102,6 +102,15 @@ def test_a_summary_of_many_distinct_reasons_is_short_and_counts_all():
     assert sum(count for count, _ in counts) == 1530
 
 
+def test_a_summary_names_a_few_workers_for_each_cause():
+    summary = Summary()
+    failures = [("KeyError", "old", 7)] * 5 + [("OSError", None, None)] + [("OSError", "new", pid) for pid in range(3)]
+    for error_type, host, pid in failures:
+        failure = FailureRecord(error_type, "", 5, "orders", datetime.now(UTC), host=host, pid=pid)
+        summary.add(DeadMessage("1", b"", {}, None, failure, None, None))
+    assert [group.workers for group in summary.groups()] == [["old:7"], ["(unknown)", "new:0", "new:1", "(others)"]]
+
+
 def test_bodies_and_causes_stay_text():
     sql("UPDATE orders SET body = ? WHERE id = 2", b"\x1b[2J[/nope]\xff")
     for line in ("list shop:app", "list shop:app --summary", "show shop:app -s orders 2"):
