@@ -40,8 +40,8 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.servers
 
 RELEASES = ("3d93e6e", "e3fbd54", "7aeceff", "a6c91892", "0f9a1884")
-UPGRADED_FROM = "a6c91892"
-"""The release before the current version. The other releases are tried only under `--long`."""
+UPGRADED_FROM = "0f9a1884"
+"""The latest release. The other releases are tried only under `--long`."""
 SEVERAL_POLLS = 0.2
 
 
