@@ -128,6 +128,9 @@ def _fields(expression: str) -> list[str]:
     if zoned := _ZONE_PREFIX.fullmatch(expression):
         raise ValueError(f"begins with a time zone; write {zoned[2]!r}, and pass zone={zoned[1]!r}")
     typed = expression.strip().upper()
+    if typed.startswith("CRON(") and typed.endswith(")"):  # as Amazon's EventBridge writes it
+        inner = " ".join(_fields(typed.removeprefix("CRON(").removesuffix(")")))
+        raise ValueError(f"is enclosed in cron(…); write {inner!r}")
     if typed.startswith("@") and typed not in _NICKNAMES:
         raise ValueError(f"is unknown; write one of {', '.join(_NICKNAMES).lower()}, or pass an interval in seconds")
     fields = _NICKNAMES.get(typed, typed).split()

@@ -128,7 +128,8 @@ class Received(Generic[R]):
         sent_with: Private state of the runtime, for a settlement that the broker has yet to confirm.
         commits: Internal. Whether the handler has a transaction that ends with the settlement.
         rolled_back: Private state of the runtime, for an `Ack` that the link has rolled back.
-        unique_key: Internal. The unique key that the message had when it was received, if any, for the job log.
+        unique_key: Internal. The unique key that the message had when it was received, if any.
+        priority: Internal. The message's priority, if a browser of dead letters has read one.
     """
 
     delivery: Delivery[R]
@@ -142,6 +143,7 @@ class Received(Generic[R]):
     commits: bool = attrs.field(default=False, init=False, repr=False)
     rolled_back: RolledBack | None = attrs.field(default=None, init=False, repr=False)
     unique_key: str | None = attrs.field(default=None, init=False, repr=False)
+    priority: float | None = attrs.field(default=None, init=False, repr=False)
 
     @property
     def counts(self) -> bool:

@@ -38,6 +38,7 @@ class WaitingJob:
             worker that uses row locks or advisory locks.
         unreadable: Why the body or headers cannot be parsed, or None.
         finished_at: When the job finished, if it has.
+        priority: The priority, if the job has one.
     """
 
     id: str
@@ -51,6 +52,7 @@ class WaitingJob:
     failure: FailureRecord | None
     unreadable: str | None = None
     finished_at: datetime | None = None
+    priority: float | None = None
 
 
 def latest_failure(stored: FailureRecord | None, attempt: int) -> FailureRecord | None:

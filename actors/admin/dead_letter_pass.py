@@ -100,6 +100,8 @@ class DeadLetterPass(Pass[Received[Any]]):
             origin=self.dead.origin(delivery),
             unreadable=None if received.unreadable is None else str(received.unreadable),
             failed_at=self.dead.failed_at(received),
+            unique_key=received.unique_key,
+            priority=received.priority,
         )
 
         foreign = not self.select.any_origin and self._is_foreign(message)

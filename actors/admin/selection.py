@@ -32,6 +32,8 @@ class DeadMessage:
         origin: The source that dead-lettered the message, if that was recorded.
         unreadable: Why the body or headers cannot be parsed, or None.
         failed_at: When the message became a dead letter, if the failure record, the broker or the row tells.
+        unique_key: The unique key, if a table has kept one.
+        priority: The priority, if a table has kept one.
     """
 
     id: str
@@ -42,6 +44,8 @@ class DeadMessage:
     origin: str | None
     unreadable: str | None
     failed_at: datetime | None = None
+    unique_key: str | None = None
+    priority: float | None = None
 
 
 def _recording_conditions(cls: type[T]) -> type[T]:
@@ -164,7 +168,7 @@ class Filter:
             self.contains in message.body
             and all(message.headers.get(name) == value for name, value in self.headers.items())
             and self.key in (None, message.key)
-            and self.unique_key in (None, getattr(message, "unique_key", None))
+            and self.unique_key in (None, message.unique_key)
             and self.state in (None, getattr(message, "state", None))
         )
 

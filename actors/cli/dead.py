@@ -55,6 +55,8 @@ def _fields(message: DeadMessage) -> Sequence[tuple[str, object]]:
     return [
         ("ID", message.id),
         ("Key", message.key),
+        ("Unique key", message.unique_key),
+        ("Priority", message.priority),
         ("Unreadable", message.unreadable),
         ("Failed in worker", worker_of(message.failure)),
     ]

@@ -7,6 +7,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from itertools import pairwise
 from typing import Any, Final, TypeVar
 
 import attrs
@@ -79,10 +80,25 @@ def _id_list(path: str) -> frozenset[str]:
 
 
 class StrictCommand(click.Command):
-    """Refuses an option that has one value but is given twice. click would silently use the last value."""
+    """Refuses two slips that click accepts silently.
+
+    Of an option that has one value but is given twice, click would use the last value. And after an option whose value
+    is an unset shell variable, it would take the next option as that value, even `--dry-run`.
+    """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the arguments as click does, after checking that no option with one value is repeated."""
+        """Parse the arguments as click does, after checking them for these slips."""
+        options = [each for each in self.params if isinstance(each, click.Option)]
+        long_names = {name for each in options for name in each.opts if name.startswith("--")}
+        taking_values = {name for each in options for name in each.opts if not each.is_flag}
+        for word, following in pairwise(args):
+            if word in taking_values and following.partition("=")[0] in long_names:
+                raise click.UsageError(
+                    f"{word} has no value, perhaps because a variable is not set; nothing was changed. If its value "
+                    "is meant to look like an option, join the two with =",
+                    ctx,
+                )
+
         _, _, given = self.make_parser(ctx).parse_args(list(args))
         for option, count in Counter(given).items():
             has_one_value = isinstance(option, click.Option) and not (option.multiple or option.is_flag)

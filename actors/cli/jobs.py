@@ -36,6 +36,12 @@ _FINDS_SCHEDULED: Final = (
     "the filter also selects jobs that are scheduled for later, whose due times will be lost; choose with "
     "--state retrying, --state scheduled, --id or --unique-key"
 )
+_TICK_RUNS_EARLY: Final = (
+    "has run early, so its message runs twice; to repeat an earlier tick, use `trio-settlement publish`"
+)
+_TICK_IS_DELETED: Final = (
+    "is deleted, so the tick still runs at its time; to prevent that, first deploy without the schedule"
+)
 _HANDLERS_GO_ON: Final = (
     "deleting a running job does not stop it at once: an async handler is cancelled when its worker next renews the "
     "lease, and a def handler runs to its end and has its effects, unless you kill its worker"
@@ -55,6 +61,7 @@ def _fields(job: WaitingJob) -> Sequence[tuple[str, object]]:
         ("Finished (UTC)", time_cell(job.finished_at)),
         ("Key", job.key),
         ("Unique key", job.unique_key),
+        ("Priority", job.priority),
         ("Unreadable", job.unreadable),
     ]
     if job.failure is not None:
@@ -72,10 +79,23 @@ _VIEW: Final = View("job", _HEADINGS, _row, _fields, skip_level="warning")  # Wo
 
 
 def _schedules_of(application: Application, subscription: AnySubscription) -> list[str]:
-    """Name a schedule that publishes to the subscription's queue. The list is empty if there is none."""
+    """Return the names of the schedules that publish to the subscription's queue."""
     own_places = [queue_identity(queue) for _, queue in tick_queues([subscription])]
-    queues = tick_queues(inventory_of(application).schedules)
-    return [name for name, queue in queues if queue_identity(queue) in own_places]
+    names: list[str] = []
+    for schedule in inventory_of(application).schedules:
+        names += [name for name, queue in tick_queues([schedule]) if queue_identity(queue) in own_places]
+    return names
+
+
+def _warn_of_schedules(terminal: Terminal, schedules: Sequence[str], select: Filter, consequence: str) -> None:
+    """Warn of a `--schedule` that is not among a queue's, or else if a change may reach a schedule's next tick."""
+    if select.schedule is not None and select.schedule not in schedules:
+        # This is no error, because the ticks of a schedule that was removed can still be waiting.
+        available = ", ".join(schedules) or "none"
+        terminal.note("warning", f"this queue has no schedule named {select.schedule!r}; available: {available}")
+    elif schedules and select.state in (None, "scheduled"):
+        name = select.schedule or schedules[0]
+        terminal.note("warning", f"schedule {name!r} publishes its next tick again if that {consequence}")
 
 
 @click.group()
@@ -157,12 +177,7 @@ def run_now(terminal: Terminal, application: Application, **options: Any) -> int
     method = Jobs(subscription).run_now
     selection = selection_of(options)
     select = selection.select
-    for name in _schedules_of(application, subscription):
-        terminal.note(
-            "warning",
-            f"schedule {name!r} publishes its next tick again if that has run early, so its message runs twice; to "
-            "repeat an earlier tick, use `trio-settlement publish`",
-        )
+    _warn_of_schedules(terminal, _schedules_of(application, subscription), select, _TICK_RUNS_EARLY)
 
     is_whole_queue = has_no_condition(select)
     if is_whole_queue:
@@ -198,12 +213,7 @@ def delete(terminal: Terminal, application: Application, *, even_running: bool, 
     select = selection.select
     if select.state == "running" and not even_running:
         raise click.UsageError("running jobs are deleted only with --even-running; nothing was deleted")
-    for name in _schedules_of(application, subscription):
-        terminal.note(
-            "warning",
-            f"schedule {name!r} publishes its next tick again if that is deleted, so the tick still runs at its time; "
-            "to prevent that, first deploy without the schedule",
-        )
+    _warn_of_schedules(terminal, _schedules_of(application, subscription), select, _TICK_IS_DELETED)
     if even_running:
         terminal.note("warning", _HANDLERS_GO_ON)
 

@@ -124,7 +124,7 @@ class Terminal(logging.Handler):
     def confirm(self, question: str) -> None:
         """Exit unless the user agrees. Without a terminal, there is nobody to ask."""
         if not self.can_ask:
-            raise click.UsageError(f"{question} There is no terminal to ask, so nothing was done; pass --yes")
+            raise click.UsageError(f"{question} Standard input is not a terminal, so nothing was done; pass --yes")
         if not click.confirm(escape(question), err=True):
             sys.exit(FAILED)
 

@@ -96,6 +96,7 @@ class MemoryJobs(JobBrowser):
                 body=message.body,
                 headers=dict(message.headers),
                 failure=failure,
+                priority=message.priority,
             )
         return jobs
 

@@ -116,13 +116,19 @@ def nothing(words):
     return Form(words, lambda _: False)
 
 
+def unset(name):
+    """Return the form of an option whose value is a shell variable that is neither set nor quoted."""
+    return refused(f"{name} --dry-run")
+
+
 def flag(name):
     return [Form(name), refused(f"{name}="), Form(f"{name} {name}")]
 
 
 def once(name, value, selects=None, *, empty=refused):
     """Return the forms of an option that takes one value."""
-    return [Form(f"{name} {value}", selects), empty(f"{name} ''"), refused(f"{name} {value} {name} {value}1")]
+    repeated = refused(f"{name} {value} {name} {value}1")
+    return [Form(f"{name} {value}", selects), empty(f"{name} ''"), unset(name), repeated]
 
 
 def ids(numbers):
@@ -136,6 +142,7 @@ OPTIONS = {
     "--contains": [
         Form("--contains lamp", lambda row: "lamp" in row.text),
         refused("--contains ''"),
+        unset("--contains"),
         Form("--contains red --contains lamp", lambda row: "red lamp" in row.text),
     ],
     "--debug": flag("--debug"),
@@ -155,6 +162,7 @@ OPTIONS = {
     "--id": [
         Form(ids(SOME_IDS[:1]), lambda row: row.id == SOME_IDS[0]),
         nothing("--id ''"),
+        unset("--id"),
         Form(ids(SOME_IDS), lambda row: row.id in SOME_IDS),
     ],
     "--idle": once("--idle", "1"),

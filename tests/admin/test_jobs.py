@@ -11,7 +11,7 @@ from random import Random
 import pytest
 import trio
 
-from actors import App, Job
+from actors import App, Job, connected
 from actors.admin import Filter
 from links.errors import OperationFailed
 from links.memory import MemoryBroker
@@ -179,6 +179,36 @@ async def test_a_table_that_keeps_finished_jobs_lists_them_on_request(new_broker
     assert abs(lamp.finished_at - datetime.now(UTC)) < timedelta(minutes=2)
     assert [(each.body, each.finished_at) for each in await app.jobs(job).list()] == [(b'"sofa"', None)]
     assert await app.jobs(job).show(lamp.id) is None
+
+
+@on_databases
+async def test_jobs_and_dead_letters_show_their_unique_key_and_priority(new_broker):
+    job = Job("orders", str, unique_key=True, priority=True)
+    app = App(new_broker())
+
+    @app.handle(job)
+    async def ship(_delivery):
+        return DeadLetter()
+
+    async with app.open(create=True, consume=False):
+        await app.publish(job, "lamp", unique_key="order-7", priority=-5)
+    [waiting] = await app.jobs(job).list()
+    async with app.open() as runtime:
+        await runtime.wait_for("orders", dead_lettered=1)
+    [dead] = await app.dead_letters(job).list()
+    assert (waiting.unique_key, waiting.priority) == ("order-7", -5)
+    assert (dead.unique_key, dead.priority) == ("order-7", -5)
+
+
+@on_databases
+async def test_dead_letters_are_listed_from_a_table_that_predates_their_unique_keys(new_broker):
+    app = App(new_broker())
+    plain = Job("orders", str)
+    await app.broker.create(plain)
+    async with connected(app.broker):
+        await app.broker.publisher(Table.standard("dead_orders")).publish(b'"lamp"')
+    [dead] = await app.dead_letters(ORDERS).list()
+    assert (dead.body, dead.unique_key, dead.priority) == (b'"lamp"', None, None)
 
 
 async def test_a_job_that_is_due_after_the_last_year_of_the_calendar_is_listed():

@@ -83,6 +83,13 @@ def test_a_change_warns_that_a_schedule_restores_its_tick(tmp_path, command):
     assert call(f"jobs {command} shop:app -s mail --all --yes").stderr == ""
 
 
+def test_a_misspelled_schedule_is_reported_and_old_ticks_need_no_warning(tmp_path):
+    (tmp_path / "shop.py").write_text(SHOP + "app.schedule(ORDERS, 3600, 'restock', name='hourly')")
+    line = "jobs delete shop:app -s orders --state ready --yes --schedule"
+    assert "no schedule named 'orders'; available: hourly" in call(f"{line} orders").stderr
+    assert call(f"{line} hourly").stderr == ""
+
+
 def test_summaries():
     def groups(line):
         return [(each["count"], each["state"], each["reason"]) for each in objects(f"{line} -s orders --summary")]
@@ -138,6 +145,7 @@ def test_mistakes_change_nothing():
         ("delete shop:app -s orders --yes --all --contains red", 2, "either that or a filter"),
         ("delete shop:app -s orders --yes --state finished", 2, "can only be listed"),
         ("list shop:app -s orders --state finished", 2, "--log-jobs"),
+        ("delete shop:app -s orders --yes --contains=--dry-run", 0, ""),
         ("list shop:app --id x", 2, "cannot be an id"),
         ("show shop:app -s orders 3", 1, "finished or become a dead letter"),
     ]:

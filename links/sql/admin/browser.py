@@ -23,7 +23,16 @@ import attrs
 from links.abc import Browser, QueueAdmin, Received
 from links.errors import NotApplied, PublishNotAccepted
 from links.sql.database import Database
-from links.sql.model.codec import ClaimedRow, RowReader, body_of, has_cause, name_of, original_id, without_members
+from links.sql.model.codec import (
+    ClaimedRow,
+    RowReader,
+    body_of,
+    has_cause,
+    name_of,
+    original_id,
+    priority_number,
+    without_members,
+)
 from links.sql.model.schema import Column
 from links.sql.model.session import Failure, NoRowsAffected, Query, Session, StatementFailed
 from links.sql.model.statements import Statements, all_of, null_or_past
@@ -171,13 +180,16 @@ class TableBrowser(Browser):
         reads = self._reads
         dead_at = self._reads.dead_at if self._dead.marked else None
         dead_since = dead_at.time.exact(dead_at.ref) if dead_at else "NULL"
-        columns = ", ".join([dead_since, *reads.selected()])
+        columns = ", ".join([dead_since, reads.priority.ref if reads.priority else "NULL", *reads.selected()])
         query = f"SELECT {columns} FROM {reads.schema.by_key(reads.table.id)} WHERE {self._where} AND {reads.by_ids}"
         found = await session.execute(query + lock, {"group": self._dead.group, "ids": ids})
         page: list[Received[Any]] = []
-        for time, *values in found.rows:
+        for time, priority, *values in found.rows:
             token = DeadRow(reads.row(values), dead_at.time.moment(time) if dead_at else None)
-            page.append(attrs.evolve(self._reader.read(token.row, None), token=token))
+            received = self._reader.read(token.row, None)
+            received.token = token
+            received.priority = priority_number(priority)
+            page.append(received)
         return page
 
     async def read(self, wanted: int) -> Sequence[Received[Any]]:

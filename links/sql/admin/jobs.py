@@ -19,7 +19,7 @@ import attrs
 from links.errors import NotApplied
 from links.sql.admin.browser import Rows
 from links.sql.admin.job_conditions import JobConditions
-from links.sql.model.codec import RowReader, name_of, retry_failure
+from links.sql.model.codec import RowReader, name_of, priority_number, retry_failure
 from links.sql.model.schema import Column
 from links.sql.model.session import Failure, NoRowsAffected, Session, StatementFailed
 from links.sql.model.statements import Statements, all_of
@@ -55,7 +55,6 @@ class TableJobs(JobBrowser):
         self._conditions = JobConditions(reads, query)
         self._is_lookup = query.ids is not None or query.unique_key is not None
         self._reader = RowReader(attrs.evolve(cast("Any", queue.table), row=None), queue.name, Policy())
-        self._unique_key: Column | None = reads.schema.get(queue.table.unique_key)
         self._from_scope = f"FROM {reads.schema.sql} AS j WHERE {self._conditions.scope}"
         self._from_ids = f"FROM {reads.schema.by_key(queue.table.id)} WHERE {reads.by_ids} AND {reads.unfinished}"
         self._found: list[Any] = []
@@ -154,11 +153,12 @@ class TableJobs(JobBrowser):
             self._conditions.state,
             _select_time(reads.retry_after),
             _select_time(reads.processed_at),
+            reads.priority.ref if reads.priority else "NULL",
             *reads.selected(),
         ]
         rows = await self._select(session, f"SELECT {', '.join(columns)} {self._from_ids}{ending}", ids=ids)
         jobs: dict[Any, WaitingJob] = {}
-        for state_index, due, finished_at, *values in rows:
+        for state_index, due, finished_at, priority, *values in rows:
             row = reads.row(values)
             received = self._reader.read(row, None)
             delivery = received.delivery
@@ -178,6 +178,7 @@ class TableJobs(JobBrowser):
                 failure=latest_failure(retry_failure(row.headers), attempt),
                 unreadable=None if received.unreadable is None else str(received.unreadable),
                 finished_at=_time_of(reads.processed_at, finished_at),
+                priority=priority_number(priority),
             )
         return jobs
 
@@ -247,8 +248,8 @@ class TableJobs(JobBrowser):
     async def _delete(self, session: Session, ids: list[Any]) -> None:
         """Finish locked rows as `Drop` does, and free their unique keys."""
         reads = self._reads
-        if reads.processed_at and self._unique_key:
-            await self._update(session, f"{self._unique_key.sql} = NULL", ids)
+        if reads.processed_at and reads.unique_key:
+            await self._update(session, f"{reads.unique_key.sql} = NULL", ids)
         deleted = await session.execute(reads.finish, {"ids": ids})
         _check_all_written(deleted.rowcount, ids)
 

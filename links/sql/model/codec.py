@@ -12,6 +12,7 @@ import datetime as dt
 import json
 import math
 from collections.abc import Callable, Iterable, Mapping
+from decimal import Decimal
 from importlib import import_module
 from operator import attrgetter
 from typing import Any, Final, Generic, NamedTuple, TypeVar
@@ -118,6 +119,13 @@ def unique_key_text(stored: object) -> str | None:
     if isinstance(stored, bytes):
         return stored.decode(errors="backslashreplace")
     return None if stored is None else str(stored)
+
+
+def priority_number(stored: object) -> float | None:
+    """Convert a stored priority to a number that JSON can hold, or to None if it is not a number."""
+    if isinstance(stored, Decimal):
+        return float(stored)
+    return stored if isinstance(stored, int | float) else None
 
 
 def as_base64(value: bytes) -> dict[str, str]:

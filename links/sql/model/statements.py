@@ -97,6 +97,11 @@ def null_or_past(column: Column) -> str:
     return f"({column.sql} IS NULL OR {past})" if column.nullable else past
 
 
+def _if_present(schema: TableSchema[Any], name: str | None) -> Column | None:
+    """Return a column that a dead-letter table may lack, although it shares the definition of a queue that has it."""
+    return schema.get(name) if name is not None and name in schema else None
+
+
 class Statements(ABC, Generic[S]):
     """The SQL for one queue, valid until its schema changes. A statement is empty if the table lacks its column."""
 
@@ -116,6 +121,8 @@ class Statements(ABC, Generic[S]):
         self.processed_at: Column | None = schema.get(table.processed_at)
         self.dead_at: Column | None = schema.get(table.dead_at)
         self.group: Column | None = schema.get(table.group)
+        self.unique_key: Column | None = _if_present(schema, table.unique_key)
+        self.priority: Column | None = _if_present(schema, table.priority)
         self.headers: Column | None = None if table.headers in table.generated else schema.get(table.headers)
         """The headers column, if the library may write it."""
         self.counts_on_claim = not isinstance(spec.strategy, RowLock)
@@ -149,7 +156,8 @@ class Statements(ABC, Generic[S]):
             self.next_attempt = counted if self.counts_on_claim else uncounted
             self.increment = f"{self.attempt.sql} = {counted}"
 
-        roles = (table.id, table.attempt, table.payload, table.headers, table.partition_key, table.unique_key)
+        unique_name = table.unique_key if self.unique_key else None
+        roles = (table.id, table.attempt, table.payload, table.headers, table.partition_key, unique_name)
         present = [name for name in roles if name]
         *positions, unique_key = [present.index(name) if name else _ABSENT for name in roles]
         self._fields = itemgetter(*positions, _FIRST_ATTEMPT, unique_key)
@@ -170,8 +178,8 @@ class Statements(ABC, Generic[S]):
         number = self.stored_attempt if counted else self.next_attempt
         attempt = [number] if self.attempt else []
         content = [self.schema[name].as_content for name in (table.payload, table.headers, table.partition_key) if name]
-        if table.unique_key:
-            content.append(self.schema[table.unique_key].as_name)
+        if self.unique_key:
+            content.append(self.unique_key.as_name)
         whole = [] if table.payload else [column.ref for column in self.schema.columns.values()]
         return [self.id.as_id, *attempt, *content, *whole]
 
