@@ -30,7 +30,13 @@ class Line(NamedTuple):
 
 
 class Fate(Enum):
-    """What has become of a line. The values are keys of the command's JSON."""
+    """What has become of a line. The values are keys of the command's JSON.
+
+    Attributes:
+        CONFIRMED: The broker has confirmed it.
+        IN_DOUBT: It was sent, but the broker has not answered.
+        UNPUBLISHED: It was not sent, was refused, or was skipped for its unique key.
+    """
 
     CONFIRMED = "confirmed"
     IN_DOUBT = "in_doubt"
