@@ -1,7 +1,7 @@
 """The app of `test_endings`. It has two jobs for each kind of handler, one with limits. Each message names an ending.
 
-It runs in the current folder, on the event loop that `LOOP` names. As a script, it is opened under the given host.
-The garbage collector is off, so that a reference cycle keeps a call's variables for good.
+It runs in the current folder, on the database at `URL` and the event loop that `LOOP` names. As a script, it is opened
+under the given host. The garbage collector is off, so that a reference cycle keeps a call's variables for good.
 """
 
 import asyncio
@@ -167,7 +167,7 @@ def on_dead_letter(delivery, _cause):
 def make_app():
     gc.disable()
     app = App(
-        SqlBroker("sqlite:///jobs.db"),
+        SqlBroker(os.environ["URL"]),
         loop=os.environ["LOOP"],
         grace=0,
         close_timeout=60,

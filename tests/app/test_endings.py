@@ -7,7 +7,6 @@ import gc
 import json
 import os
 import signal
-import sqlite3
 import subprocess
 import sys
 import threading
@@ -29,6 +28,8 @@ from links.sql import Table, insert
 from settlement import Breaker, Drop, FailFast, Policy, RetryAfter
 from settlement.groups import leaves
 from tests.support.programs import ROOT, python
+from tests.support.sql_databases import SERVERS, application_connection, dialect_of, run_script, url_of
+from tests.support.sql_variants import Backend, backends
 from tests.support.waiting import PATIENCE, UNTIL_FULL, block_until, until
 
 
@@ -126,8 +127,11 @@ class Records:
         return "dead" if self.rows(f"dead_{kind}", body) else "gone"
 
     def rows(self, table, body):
-        query = f"SELECT attempt FROM {table} WHERE body = ?"  # noqa: S608 -- the test's own table
-        return self.database.execute(query, [body]).fetchall()
+        with closing(self.database.cursor()) as cursor:
+            cursor.execute(f"SELECT attempt, body FROM {table}")  # noqa: S608 -- the test's own table
+            rows = cursor.fetchall()
+        self.database.commit()  # MySQL would go on reading the same snapshot.
+        return [(attempt,) for attempt, stored in rows if stored == body]
 
     def unfreed(self):
         """Return the messages for which a call's variable is still in memory."""
@@ -147,7 +151,9 @@ class Records:
 @pytest.mark.slow
 @pytest.mark.every_case
 @pytest.mark.parametrize("host", HOSTS)
-def test_every_ending_of_every_kind_of_handler_affects_only_its_own_delivery(host, tmp_path):
+@backends("lease", long=SERVERS)
+def test_every_ending_of_every_kind_of_handler_affects_only_its_own_delivery(host, variant, request, tmp_path):
+    backend = Backend.of(variant, 1, request)
     loop, command, left_out = HOSTS[host]
     neighbor = {("neighbor", "None"): ACKED}
     ordinary = cases(ENDINGS, left_out) | TOO_SLOW
@@ -160,13 +166,14 @@ def test_every_ending_of_every_kind_of_handler_affects_only_its_own_delivery(hos
 
         block_until(lambda: condition(messages), worker, within=PHASE_LIMIT, explain=explain)
 
-    with closing(sqlite3.connect(tmp_path / "jobs.db", timeout=PATIENCE)) as database, log.open("w") as output:
-        database.execute("PRAGMA journal_mode = WAL").fetchall()
+    with application_connection(backend) as database, log.open("w") as output:
+        if backend.sqlite:
+            database.execute("PRAGMA journal_mode = WAL").fetchall()
         for kind in [*KINDS, *(kind for kind, _ in TOO_SLOW), "neighbor"]:
-            database.executescript(Table.standard(kind).ddl("sqlite"))
+            run_script(backend, Table.standard(kind).ddl(dialect_of(backend)))
         records = Records(tmp_path, database)
         records.publish(neighbor)
-        environment = {**os.environ, "PYTHONPATH": str(ROOT), "LOOP": loop}
+        environment = {**os.environ, "PYTHONPATH": str(ROOT), "LOOP": loop, "URL": url_of(backend)}
         with subprocess.Popen([sys.executable, "-m", *command], cwd=tmp_path, env=environment, stderr=output) as worker:
             try:
                 wait_for(records.have_begun, neighbor)
