@@ -5,8 +5,9 @@ Mailbox: `Leased`, which starts the renewals or brings the next one forward. Eac
 shared `InFlight` table, which the keeper only reads, so a busy link sends no message per delivery. Workers call
 `expired` synchronously.
 
-Restart rule: after `OperationFailed` the old expiry stays valid, and the next renewal tries again. Any other link error
-ends the session, and the keeper restarts with the link: leases do not carry over to another session.
+Restart rule: after `OperationFailed` the old expiry stays valid, and the keeper tries again every second until the
+leases count as lost. Any other link error ends the session, and the keeper restarts with the link: leases do not carry
+over to another session.
 
 Work is cancelled a margin before the lease ends, so that it stops before another consumer can start. There are two
 exceptions. A submitted settlement is still sent, because the broker accepts it if no other consumer took the message.
@@ -18,9 +19,10 @@ Cancellation: no lease is renewed any more, and the deliveries stay unsettled.
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
 import trio
 
@@ -31,6 +33,12 @@ from links.abc import Link, Received, log, log_fields
 from links.errors import OperationFailed
 
 __all__ = ["LeaseKeeper", "margin"]
+
+_RETRY_INTERVAL: Final = 1.0
+"""The most seconds between the start of a renewal that has failed and the next one.
+
+At the regular interval, a third of the lease, two failures would lose a lease although the broker is back in time.
+"""
 
 
 def margin(lease: float) -> float:
@@ -64,6 +72,8 @@ class LeaseKeeper:
 
         Only a lease that expires sooner needs a `Leased` message.
         """
+        self._is_failing = False
+        """Whether the latest renewal has failed."""
 
     def watch(self, batch: Sequence[Received[Any]]) -> None:
         """Send `Leased` to the mailbox, unless a renewal is already scheduled in time for these new deliveries."""
@@ -88,7 +98,12 @@ class LeaseKeeper:
             await self._renew(link, late=late)
             await self._sweep()
             # Count from the start of the renewal, which a single locked row may have delayed.
-            due = started + self._renewal() if self._in_flight.open else math.inf
+            due = started + self._interval() if self._in_flight.open else math.inf
+
+    def _interval(self) -> float:
+        """Return the seconds from the start of the latest renewal to the next."""
+        regular = self._renewal()
+        return min(regular, _RETRY_INTERVAL) if self._is_failing else regular
 
     async def _wait(self, due: float) -> bool:
         """Wait for the next renewal, expiring leases meanwhile. Return True early if the event loop was blocked."""
@@ -123,6 +138,8 @@ class LeaseKeeper:
 
     async def _renew(self, link: Link[Any], *, late: bool) -> None:
         """Renew all leases once, and report those that are lost. `late` is whether the event loop was blocked."""
+        was_failing = self._is_failing
+        self._is_failing = False
         held = self._held()
         if not held:
             return
@@ -135,8 +152,10 @@ class LeaseKeeper:
             try:
                 lost = await link.extend(held)
             except OperationFailed as error:
-                log.warning(
-                    "%s: could not renew %d lease(s); trying again at the next renewal: %s",
+                self._is_failing = True
+                log.log(
+                    logging.DEBUG if was_failing else logging.WARNING,
+                    "%s: could not renew %d lease(s); their handlers go on, and this is retried until they expire: %s",
                     self._subscription,
                     len(held),
                     error,

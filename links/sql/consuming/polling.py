@@ -132,7 +132,8 @@ class PollSchedule:
         """Poll twice more, because rows may be about to commit without a notification.
 
         The times are the next multiples of an interval, so that all queues poll together, and only once per interval
-        however often this is called. The second leaves those rows at least a whole interval to commit.
+        however often this is called. The second leaves those rows at least a whole interval to commit. For
+        slower transactions, the queue is then polled at least every second for a minute.
         """
         elapsed = math.floor(trio.current_time() / TIMING.further_look)
         for multiple in (elapsed + 1, elapsed + 2):
@@ -217,12 +218,17 @@ class PollSchedule:
         """Return the time between polls without a reason."""
         if self.eager:
             return eager_interval(time.monotonic() - self._found_at, self.eager(), self._interval)
+        if self._expects_late_commits(now):
+            # A user who has chosen a long interval relies on notifications, which those transactions do not send.
+            return min(self._interval, AUTOMATIC)
         return _RELAXED_INTERVAL if self._is_relaxed(now) else self._interval
+
+    def _expects_late_commits(self, now: float) -> bool:
+        return now < self._last_further_look + _LATE_COMMITS
 
     def _is_relaxed(self, now: float) -> bool:
         """Return whether to spare the server, because there are many queues and notifications announce their rows."""
-        expects_late_commits = now < self._last_further_look + _LATE_COMMITS
-        return self.automatic and not expects_late_commits and self.notified_queues() > _MANY_QUEUES
+        return self.automatic and not self._expects_late_commits(now) and self.notified_queues() > _MANY_QUEUES
 
     async def until_due(self) -> None:
         """Wait for a reason to poll. Does not yield if there is one. Cancellation: no effect."""

@@ -78,10 +78,13 @@ async def test_cancelled_link_actor_does_not_send_the_outcomes_in_its_mailbox(br
     assert {b"second", b"third"} <= set(bodies(broker.ready("q")))
 
 
-async def test_lease_keeper_recovers_from_a_failed_renewal(broker, caplog, autojump_clock):
+@pytest.mark.parametrize("failures", [1, 16])
+async def test_lease_keeper_recovers_from_failed_renewals(broker, caplog, failures, autojump_clock):
+    """The first renewal is at second 10, and the lease would count as lost at second 27."""
+    caplog.set_level("INFO")
     async with open_runtime(Subscription(broker.queue("q", lease=30, limit=1), answers(taking=100))) as runtime:
         await wait_all_tasks_blocked()
-        broker.break_calls("q")
+        broker.break_calls("q", failures)
         await broker.until_empty("q")
     assert caplog.text.count("could not renew") == 1
     assert runtime.statistics()["q"].restarts == 0

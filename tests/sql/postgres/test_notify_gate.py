@@ -2,6 +2,7 @@
 
 import uuid
 from contextlib import ExitStack
+from itertools import pairwise
 
 import psycopg
 import pytest
@@ -154,6 +155,10 @@ async def test_further_looks_are_few_and_can_share_a_query(autojump_clock):
         for _ in range(90):
             await trio.sleep(0.01)
             schedule.look_again()
-        await trio.sleep(60)
+        await trio.sleep(600)
         nursery.cancel_scope.cancel()
-    assert polls == pytest.approx([0, 0.25, 0.5, 0.75, 1, 1.25])
+    assert [time for time in polls if time % 0.25 == 0] == [0, 0.25, 0.5, 0.75, 1, 1.25]
+    # A transaction that has skipped its notification may take a while to commit, whatever the interval.
+    assert max(later - earlier for earlier, later in pairwise(polls)) < 2
+    assert 60 < polls[-1] < 65
+    assert len(polls) < 90
