@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import codecs
 import os
-import signal
 import struct
 import sys
 from collections.abc import Generator, Iterable, Iterator
@@ -18,7 +17,7 @@ from actors.admin import Report
 from actors.admin.passes import ignore
 from actors.admin.publishing import Line
 from actors.cli.message_text import body_of
-from actors.cli.signals import EXIT_CODE_BASE
+from actors.cli.signals import exiting_on_signals
 from actors.cli.terminal import Terminal
 from links.job import Job
 
@@ -67,7 +66,7 @@ def validated(terminal: Terminal, job: Job[Any], argument: str) -> Generator[Spo
         spool = Spool(file)
         try:
             # What the job's validators print must not get into a result that a program parses.
-            with _exiting_on_signals(), redirect_stdout(sys.stderr):
+            with exiting_on_signals(), redirect_stdout(sys.stderr):
                 if argument == STANDARD_INPUT:
                     _read_lines(terminal, job, spool)
                 else:
@@ -92,20 +91,6 @@ def _temporary_file() -> Generator[IO[bytes], None, None]:
     finally:
         with suppress(OSError):  # After a failed write, closing tries it again, and would hide the first error.
             file.close()
-
-
-@contextmanager
-def _exiting_on_signals() -> Generator[None, None, None]:
-    """Let Ctrl-C and SIGTERM raise `SystemExit` during a block, even while it waits to read."""
-
-    def leave(number: int, _frame: object) -> None:
-        sys.exit(EXIT_CODE_BASE + number)
-
-    with ExitStack() as stack:
-        for number in (signal.SIGINT, signal.SIGTERM):
-            previous = signal.signal(number, leave)
-            stack.callback(signal.signal, number, previous)
-        yield
 
 
 def _read_argument(job: Job[Any], argument: str, spool: Spool) -> None:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import os
 import signal
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -24,7 +25,7 @@ from typing import Final
 import trio
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
-EXIT_CODE_BASE: Final = 128
+_EXIT_CODE_BASE: Final = 128
 """The number that is added to a signal's number to give the exit code, as shells do."""
 _READ_SIZE: Final = 256
 """The most waiting signal numbers, of one byte each, that are searched for repeats of the first signal."""
@@ -56,7 +57,7 @@ def escalating(
                 token.run_sync_soon(lambda: None)
                 continue
             count += 1
-            code = EXIT_CODE_BASE + number
+            code = _EXIT_CODE_BASE + number
             _briefly(partial(report, count))
             if count > len(steps):
                 os._exit(code)
@@ -91,6 +92,20 @@ def escalating(
         for number in _SIGNALS:
             previous_handler = signal.signal(number, reclaim)
             stack.callback(signal.signal, number, previous_handler)
+        yield
+
+
+@contextmanager
+def exiting_on_signals() -> Generator[None, None, None]:
+    """Let Ctrl-C and SIGTERM raise `SystemExit` during a block, even while it waits. Use this outside trio."""
+
+    def leave(number: int, _frame: object) -> None:
+        sys.exit(_EXIT_CODE_BASE + number)
+
+    with ExitStack() as stack:
+        for number in _SIGNALS:
+            previous = signal.signal(number, leave)
+            stack.callback(signal.signal, number, previous)
         yield
 
 

@@ -19,6 +19,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from actors.admin import Report
+from actors.cli.signals import exiting_on_signals
 from actors.errors import LinkGaveUp
 from actors.reporting.json_log import json_fields, naming_calls
 from links.abc import log
@@ -114,10 +115,11 @@ class Terminal(logging.Handler):
         return sys.stdin is not None and sys.stdin.isatty()
 
     def wait(self, seconds: float) -> None:
-        """Leave time for Ctrl-C before a change."""
+        """Leave time for Ctrl-C or SIGTERM before a change. Either exits."""
         try:
-            sleep(seconds)
-        except KeyboardInterrupt:
+            with exiting_on_signals():
+                sleep(seconds)
+        except SystemExit:
             self.note("warning", "stopped before anything was changed")
             raise
 

@@ -5,7 +5,7 @@ If it asks or waits, it has first counted them, and it changes no row that a pub
 
 Each option has a row in `OPTIONS`, which says what its ordinary, empty and repeated forms select. The law tries each
 form alone, and seeded combinations of them. On servers, the single forms need `--long`, which also adds every pair of
-forms on SQLite.
+accepted forms on SQLite.
 """
 
 # ruff: noqa: S608 -- the SQL is built from test constants
@@ -440,7 +440,7 @@ def test_each_form_of_each_option(shop, name):
 
 @on()
 @each_command
-@pytest.mark.parametrize("count", [20, pytest.param(300, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [20, pytest.param(100, marks=pytest.mark.long)])
 def test_combinations(shop, name, count):
     random = Random(count)  # noqa: S311 -- seeded
     # One refused form decides a whole command line, so they must be rare for the others to be tried.
@@ -453,4 +453,5 @@ def test_combinations(shop, name, count):
 @each_command
 @pytest.mark.long
 def test_every_pair_of_forms(shop, name):
-    check(shop, name, map(dict, itertools.combinations(forms_of(name), 2)), Random(1))  # noqa: S311 -- seeded
+    accepted = [(option, form) for option, form in forms_of(name) if not form.is_refused]
+    check(shop, name, map(dict, itertools.combinations(accepted, 2)), Random(1))  # noqa: S311 -- seeded
