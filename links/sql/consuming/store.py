@@ -5,6 +5,7 @@ from __future__ import annotations
 from decimal import Decimal
 from typing import Any, Generic, TypeVar
 
+from links.sql.consuming.claim_sizes import ClaimSizes
 from links.sql.model.lock_waits import LockWaits
 from links.sql.model.statements import Statements
 from links.sql.schemas.prepared import PreparedQueue
@@ -38,6 +39,7 @@ class QueueStore(Generic[Q]):
         """The recent lock timeouts on the queue's table. A broker replaces this with a record that its links share."""
         self.dead_waits = LockWaits()
         """The recent lock timeouts on the dead-letter table. A broker replaces this with a record that links share."""
+        self.claim_sizes = ClaimSizes()
         self.finished_rows = FinishedRows()
         self.last_new_id: int | None = None
         """The latest number that replaced an id in the dead-letter table."""

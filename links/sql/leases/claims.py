@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
@@ -53,12 +54,19 @@ class Claim(Operation):
         self.search.rows = []
 
     async def run(self, session: Session) -> None:
+        sizes = self.store.claim_sizes
+        started = time.monotonic()
         try:
             await self._run(session)
+        except StatementFailed as error:
+            sizes.failed(error, started, time.monotonic())
+            raise
         except Postponed:
             if not self.search.rows:  # otherwise their leases would run out during the wait
                 raise
             self._again_in = 0.0
+        else:
+            sizes.succeeded(len(self.search.rows), started, time.monotonic())
 
     async def _run(self, session: Session) -> None:
         queue = self.store.queue

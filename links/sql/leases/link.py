@@ -18,6 +18,7 @@ from links.abc import Received, Settlement, Verdict
 from links.errors import ConnectionBroken
 from links.runtime import LINK
 from links.sql.connections.submissions import Submission
+from links.sql.consuming.claim_sizes import is_timeout
 from links.sql.consuming.link import LinkContext, SqlLink
 from links.sql.consuming.outages import Losses
 from links.sql.consuming.set_aside import Step
@@ -31,7 +32,7 @@ from links.sql.leases.store import LeaseStore
 from links.sql.leases.submissions import LeaseSubmissions
 from links.sql.leases.transactions import LeaseTransactions
 from links.sql.leases.writes import Release, Settle
-from links.sql.model.codec import any_large
+from links.sql.model.codec import any_large, total_size
 from links.sql.model.session import is_read_only
 from links.sql.model.timing import TIMING
 from settlement.sql import Finish
@@ -120,7 +121,7 @@ class LeaseLink(SqlLink[R]):
             freed = max(in_flight - len(self._rows.held), 0)
             if self._ahead or self._stopped:
                 continue
-            claimed = await self._claim(limit + freed)
+            claimed = await self._claim(self._store.claim_sizes.limit(limit + freed, time.monotonic()))
             if not claimed:
                 continue
 
@@ -174,7 +175,11 @@ class LeaseLink(SqlLink[R]):
         return OrderedClaim(self._store, request, self._turns) if self._turns else Claim(self._store, request)
 
     def _merge_keys(self) -> tuple[Hashable, ...]:
-        """Return the merge keys of the next claim. It has one only if it will probably find nothing."""
+        """Return the merge keys of the next claim.
+
+        It has one only if it will probably find nothing, or if it would otherwise need a round trip of its own to learn
+        that. Many queues are woken together when a worker starts or reconnects.
+        """
         spec = self.context.spec
         turns = self._turns
         if self._backlog or "claim" in spec.custom:
@@ -185,7 +190,7 @@ class LeaseLink(SqlLink[R]):
             return (_ANY_TABLE,)
         if spec.group is not None and turns is None:  # a notification may have woken all groups of the table
             return ((Claim, spec.table.name),)
-        return ()
+        return () if self._store.claim_sizes.are_small else (_ANY_TABLE,)
 
     async def _claim(self, limit: int) -> list[Received[R]]:
         claimed: list[Received[R]] = []
@@ -226,7 +231,10 @@ class LeaseLink(SqlLink[R]):
         if self._read_only and not claimed:  # a failure would restart the link, with ever longer pauses
             await trio.sleep(TIMING.reconnect_interval)
         elif not claimed:
-            submission.check(f"claiming rows for {self.name!r}")
+            doing = f"claiming rows for {self.name!r}"
+            if limit == 1 and is_timeout(submission.error):
+                doing += " (even one row takes too long; if it is large, raise the server's statement timeout)"
+            submission.check(doing)
             self.degraded(LINK, None)
         return claimed
 
@@ -241,6 +249,8 @@ class LeaseLink(SqlLink[R]):
         rows = () if isinstance(submission.error, ConnectionBroken) else result.rows
         found = {row.id: read(row, expires, LeasedRow(owner, row.id)) for row in rows}
         self._rows.claimed(found)
+        if found:
+            self._store.claim_sizes.received(len(found), total_size(found.values()))
 
         successors = claim.search.request.successors
         if not successors:  # The next rows of a few keys show nothing about the other keys.
@@ -273,6 +283,8 @@ class LeaseLink(SqlLink[R]):
         if self._stopped or not worthwhile or store.settlements.are_slow(actions.values()):
             return None
         if any_large(actions) or (self._rows.any_refused and any(row_of(each).refused for each in actions)):
+            return None
+        if store.claim_sizes.limit(len(actions), time.monotonic()) < len(actions):
             return None
         if turns is None:
             return self._new_claim(len(actions))

@@ -76,8 +76,13 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
 
     @property
     def sharing_key(self) -> Hashable:
-        """The `Lane.sharing_key` of the queue's operations, or None if they must not share a transaction."""
+        """The `Lane.sharing_key` of the queue's operations, or None if they must not share a transaction.
+
+        No time limit can end a shared transaction while a row is being sent, so rows must be known to be small.
+        """
         queue = self.queue
+        if not self.claim_sizes.are_small:
+            return None
         if self.has_side_effects or (queue.dead is not None and queue.dead.triggers):
             return None
         return queue.statements.schema.location, queue.group

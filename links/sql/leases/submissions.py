@@ -22,14 +22,18 @@ class LeaseSubmissions:
         self._claiming = Lane()
         self._settling = Lane()
         self._lanes_for: object = None
+        self._lanes_for_small_rows = False
         self.running: set[Submission[Any]] = set()
         self.gave_up_on_lock = False
         """Whether the latest submission to end gave up waiting for a lock, so that the lock is probably still there."""
 
     def _update_lanes(self) -> None:
         queue = self._store.queue
-        if self._lanes_for is not queue.statements:  # They are replaced whenever a table has changed.
+        small_rows = self._store.claim_sizes.are_small
+        # The statements are replaced whenever a table has changed.
+        if self._lanes_for is not queue.statements or self._lanes_for_small_rows != small_rows:
             self._lanes_for = queue.statements
+            self._lanes_for_small_rows = small_rows
             self._claiming = Lane(queue.table.name, sharing_key=self._store.sharing_key)
             self._settling = self._claiming._replace(parallel=True)
 

@@ -418,6 +418,8 @@ class Settle(_RowOperation):
         # No slot is free until the whole settlement returns.
         self.room = self._slots - failures if len(self.results) == len(self.actions) else 0
         if claim is not None and self.room and not self.claimed:
+            if self._store.claim_sizes.limit(self.room, time.monotonic()) < self.room:
+                return  # It might time out again, and the results would wait for that. The link claims fewer rows.
             if failures:
                 claim.search.request = claim.search.request._replace(limit=self.room)
             with contextlib.suppress(StatementFailed, LinkError, Postponed):  # the link's next claim meets it too
@@ -460,6 +462,8 @@ class Settle(_RowOperation):
             result = await self._store.settle_and_claim(session, actions, tokens, request)
         except BaseException as error:
             self._do_not_repeat(batch, error)
+            if claim is not None:
+                self._store.claim_sizes.failed(error, started, time.monotonic())
             raise
         if result:
             changed, found = result

@@ -134,7 +134,15 @@ class LockClaim(ABC):
         """Claim rows. After an error, nothing is held."""
         self._blocked = set()  # frees the previous rows
         await self._queue.refresh(self._session)
-        return await retrying(self._session, partial(self._try_claim, request), self._queue)
+        sizes = self._shared.claim_sizes
+        started = time.monotonic()
+        try:
+            result = await retrying(self._session, partial(self._try_claim, request), self._queue)
+        except StatementFailed as error:
+            sizes.failed(error, started, time.monotonic())
+            raise
+        sizes.succeeded(len(result.rows), started, time.monotonic())
+        return result
 
     async def _try_claim(self, request: ClaimRequest) -> ClaimResult:
         try:

@@ -22,6 +22,7 @@ For example, a link has the slots A, B and C, and two rows arrive in its empty q
 from __future__ import annotations
 
 import math
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -284,17 +285,20 @@ class LockLink(SqlLink[R]):
         """The size of the next claim.
 
         It is 1 for a while after a row that could not be settled becomes due. Otherwise a row that fails at COMMIT
-        would block the rows that are claimed with it forever.
+        would block the rows that are claimed with it forever. It is also lower after a claim has timed out.
         """
-        if self.size == 1 or not self.aside:
-            return self.size
+        if self.size == 1:
+            return 1
+        size = self.context.store.claim_sizes.limit(self.size, time.monotonic())
+        if not self.aside:
+            return size
         now = trio.current_time()
         for step in _UNSETTLED:
             for row in self.aside.rows(step).values():
                 alone_for = max(row.pause, TIMING.unsettled_first)
                 if row.until <= now < row.until + alone_for:
                     return 1
-        return self.size
+        return size
 
     def _held_by_others(self, slot: Slot) -> set[Any]:
         """Return the ids of the rows that the link's other slots hold.

@@ -29,7 +29,7 @@ from settlement.sql import CAUSE_HEADER, former_id
 
 R = TypeVar("R")
 _BODY: Final = attrgetter("delivery.body")
-_LARGE: Final = 2**20
+LARGE: Final = 2**20
 """The size in bytes from which a body takes longer to read than a round trip does, and its copies in memory matter."""
 
 
@@ -96,7 +96,12 @@ def body_of(payload: object) -> bytes:
 
 def any_large(deliveries: Iterable[Received[Any]]) -> bool:
     """Return whether any delivery has a body so large that claims should save memory rather than round trips."""
-    return max(map(len, map(_BODY, deliveries)), default=0) >= _LARGE
+    return max(map(len, map(_BODY, deliveries)), default=0) >= LARGE
+
+
+def total_size(deliveries: Iterable[Received[Any]]) -> int:
+    """Return the bytes of some deliveries' bodies."""
+    return sum(map(len, map(_BODY, deliveries)))
 
 
 def name_of(value: object) -> str:

@@ -41,7 +41,7 @@ class Failure(enum.Flag):
         DUPLICATE: A unique key is already in use.
         TRANSIENT: A lock, timeout or resource limit was the cause.
         LOCK_TIMEOUT: It waited too long for another transaction's lock.
-        TOO_SLOW: It reached a time limit of its own, such as that of `Session.lock_probes`.
+        TOO_SLOW: It reached a time limit, such as the server's statement timeout or that of `Session.lock_probes`.
         DENIED: The user lacks a privilege.
         READ_ONLY: The server accepts no writes.
     """

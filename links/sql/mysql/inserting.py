@@ -23,12 +23,13 @@ from links.sql.model.statements import all_of, key_columns, no_unique_index
 from links.sql.mysql.catalog import MysqlCatalog
 from links.sql.mysql.ddl import DDL
 from links.sql.mysql.errors import classify, code_of
-from links.sql.mysql.session import MysqlSession
+from links.sql.mysql.session import MysqlSession, longest_query
 from links.sql.mysql.shared_writes import MysqlSharedWrites
 from links.sql.mysql.statements import FIRST_TIMESTAMP, MysqlSchema, MysqlTime, MysqlUnixTime
 from links.sql.table import InboxColumns, Table, split_name, time_format
 from links.sql.writing.inserter import ApplicationRow, Binding, FromNow, Inserter, NewRow, Style, When, unknown_id
 from links.sql.writing.recorder import Recorder
+from links.sql.writing.size_limits import SizeLimit, stored_size
 from links.sql.writing.unique_keys import KeyAction, UniqueKeySql
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
@@ -125,6 +126,25 @@ def _is_duplicate(error: Exception) -> bool:
     return Failure.DUPLICATE in classify(_as_pymysql(error))
 
 
+def _size_limit(max_packet: int) -> SizeLimit:
+    source = "the server's max_allowed_packet, which you can raise; encoding can double a message's size"
+    return SizeLimit(longest_query(max_packet), source)
+
+
+def _pymysql_connection(connection: Any) -> pymysql.Connection[Any] | None:
+    """Return the PyMySQL connection behind the application's connection, or None if that uses another driver."""
+    if isinstance(connection, ProxyConnection):
+        # Django, SQLAlchemy and a handler's session all use this name. SQLAlchemy's is a further wrapper.
+        connection = getattr(connection.connection, "connection", None)
+        connection = getattr(connection, "driver_connection", connection)
+    return connection if isinstance(connection, pymysql.Connection) else None
+
+
+def _guarded(row: ApplicationRow) -> str | None:
+    """Return a column whose value can carry the check that the session is strict, if there is one."""
+    return next((name for name, value in row.columns.items() if type(value) in (bytes, str, int)), None)
+
+
 class _UniqueKeySql(UniqueKeySql):
     latest = MysqlSchema.latest
 
@@ -169,6 +189,28 @@ class MysqlInserter(Inserter):
         """
         return session.max_packet // 4
 
+    def size_limit(self, session: MysqlSession) -> SizeLimit:
+        """Return the limit on a query. The session also applies it to the message once that has been encoded."""
+        return _size_limit(session.max_packet)
+
+    async def check_application_row(self, connection: Any, row: ApplicationRow) -> None:
+        """Raise `PublishNotAccepted` if a row's INSERT would exceed the server's largest packet.
+
+        Drivers encode values in different ways. With another driver than PyMySQL, only the values' own size counts.
+        """
+        limit = _size_limit(await self._max_packet(connection))
+        size = stored_size(row.columns.values())
+        limit.check(row.table.name, size)
+        driver = _pymysql_connection(connection)
+        if driver is not None and size > limit.size // 4:  # a smaller row fits in any encoding
+            row = await self._completed(connection, row)
+            with closing(driver.cursor(Cursor)) as cursor:
+                query = cursor.mogrify(*self.statement(row, "pyformat", _guarded(row)))
+            limit.check(row.table.name, len(query.encode(driver.encoding, "surrogateescape")))
+
+    async def _max_packet(self, connection: Any) -> int:
+        return int((await self.execute(connection, "SELECT @@max_allowed_packet", {})).value)
+
     async def insert_rows(
         self,
         session: MysqlSession,
@@ -183,6 +225,7 @@ class MysqlInserter(Inserter):
             raise PublishNotAccepted(
                 f"table {schema.name!r} has no unique constraint on {once!r} alone to detect a duplicate; use publish()"
             )
+        self.check_size(session, schema.name, rows[0])
         bind = Binding("pyformat", DDL.quote)
 
         def expression(name: str, value: Any) -> str:
@@ -257,7 +300,7 @@ class MysqlInserter(Inserter):
 
         Bytes may be sent in hexadecimal, and text escaped. A statement that is too long ends the connection.
         """
-        return int((await self.execute(connection, "SELECT @@max_allowed_packet", {})).value) * 2 // 5
+        return await self._max_packet(connection) * 2 // 5
 
     async def insert_all(self, connection: Any, rows: Sequence[ApplicationRow]) -> int:
         """Insert rows with one statement on the application's connection, and return how many were written.
@@ -279,7 +322,7 @@ class MysqlInserter(Inserter):
 
     async def insert(self, connection: pymysql.Connection[Any] | ProxyConnection, row: ApplicationRow) -> Any:
         row = await self._completed(connection, row)
-        guarded = next((name for name, value in row.columns.items() if type(value) in (bytes, str, int)), None)
+        guarded = _guarded(row)
         if guarded is None or row.columns.get(row.table.id) == 0:
             await self._check_modes(connection, [row])
         try:

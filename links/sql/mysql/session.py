@@ -199,6 +199,11 @@ def literal(value: Any) -> str:
             raise ValueError(f"cannot convert a value of type {type(value).__name__} to SQL")
 
 
+def longest_query(max_packet: int) -> int:
+    """Return the most bytes of SQL that a server takes. With its command byte, a query must be below `max_packet`."""
+    return max_packet - 2
+
+
 def _assignments(settings: Mapping[str, str]) -> str:
     return ", ".join(f"{name} = {value}" for name, value in settings.items())
 
@@ -537,7 +542,7 @@ class MysqlSession(Session):
     def send(self, statements: Sequence[str]) -> list[Result]:
         """Run SQL statements in one round trip, and return their results. Raises the driver's errors."""
         query = "; ".join(statements).encode()
-        if len(query) >= self.max_packet:
+        if len(query) > longest_query(self.max_packet):
             raise pymysql.DataError(
                 ER.NET_PACKET_TOO_LARGE,
                 f"a query of {len(query)} bytes exceeds max_allowed_packet and was not sent; raise that server setting "

@@ -22,6 +22,7 @@ _SQLSTATES: Final = {
     Failure.DUPLICATE: ("23505",),
     Failure.TRANSIENT: _TRANSIENT,
     Failure.LOCK_TIMEOUT: ("55P03",),
+    Failure.TOO_SLOW: ("57014",),
     Failure.DENIED: ("42501",),
     Failure.READ_ONLY: ("25006",),
 }

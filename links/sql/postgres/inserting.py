@@ -33,6 +33,7 @@ from links.sql.writing.inserter import (
     insert_suppressed,
 )
 from links.sql.writing.recorder import Recorder
+from links.sql.writing.size_limits import ROOM_TO_GROW, SizeLimit
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -67,6 +68,7 @@ _NEEDS_PLAIN_NOTIFY: Final = (
 
 A rule can forbid RETURNING, and an operator can revoke the functions that an INSERT would call to notify.
 """
+_SIZE_LIMIT: Final = SizeLimit(2**30 - ROOM_TO_GROW, "PostgreSQL sends and receives rows of less than 1 GiB")
 _MAX_MEAN_ELEMENT: Final = 500
 """The mean size in bytes up to which a column's values are sent as one array, instead of one parameter each.
 
@@ -217,6 +219,9 @@ class PostgresInserter(Inserter):
     time = staticmethod(_time)
     shared = PostgresSharedWrites(_insert)
 
+    def size_limit(self, session: object) -> SizeLimit:
+        return _SIZE_LIMIT
+
     async def insert_rows(
         self,
         session: PostgresSession,
@@ -227,6 +232,7 @@ class PostgresInserter(Inserter):
         returning: str | None,
         end: str = "",
     ) -> Result:
+        self.check_size(session, schema.name, rows[0])
         sql, parameters = _insert(schema, rows, once=once, returning=returning, end=end)
         return await session.execute(sql, parameters)
 

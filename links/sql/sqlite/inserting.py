@@ -6,7 +6,7 @@ import contextlib
 import sqlite3
 from collections.abc import Sequence
 from datetime import datetime
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
 from weakref import WeakValueDictionary
@@ -31,6 +31,7 @@ from links.sql.writing.inserter import (
     looks_numeric,
 )
 from links.sql.writing.recorder import Recorder
+from links.sql.writing.size_limits import ROOM_TO_GROW, SizeLimit
 
 # ruff: noqa: S608 -- identifiers are quoted, values are bound
 
@@ -49,6 +50,14 @@ _MARKS: Final = WeakValueDictionary[int, Any]()
 
 Each is a function that only its connection keeps alive.
 """
+
+
+@cache
+def _size_limit() -> SizeLimit:
+    """Return the limit on a row's size with which this process's SQLite was compiled."""
+    with contextlib.closing(sqlite3.connect(":memory:")) as connection:
+        longest = connection.getlimit(sqlite3.SQLITE_LIMIT_LENGTH)
+    return SizeLimit(longest - ROOM_TO_GROW, "SQLite's maximum length of a row")
 
 
 def _column(table: Table[Any], name: str, bind: Binding, what: str = "upper(trim(type))") -> str:
@@ -82,6 +91,9 @@ class SqliteInserter(Inserter):
     quote = staticmethod(quote)
     time = staticmethod(_time)
 
+    def size_limit(self, session: object) -> SizeLimit:
+        return _size_limit()
+
     async def insert_rows(
         self,
         session: SqliteSession,
@@ -92,6 +104,7 @@ class SqliteInserter(Inserter):
         returning: str | None,
         end: str = "",
     ) -> Result:
+        self.check_size(session, schema.name, rows[0])
         names = [f"v{index}" for index in range(len(rows[0]))]
         sql = schema.insert(rows[0], f"VALUES ({', '.join(f'%({name})s' for name in names)}){end}")
         if once:

@@ -22,6 +22,7 @@ from links.sql.model.statements import no_unique_index
 from links.sql.table import Table, defaults_of, split_name
 from links.sql.times import NOW
 from links.sql.writing.known_tables import Facts, facts_of, forgetting
+from links.sql.writing.size_limits import SizeLimit, may_be_too_large, stored_size
 from links.sql.writing.unique_keys import KeyAction, Now, UniqueKeySql, cancel_keyed, insert_keyed
 
 When: TypeAlias = float | datetime
@@ -291,6 +292,19 @@ class Inserter(ABC):
         return 16_000_000
 
     @abstractmethod
+    def size_limit(self, session: Any) -> SizeLimit:
+        """Return the limit on the size of one message."""
+
+    def check_size(self, session: Any, table: str, row: Mapping[str, Any]) -> None:
+        """Raise `PublishNotAccepted` if a row's values exceed the `size_limit`."""
+        if may_be_too_large(row.values()):
+            self.size_limit(session).check(table, stored_size(row.values()))
+
+    async def check_application_row(self, connection: Any, row: ApplicationRow) -> None:
+        """Raise `PublishNotAccepted` if a row that `may_be_too_large` is too large for the application's connection."""
+        self.check_size(connection, row.table.name, row.columns)
+
+    @abstractmethod
     async def insert_rows(
         self,
         session: Any,
@@ -304,7 +318,7 @@ class Inserter(ABC):
         """Insert rows that have the same columns and value types, in order.
 
         `once` names the id column if a duplicate id is expected; the row may then be skipped instead of rejected.
-        `end` is a result of `UniqueKeySql.on_conflict`.
+        `end` is a result of `UniqueKeySql.on_conflict`. A row above `max_bytes` comes alone, and needs `check_size`.
         """
 
     @abstractmethod
@@ -402,7 +416,12 @@ class Inserter(ABC):
         if not rows:
             return
         rows = await self.completed(connection, rows)
-        for run in _runs(rows, self.max_parameters, await self.max_size(connection)):
+        max_size = await self.max_size(connection)
+        sizes = [*map(_size, rows)]
+        for row, size in zip(rows, sizes, strict=True):
+            if size > max_size:
+                await self.check_application_row(connection, row)
+        for run in _runs(rows, sizes, self.max_parameters, max_size):
             if not run[0].columns:
                 await self.insert(connection, run[0])
             elif missing := len(run) - await self.insert_all(connection, run):
@@ -423,6 +442,8 @@ class Inserter(ABC):
         def now(name: str, bind: Binding) -> str:
             return self.time(row.table, name, 0.0, bind)
 
+        if may_be_too_large(row.columns.values()):
+            await self.check_application_row(connection, row)
         if row.keyed is None:
             return row.result(await write())
         sql = self.key_sql(row, self.style)
@@ -443,19 +464,21 @@ def _size(row: ApplicationRow) -> int:
     return sum(len(each if isinstance(each, bytes) else ascii(each)) + _VALUE_OVERHEAD for each in row.columns.values())
 
 
-def _runs(rows: Sequence[ApplicationRow], max_parameters: float, max_size: int) -> Iterator[list[ApplicationRow]]:
+def _runs(
+    rows: Sequence[ApplicationRow], sizes: Sequence[int], max_parameters: float, max_size: int
+) -> Iterator[list[ApplicationRow]]:
     """Split rows into consecutive runs that one INSERT each can write. A row without values is a run by itself."""
     run: list[ApplicationRow] = []
     size = 0
-    for row in rows:
+    for row, row_size in zip(rows, sizes, strict=True):
         if run:
             first = run[0]
             same_shape = row.columns and row.columns.keys() == first.columns.keys() and row.times == first.times
             parameters = (len(run) + 1) * len(row.columns) + _TIME_PARAMETERS * len(row.times)
-            if not same_shape or parameters > max_parameters or size + _size(row) > max_size:
+            if not same_shape or parameters > max_parameters or size + row_size > max_size:
                 yield run
                 run = []
                 size = 0
         run.append(row)
-        size += _size(row)
+        size += row_size
     yield run
