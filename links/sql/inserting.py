@@ -393,8 +393,8 @@ def insert(
             connection belongs to an unsupported driver. Nothing was written.
         ValueError: The arguments are invalid or conflict, the job lacks an option that they need, or a session has
             several databases and binds the table to none. Nothing was written.
-        PublishNotAccepted: The table has no column for a given value, a trigger suppressed the insert, or `sql_mode` is
-            unsuitable. Nothing was written.
+        PublishNotAccepted: The table has no column for a given value, the message is too large for the database, a
+            trigger suppressed the insert, or `sql_mode` is unsuitable. Nothing was written.
         Exception: The driver's or framework's error, if the statement fails. The transaction is left as it is.
 
     Cancellation:

@@ -148,9 +148,9 @@ class SqlPublisher(SchedulingPublisher):
             message: The message. In row mode, its body is a JSON object of column values.
 
         Raises:
-            PublishNotAccepted: Nothing was written, because the message is invalid, the table has no column for its
-                headers, key or delay, a constraint or trigger rejected the row, the disk is full, or a SQLite database
-                stayed locked for 10 seconds.
+            PublishNotAccepted: Nothing was written, because the message is invalid or too large, the table has no
+                column for its headers, key or delay, a constraint or trigger rejected the row, the disk is full, or a
+                SQLite database stayed locked for 10 seconds.
             LinkBroken: The connection was lost. The row may or may not have been inserted.
             NotConnected: The broker is not open.
 

@@ -265,7 +265,9 @@ class LockLink(SqlLink[R]):
             await self._schedule.until_due()  # all slots are cancelled together
             self._schedule.polling()
         self._running_claims += 1
-        return self._request(self._claim_limit, self._held_by_others(slot), large=self._large)
+        # A claim may have failed on a row that is too large for the usual format, which doubles its size on PostgreSQL.
+        large = self._large or self._failures > 0
+        return self._request(self._claim_limit, self._held_by_others(slot), large=large)
 
     def claim_returned(self, slot: Slot) -> None:
         """Note that a slot's claim has returned."""
