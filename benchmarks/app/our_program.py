@@ -46,7 +46,8 @@ async def _report_arrival(delivery: Delivery[Stamped]) -> None:
 
 
 async def _consume(app: App[None], *, log_jobs: bool) -> None:
-    async with app.open(log_jobs=log_jobs) as runtime:
+    logging_options = {"log_jobs": True} if log_jobs else {}  # `--against` runs this on releases without the option.
+    async with app.open(**logging_options) as runtime:
         await runtime.finished()
 
 
