@@ -47,6 +47,8 @@ async def test_a_cancelled_thread_is_waited_for(mock_clock, drain, check, status
         with pytest.raises(trio.Cancelled):
             trio.from_thread.run(trio.sleep_forever)
         if check:
+            # trio passes the cancellation to this thread only once the task waits for it again.
+            trio.from_thread.run_sync(lambda: None)
             trio.from_thread.check_cancelled()
 
     subscription = Subscription(queue(1), in_thread(work), within=1, policy=Policy(on_error=Drop()))
