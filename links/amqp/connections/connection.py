@@ -62,7 +62,7 @@ class _SenderEntry:
     last_used: float = 0.0
     """When the link was last requested, on trio's clock."""
     queue: ArtemisQueue | None = None
-    """What Artemis said about the destination when the link was attached, if it was asked."""
+    """What Artemis reported about the destination when the link was attached, if it was asked."""
 
     @property
     def idle(self) -> bool:
