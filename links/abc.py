@@ -125,6 +125,8 @@ class Received(Generic[R]):
             independently.
         interrupted: Whether a drain's grace period ended during an attempt that should be given back. That is any
             attempt of an `App`'s job, and otherwise the message's last attempt or a later one.
+        lapsed: Whether the runtime has stopped the work on this delivery, because its lease could not be renewed in
+            time. It is set only on a link that `keeps_leases`.
         sent_with: Private state of the runtime, for a settlement that the broker has yet to confirm.
         commits: Internal. Whether the handler has a transaction that ends with the settlement.
         rolled_back: Private state of the runtime, for an `Ack` that the link has rolled back.
@@ -139,6 +141,7 @@ class Received(Generic[R]):
     unreadable: Exception | None = None
     claim: object = None
     interrupted: bool = False
+    lapsed: bool = attrs.field(default=False, init=False, repr=False)
     sent_with: Any = attrs.field(default=None, init=False, repr=False)
     commits: bool = attrs.field(default=False, init=False, repr=False)
     rolled_back: RolledBack | None = attrs.field(default=None, init=False, repr=False)
@@ -147,8 +150,11 @@ class Received(Generic[R]):
 
     @property
     def counts(self) -> bool:
-        """Whether releasing the delivery should count as an attempt: it was `started`, and not `interrupted`."""
-        return self.started and not self.interrupted
+        """Whether releasing the delivery should count as an attempt: it was `started`, and was not cut short.
+
+        A delivery is cut short if it is `interrupted` or has `lapsed`.
+        """
+        return self.started and not (self.interrupted or self.lapsed)
 
 
 @attrs.define(eq=False)
@@ -182,7 +188,20 @@ def _ignore_degraded(what: str, why: str | None) -> None: ...
 class Link(InheritsKeywordAliases, ABC, Generic[R]):
     """An attachment to a source, which receives and settles messages until it is detached or lost.
 
-    A link is never reused. After a failure, the runtime calls `Source.attach` for a new one.
+    A link is never reused. After a failure, the runtime cancels its handlers, and calls `Source.attach` for a new one.
+
+    A lease needs no connection, so a link with leases can do better. If it sets `keeps_leases`, it stays attached while
+    its server is unreachable, is read-only or refuses the queue, and also while its broker reconnects:
+
+    * An error from `receive` only stops new deliveries. The runtime reports it, and calls `receive` again about once a
+      second. The report ends with the next delivery, or when the link calls `degraded("the link", None)`.
+    * `extend` and `give_back` raise `OperationFailed`, and `settle` returns `NotApplied` with `outage` set. Only a link
+      that can never settle its deliveries again raises another error from these, or from `until_broken`.
+    * When a lease runs out, the runtime marks its delivery as `Received.lapsed` and cancels the handler. Until that has
+      ended, the runtime still calls `extend`, and it settles the outcome of a thread that finishes anyway. The server
+      must refuse both if another consumer has taken the message.
+    * The runtime calls `forget` for a lapsed delivery once its handler has ended. If the server still has its lease,
+      the link should release it without using an attempt, as soon as that is possible.
 
     Attributes:
         degraded: A synchronous callback that the runtime sets. Call `degraded(what, why)` to report a problem that
@@ -199,6 +218,7 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
         counts_crashes: True if the link supports `Policy.isolate_crashes`: a crash raises `Delivery.redelivery_count`,
             releasing an unstarted delivery does not, detaching loses no message, a link attached with `limit=1` holds
             only one, and a stopped link releases whatever `receive` has not returned.
+        keeps_leases: True if only its lease decides whether a delivery is still this link's, as described above.
         spreads: If True, the runtime wakes one worker per delivery at once, so that their settlements can be batched.
             If False, it wakes workers one at a time.
         pipelines: If True, the next handler call does not wait for the previous settlement, even at concurrency 1.
@@ -216,6 +236,7 @@ class Link(InheritsKeywordAliases, ABC, Generic[R]):
     detaches_on_pause: bool = True
     needs_consumer: bool = False
     counts_crashes: bool = False
+    keeps_leases: bool = False
     # tuning
     spreads: bool = False
     pipelines: bool = False

@@ -110,11 +110,14 @@ class NotApplied(SettlementError):
             is retried, the delivery then does not count towards the subscription's limit.
         uncertain: Set by a link if an earlier try, whose reply was lost, may have been applied. Unless a retry
             succeeds, the final status is then *unknown*.
+        outage: Set by a link if the server or the whole queue is the cause, and not this message. The settlement is
+            then retried every second, instead of after ever longer waits.
         gone: Set by a `Browser` if someone else has removed all of the dead letters that it was to change.
     """
 
     frees_slot: bool = False
     uncertain: bool = False
+    outage: bool = False
     gone: bool = False
 
 
