@@ -1043,7 +1043,7 @@ class Broker(InheritsKeywordAliases, ABC):
         state: The current `ConnectionState`.
         connection_count: The number of times that the broker has connected.
         job_options: For the runtime: the options that `actors.App` may use on this transport; it refuses the others by
-            name. `table`, `unique_key`, `priority` and `ordered` are passed to `job_queue`. `delay`, `due` and
+            name. `table`, `unique_key`, `priority`, `ordered` and `lease` are passed to `job_queue`. `delay`, `due` and
             `priority` are passed to the publisher's `publish`, and `unique_key` to its `publish_unique`.
     """
 
@@ -1117,7 +1117,8 @@ class Broker(InheritsKeywordAliases, ABC):
         Args:
             name: The job's name.
             source: The job's own source on this broker, or None.
-            **options: The job's options that are set, all of which are in `job_options`.
+            **options: The job's options that are set, all of which are in `job_options`. `lease` is the positive
+                number of seconds that the returned source must have as its `Source.lease`.
 
         Returns:
             By default, the source, a publisher to its name, and the dead-letter destination `<name>.dead`.

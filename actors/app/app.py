@@ -192,14 +192,17 @@ class App(Generic[S]):
                 `BatchSubscription`. Also those of `Policy`, such as `max_attempts`, either directly or as `policy=`;
                 the ones that you leave out keep their safe values, and only the direct `record_failure=False` turns
                 causes off. `on_dead_letter` runs as the handler does, and gets the value of the lifespan if it has a
-                third parameter.
+                third parameter. `lease` is how long a delivery stays reserved without a renewal, in seconds or as a
+                `timedelta`. It is 30 seconds by default on a queue table. On Pub/Sub it is the ack deadline, which is
+                60 seconds by default and can be 10 to 600 whole seconds. It does not limit how long a handler runs.
 
         Returns:
             The decorator.
 
         Raises:
             TypeError: The handler's parameters or annotation do not fit the job, or an option is unknown.
-            ValueError: The job has a handler already, an option is invalid, or the transport lacks one.
+            ValueError: The job has a handler already, an option is invalid, or the transport lacks one. `lease` is
+                also refused if the job's rows are claimed with locks, or its own `source` decides the lease.
             RuntimeError: The app is open.
         """
         self._check_job(job)
@@ -583,8 +586,8 @@ class App(Generic[S]):
         """Run the app's lifespan and handlers on a new `MemoryBroker` during an `async with` block, for a test.
 
         `publish` then reaches that broker, but still refuses what the app's own would. Schedules, added subscriptions,
-        pauses, `rate` and `breaker` are left out, and the order of a key is not kept across retries. Code that uses the
-        brokers of the app, its jobs or its pauses, or passes one of its jobs to `links.sql.insert`, gets a
+        pauses, `lease`, `rate` and `breaker` are left out, and the order of a key is not kept across retries. Code that
+        uses the brokers of the app, its jobs or its pauses, or passes one of its jobs to `links.sql.insert`, gets a
         `RuntimeError`, and so does the test. For a transaction, pass a SQL broker to `open` instead. `insert` writes
         through your own connection, so point the whole application at a test database.
 

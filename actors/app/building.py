@@ -19,6 +19,7 @@ from links.abc import Broker, SchedulingPublisher
 from links.job import Job
 from links.runtime import check_within, resources_of, with_resources
 from settlement.backoff import Backoff
+from settlement.outcomes import seconds
 from settlement.policy import Policy
 
 _MAX_ATTEMPTS: Final = 5
@@ -52,7 +53,7 @@ class DeclaredHandler:
         job: The job.
         function: Its handler.
         on_dead_letter: The function to call before a delivery is dead-lettered, or None.
-        options: The options of the subscription and of its policy.
+        options: The options of the subscription and of its policy, and the lease.
     """
 
     job: Job[Any]
@@ -63,9 +64,12 @@ class DeclaredHandler:
     def build(self, placement: Placement, loop: Loop, value: Callable[[], object] | None) -> AnySubscription:
         """Make the subscription. `value` returns the lifespan's value. Raises `ValueError` and `TypeError`."""
         job = self.job
-        queue = placement.queue(job)
-        self._check_option_names()
         options = dict(self.options)
+        lease = options.pop("lease", None)
+        if lease is not None:
+            lease = seconds(f"job {job.name!r}: lease", lease, zero=False)
+        queue = placement.queue(job, lease)
+        self._check_option_names()
         of_policy = _chosen(options.pop("policy", Policy()))
         options = {**of_policy, **options}
         if placement.in_memory:

@@ -26,15 +26,18 @@ class Placement:
 
     def __init__(self, broker: Broker) -> None:
         self.broker = broker
-        self._queues: dict[Job[Any], JobQueue] = {}
+        self._queues: dict[tuple[Job[Any], float | None], JobQueue] = {}
 
-    def queue(self, job: Job[Any]) -> JobQueue:
-        """Return a job's queue. Raises `ValueError` for an option that its transport lacks."""
-        if job not in self._queues:
-            self._queues[job] = self._choose_queue(job)
-        return self._queues[job]
+    def queue(self, job: Job[Any], lease: float | None = None) -> JobQueue:
+        """Return a job's queue, whose source has a lease of `lease` seconds if that is given.
 
-    def _choose_queue(self, job: Job[Any]) -> JobQueue:
+        Raises `ValueError` for an option that its transport lacks.
+        """
+        if (job, lease) not in self._queues:
+            self._queues[job, lease] = self._choose_queue(job, lease)
+        return self._queues[job, lease]
+
+    def _choose_queue(self, job: Job[Any], lease: float | None) -> JobQueue:
         if self.in_memory:
             return self.broker.job_queue(job.name, None)
         broker = self.broker
@@ -42,7 +45,14 @@ class Placement:
             broker = job.broker
         check_options(job, broker, job.options)
         source = self.moved(job.source, f"the source of job {job.name!r}")
-        return broker.job_queue(job.name, source, **job.options)
+        if lease is None:
+            return broker.job_queue(job.name, source, **job.options)
+        if "lease" not in broker.job_options:
+            raise ValueError(
+                f"job {job.name!r} cannot have lease={lease:g}, because {type(broker).__name__} has no lease that a "
+                "handler can choose; remove the option, or give the job a SQL broker with Job(…, broker=…)"
+            )
+        return broker.job_queue(job.name, source, lease=lease, **job.options)
 
     def replaces(self, broker: Broker) -> bool:  # noqa: ARG002 -- for overrides
         """Return whether a test has replaced this broker."""

@@ -42,10 +42,11 @@ class BatchDecorator(Protocol[D, S]):
 
 
 class HandlerOptions(TypedDict, total=False):
-    """The options that `Subscription` and `BatchSubscription` share, and those of their `Policy`."""
+    """The options that `Subscription` and `BatchSubscription` share, those of their `Policy`, and the job's lease."""
 
     concurrency: int
     within: Duration | None
+    lease: Duration | None
     rate: float | None
     middleware: Iterable[Middleware]
     stuck_after: Duration | None

@@ -53,7 +53,7 @@ class MemoryBroker(StoringBroker):
         retry_header: The name of the retry-count header.
     """
 
-    job_options = frozenset({"unique_key", "priority", "delay", "due"})
+    job_options = frozenset({"unique_key", "priority", "delay", "due", "lease"})
 
     @keyword_aliases(rng="dice")
     def __init__(
@@ -334,7 +334,12 @@ class MemoryBroker(StoringBroker):
 
     def job_queue(self, name: str, source: Source[Any] | None, **options: Any) -> JobQueue:
         """For the runtime: give a job the queue of its name; see `links.abc.Broker.job_queue`."""
-        return super().job_queue(name, source or self.queue(name), **options)
+        lease = options.pop("lease", None)
+        if lease is not None and source is not None:
+            raise ValueError(
+                f"job {name!r} cannot have lease={lease:g}, because its source decides that; pass it to broker.queue(…)"
+            )
+        return super().job_queue(name, source or self.queue(name, lease=lease), **options)
 
     # --- internals
 

@@ -48,7 +48,7 @@ class PubSubBroker(BaseBroker):
             `credentials`.
     """
 
-    job_options = frozenset({"ordered"})
+    job_options = frozenset({"ordered", "lease"})
 
     def subscription(
         self,
@@ -122,6 +122,11 @@ class PubSubBroker(BaseBroker):
         """For the runtime: give a job the topic and the subscription of its name; see `links.abc.Broker.job_queue`."""
         if source is None:
             source = JobSource(self, name, **options)
+        elif "lease" in options:
+            raise ValueError(
+                f"job {name!r} cannot have lease={options['lease']:g}, because its source decides that; pass it to "
+                "broker.subscription(…) as ack_deadline="
+            )
         elif isinstance(source, PubSubSource):
             source = JobSource(self, name, source)
         else:

@@ -18,7 +18,7 @@ from links.pubsub.job_link import JobLink
 from links.pubsub.link import PubSubLink
 from links.pubsub.names import resource_name
 from links.pubsub.ownership import filter_warning, is_foreign, keeper_problem, topic_problem
-from links.pubsub.source import PubSubSource
+from links.pubsub.source import DEADLINES, PubSubSource
 from links.pubsub.topology import (
     DeadLetterPolicy,
     SubscriptionSettings,
@@ -49,8 +49,18 @@ class JobSource(PubSubSource):
 
     refunds = True
 
-    def __init__(self, broker: BaseBroker, job: str, own: PubSubSource | None = None, *, ordered: bool = False) -> None:
-        if own is None:
+    def __init__(
+        self,
+        broker: BaseBroker,
+        job: str,
+        own: PubSubSource | None = None,
+        *,
+        ordered: bool = False,
+        lease: float | None = None,
+    ) -> None:
+        if lease is not None:
+            super().__init__(broker, job, create_with_topic=job, ack_deadline=_ack_deadline(job, lease))
+        elif own is None:
             super().__init__(broker, job, create_with_topic=job)
         else:
             vars(self).update(vars(own))  # `own` stays as it is, because a plain subscription may use it too.
@@ -242,6 +252,17 @@ class JobSource(PubSubSource):
         self.refuse_foreign(settings)
         # If the topic has been deleted meanwhile, the link goes on, because the remaining messages are the job's.
         link.degraded("receiving new jobs", self.topic_problem(settings))
+
+
+def _ack_deadline(job: str, lease: float) -> int:
+    """Return the ack deadline for a job's lease. Raises `ValueError` if Pub/Sub does not allow that one."""
+    shortest, longest = DEADLINES
+    if not shortest <= lease <= longest or lease != int(lease):
+        raise ValueError(
+            f"job {job!r} cannot have lease={lease:g}, because that is its ack deadline on Pub/Sub; choose a whole "
+            f"number of seconds from {shortest} to {longest}"
+        )
+    return int(lease)
 
 
 def _for_pubsub(policy: Policy) -> Policy:

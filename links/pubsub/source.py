@@ -42,7 +42,7 @@ from settlement.pubsub import Facts, Verb, check, decide
 __all__ = ["PubSubSource"]
 
 
-_DEADLINES: Final = (10, 600)
+DEADLINES: Final = (10, 600)
 """The shortest and longest ack deadline that Pub/Sub accepts, in seconds."""
 _LIKELY_REFUSAL_WAIT: Final = 3.0
 """Seconds that `attach` waits for a refusal if it may not read the settings, since the account may have no role."""
@@ -78,7 +78,7 @@ class PubSubSource(Source[bytes]):
             if ack_deadline.microseconds:
                 raise ValueError(f"ack_deadline must be a whole number of seconds, not {ack_deadline.total_seconds()}")
             ack_deadline = int(ack_deadline.total_seconds())
-        minimum, maximum = _DEADLINES
+        minimum, maximum = DEADLINES
         if not minimum <= positive("ack_deadline", ack_deadline) <= maximum:
             raise ValueError(
                 f"ack_deadline must be {minimum} to {maximum} seconds (Pub/Sub's limits), not {ack_deadline}"

@@ -27,7 +27,7 @@ from links.sql.inbox_table import InboxTable
 from links.sql.jobs import choose_table, dead_letter_group
 from links.sql.pauses import Pauses
 from links.sql.publisher import SqlPublisher
-from links.sql.queue import SqlQueue, options_of
+from links.sql.queue import SqlQueue, options_of, with_lease
 from links.sql.schemas.job_or_table import table_and_group
 from links.sql.table import OutboxTable, Table
 from links.sql.transaction import SqlConnection, check_isolation, own_transaction
@@ -451,7 +451,7 @@ class SqlBroker(Broker):
 
     # --- for the runtime; the API reference lists members in the order of this file
 
-    job_options = frozenset({"table", "unique_key", "priority", "ordered", "delay", "due"})
+    job_options = frozenset({"table", "unique_key", "priority", "ordered", "delay", "due", "lease"})
     """For the runtime: the options that a job on this broker can use."""
 
     @property
@@ -510,12 +510,17 @@ class SqlBroker(Broker):
         In a table with a `group` column, a job without a source uses its name as the group. Dead letters stay in place
         if the table has a `dead_at` column, and otherwise go to the group `<group>.dead` or the table `dead_<name>`.
         """
+        lease = options.pop("lease", None)
         if source is None:
             table, group = choose_table(name, **options)
             source = self.queue(table, group=group)
         if not isinstance(source, SqlQueue):
+            if lease is not None:
+                raise ValueError(f"job {name!r} cannot have lease={lease:g}, because its source decides that")
             return super().job_queue(name, source)
         queue: SqlQueue[Any] = source
+        if lease is not None:
+            queue = with_lease(queue, name, lease)
         table = queue.table
         beside = self._database.dialect.catalog.ddl.dead_letter_name(table)
         if beside:
@@ -539,6 +544,7 @@ class SqlBroker(Broker):
             return None
         source: Any = queue  # pyright: ignore[reportUnknownVariableType] -- any message
         adopted: SqlQueue[Any] = self.queue(source.table, **options_of(source))
+        adopted.claim_was_chosen = source.claim_was_chosen
         return adopted
 
     def creations(self, queue: object, policy: Policy | None) -> Sequence[Creation]:

@@ -66,6 +66,22 @@ def options_of(queue: SqlQueue[Any]) -> dict[str, Any]:
     return {"group": queue.group, "claim": facts.claim, "limit": limit, "custom": facts.custom}
 
 
+def with_lease(queue: SqlQueue[R], job: str, lease: float) -> SqlQueue[R]:
+    """Internal. Return a copy of a job's queue with another lease. Raises `ValueError` unless it has the default."""
+    refusal = f"job {job!r} cannot have lease={lease:g}, because"
+    if queue.lease is None:
+        raise ValueError(
+            f"{refusal} the rows of table {queue.table.name!r} are claimed with locks; remove the option, or add a "
+            "column for leases, name it with Table(…, locked_until=…) and pass no claim="
+        )
+    if queue.claim_was_chosen:
+        raise ValueError(f"{refusal} its source has claim=Lease({queue.lease:g}); remove one or the other")
+    leased = copy.copy(queue)
+    leased.lease = lease
+    leased._facts = attrs.evolve(queue._facts, claim=sql.Lease(lease))  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    return leased
+
+
 def _choose_strategy(dialect: Dialect, claim: sql.ClaimStrategy | None, table: Table[Any]) -> sql.ClaimStrategy:
     """Return a queue's claim strategy, or the default. Raises `ValueError` if it does not fit the table or database."""
     leases = table.locked_until is not None
@@ -155,6 +171,7 @@ class SqlQueue(Source[R]):
         self.group = group
         self.name = group if group is not None else table.name
         self.decodes = table.row is not None
+        self.claim_was_chosen = claim is not None
         self.lease = strategy.duration if isinstance(strategy, sql.Lease) else None
         self.settles = SettlementMode.TOGETHER if self.lease is not None else SettlementMode.ALONE
         self._limit = None if limit is None else positive("limit", limit)

@@ -476,6 +476,16 @@ async def cancels_a_slow_handler(**variant):
     assert [cause.error_type.rpartition(".")[2] for cause in causes(app)] == ["TooSlowError"] * 2
 
 
+@row("handle.lease", variants=SINGLY_AND_IN_BATCHES)
+async def is_given_up_if_it_cannot_be_renewed(**variant):
+    app = App(MemoryBroker(), grace=0)
+    calls = Calls(app, NUMBERS, hang, lease=timedelta(minutes=2), **variant)
+    app.broker.slow_extensions("numbers", HOUR)
+    await run_with(app, 1, seconds=3 * MINUTE)
+    assert len(calls.starts) == 2
+    assert 100 < calls.starts[1] <= 120
+
+
 @row("handle.rate", variants=SINGLY_AND_IN_BATCHES)
 async def spaces_the_calls(**variant):
     app = App(MemoryBroker())

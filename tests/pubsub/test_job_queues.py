@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from actors import Subscription, connected, open_runtime
+from actors import App, Job, Subscription, connected, open_runtime
 from actors.admin import check
 from links.errors import LinkRefused, PublishNotAccepted
 from links.memory import MemoryBroker
@@ -11,6 +11,7 @@ from links.pubsub import PubSubBroker
 from settlement import Policy, RetryAfter
 from tests.support.job_queues import create, job
 from tests.support.pubsub_fixtures import PROJECT, Handler, create_subscription, full_name, new_name
+from tests.support.waiting import PATIENCE
 
 pytestmark = [pytest.mark.pubsub, pytest.mark.servers]
 
@@ -111,3 +112,35 @@ async def test_a_topic_for_the_dead_letters_of_another_transport_keeps_them(brok
     async with connected(broker):
         await broker.publisher("dead").publish(b"kept")
     assert embedded.size(full_name("subscription", "dead")) == 1
+
+
+async def test_a_handlers_lease_is_its_ack_deadline(broker, embedded):
+    app = App(broker)
+    orders = Job("orders", int)
+    deadlines = []
+
+    @app.handle(orders, lease=120.0)
+    async def handle(_delivery):
+        deadlines.append(
+            embedded.service.store.subscriptions[full_name("subscription", "orders")].config.ack_deadline_seconds
+        )
+
+    async with app.open(create=True) as runtime:
+        await app.publish(orders, 1)
+        await runtime.wait_for("orders", acked=1, within=PATIENCE)
+    assert deadlines == [120]
+    assert app.subscription(orders).source.lease == 120
+
+
+@pytest.mark.parametrize("lease", [9, 601, 60.5])
+def test_a_lease_that_cannot_be_an_ack_deadline_is_refused(lease):
+    app = App(PubSubBroker(PROJECT, emulator="127.0.0.1:1"))
+    with pytest.raises(ValueError, match=f"lease={lease}, because .* a whole number of seconds from 10 to 600"):
+        app.handle(Job("orders", int), lease=lease)(print)
+
+
+def test_a_job_with_its_own_source_takes_no_lease():
+    broker = PubSubBroker(PROJECT, emulator="127.0.0.1:1")
+    orders = Job("orders", int, source=broker.subscription("orders"))
+    with pytest.raises(ValueError, match=r"its source decides that; pass it .* as ack_deadline="):
+        App(broker).handle(orders, lease=120)(print)
