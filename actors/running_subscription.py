@@ -14,6 +14,7 @@ from typing import Final
 
 import trio
 
+from actors.errors import LinkGaveUp
 from actors.events import EventDispatcher, StateChanged
 from actors.reporting.blocking import BlockingWatch
 from actors.reporting.handler_problems import HandlerProblems
@@ -33,7 +34,7 @@ from actors.state import (
     is_suspended,
     state_after,
 )
-from actors.subscription import AnySubscription, BatchSubscription
+from actors.subscription import AnySubscription, BatchSubscription, OfJob
 from actors.supervision.breaker import BreakerMember
 from actors.supervision.delay_timer import DelayTimer
 from actors.supervision.drain import Drain
@@ -73,7 +74,10 @@ def warn_of_default_drop(subscription: AnySubscription) -> None:
 
 
 class RunningSubscription:
-    """Runs one subscription in a runtime: it attaches and restarts its links, and keeps its state and ledger."""
+    """Runs one subscription in a runtime: it attaches and restarts its links, and keeps its state and ledger.
+
+    `job_exhausted` is called whenever an app's job fails beyond its restart limits. The job is retried nevertheless.
+    """
 
     def __init__(
         self,
@@ -82,6 +86,8 @@ class RunningSubscription:
         dispatch: EventDispatcher,
         limits: RestartLimits,
         blocking: BlockingWatch,
+        *,
+        job_exhausted: Callable[[RunningSubscription, LinkGaveUp], None],
     ) -> None:
         name = subscription.name
         self.subscription = subscription
@@ -89,6 +95,7 @@ class RunningSubscription:
         self.recorder = LedgerRecorder(name, dispatch)
         self._drain = drain
         self._dispatch = dispatch
+        self._job_exhausted = job_exhausted
         self._throttle = Throttle(subscription.rate)
         self._cause = Cause.STARTING
         """Why the subscription is in its present state, which follows from this. Other threads may read it."""
@@ -109,11 +116,14 @@ class RunningSubscription:
             self._throttle,
             isolation,
             blocking,
+            limits.outage_timeout,
+            self._limit_exceeded,
             self._breaker,
         )
-        self._supervisor = Supervisor(name, dispatch, limits, subscription=name)
+        self._supervisor = Supervisor(
+            name, dispatch, limits, subscription=name, limit_exceeded=partial(self._limit_exceeded, LINK)
+        )
         self._restarts = 0
-        self._outage_timeout = limits.outage_timeout
         self._session: LinkActor | None = None
         self._gate: trio.Event | None = None
         self._loop_scope = trio.CancelScope()
@@ -132,7 +142,12 @@ class RunningSubscription:
         try:
             async with trio.open_nursery() as nursery:
                 problems = HandlerProblems(
-                    self.recorder, nursery, self._outage_timeout, lambda: self.paused, self.was_busy_since
+                    self.recorder,
+                    nursery,
+                    self._services.outage_timeout,
+                    limit_exceeded=self._limit_exceeded,
+                    paused=lambda: self.paused,
+                    was_busy_since=self.was_busy_since,
                 )
                 PROBLEMS.set(problems)  # for this task and its handlers
                 nursery.start_soon(self._timer.run, name=f"{self.subscription.name}: delay timer")
@@ -235,12 +250,53 @@ class RunningSubscription:
         self.recorder.degrade(LINK, error, self)
         return self._supervisor.failed(error, paused=self.paused and startup.gate.is_set())
 
+    def _limit_exceeded(self, operation: str, error: LinkGaveUp) -> None:
+        """Raise the error of an operation that has exceeded a restart limit, unless it is a running app's job's."""
+        if not isinstance(self.subscription, OfJob) or self._gate is None or not self._gate.is_set():
+            raise error
+        if operation not in self.recorder.degraded:
+            return
+        is_new = not self.is_exhausted
+        self.recorder.overdue.add(operation)
+        self._job_exhausted(self, error)
+        if is_new and not self._drain.requested.is_set():
+            name = self.subscription.name
+            log.error(
+                "%s keeps failing: %s. It stays degraded and is retried, because other jobs of its broker work; fix "
+                "the cause, and it recovers without a restart",
+                name,
+                error.why,
+                extra=log_fields(name),
+            )
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether this job is still failing after it has exceeded a restart limit."""
+        return bool(self.recorder.overdue)
+
     def connection_failed(self, error: LinkError) -> None:
         """Show the connection's latest error as the link's, unless the subscription needs no link."""
         if not is_suspended(self._cause) and self._cause is not Cause.STOPPED:
             if self._link is LinkState.NONE:
                 self._set_link(LinkState.FAILED)
+            elif self.keeps_leases:
+                self.update_state()
             self.recorder.degrade(LINK, error, self)
+
+    def connection_restored(self) -> None:
+        """End the report of a link that has stayed attached while its broker reconnected, unless it still fails."""
+        link = self._link
+        if isinstance(link, LinkActor) and link.keeps_leases:
+            if link.cannot_receive:
+                self.recorder.withdraw(LINK, self)
+            else:
+                self.recorder.recover(LINK)
+            self.update_state()
+
+    @property
+    def keeps_leases(self) -> bool:
+        """Whether a link is attached that stays attached during an outage."""
+        return isinstance(self._link, LinkActor) and self._link.keeps_leases
 
     def set_paused(self, paused: bool) -> None:
         """Pause or resume, and log a change."""
@@ -355,9 +411,9 @@ class RunningSubscription:
         return brokers
 
     @property
-    def publishing(self) -> bool:
-        """Whether a retry copy or a dead letter has yet to be published."""
-        return self._timer.waiting > 0 or (self._session is not None and self._session.publishing)
+    def needs_connection(self) -> bool:
+        """During a drain, whether something has yet to be published, or a link that keeps its leases is attached."""
+        return self._timer.waiting > 0 or self.keeps_leases or (self._session is not None and self._session.publishing)
 
     @property
     def ledger(self) -> Ledger:

@@ -14,6 +14,7 @@ from typing import Any, TypeVar, cast
 
 import trio
 
+from actors.errors import LinkGaveUp
 from actors.event_loops import RUN_IN_ASYNCIO, needs_asyncio
 from actors.events import DrainStarted, EventDispatcher, Observer
 from actors.middleware import with_middleware
@@ -22,7 +23,7 @@ from actors.reporting.health import Health, Problem, RunningCall, Statistics
 from actors.reporting.waiting import wait_for, wait_until
 from actors.running_subscription import RunningSubscription
 from actors.schedule import Schedule
-from actors.subscription import AnyHandler, AnySubscription, BatchSubscription, Subscription
+from actors.subscription import AnyHandler, AnySubscription, BatchSubscription, OfJob, Subscription
 from actors.supervision.connection import Connection
 from actors.supervision.drain import Drain
 from actors.supervision.pause_follower import PauseFollower, PauseTable
@@ -164,6 +165,8 @@ class Runtime:
             self._add(relay)
 
         self._ran = self._started = False
+        self._gave_up: LinkGaveUp | None = None
+        """The error that an app's runtime raises once it has drained."""
         self._connections: dict[Broker, Connection] = {}
         self._trio_token: trio.lowlevel.TrioToken | None = None
         self._finished = trio.Event()
@@ -185,7 +188,12 @@ class Runtime:
 
     def _add(self, subscription: AnySubscription) -> None:
         running = RunningSubscription(
-            self._wrapped(subscription), self._drain, self._dispatch, self._limits, self._blocking
+            self._wrapped(subscription),
+            self._drain,
+            self._dispatch,
+            self._limits,
+            self._blocking,
+            job_exhausted=self._job_exhausted,
         )
         if isinstance(subscription.handler, StoredDelayRelay):
             subscription.handler.recorder = running.recorder
@@ -214,6 +222,24 @@ class Runtime:
             self._drain.requested.set()
             self._dispatch(DrainStarted())
             self._update_states()
+
+    @property
+    def _jobs(self) -> list[RunningSubscription]:
+        return [running for running in self._subscriptions.values() if isinstance(running.subscription, OfJob)]
+
+    def _job_exhausted(self, job: RunningSubscription, error: LinkGaveUp) -> None:
+        """Give up if all jobs of this job's broker have exceeded their limits. One job must not stop the others."""
+        if all(each.is_exhausted for each in self._jobs if each.source.broker is job.source.broker):
+            self._give_up(error)
+
+    def _give_up(self, error: LinkGaveUp) -> None:
+        """Stop with this error. A running app drains first, so that its handlers can finish and use no attempt."""
+        if not (self._started and self._jobs):
+            raise error
+        if self._gave_up is None:
+            self._gave_up = error
+            log.error("%s: %s; the worker drains, and then stops", error.name, error.why)
+            self._begin_drain()
 
     def _update_states(self) -> None:
         for running in self._subscriptions.values():
@@ -453,6 +479,8 @@ class Runtime:
                 )
             with self._cleanup.applied():
                 await self._run(startup, task_status.started)
+            if self._gave_up is not None:
+                raise ExceptionGroup("the runtime gave up", [self._gave_up])
             if self._dispatch.failure is not None:  # an observer failed during the shutdown
                 raise ExceptionGroup("an observer failed", [self._dispatch.failure])
             failed = False
@@ -579,6 +607,8 @@ class Runtime:
         finally:  # also if the runtime is cancelled
             self._hurry()
         drain.grace_over.set()
+        if self._gave_up is not None:  # The drain waits for threads, which may be waiting for the broker.
+            self._cancelled.set()
         async with trio.open_nursery() as nursery:
             for running in self._subscriptions.values():
                 nursery.start_soon(running.stop_after_close_timeout)
@@ -587,14 +617,20 @@ class Runtime:
         """Create the connection for a declared broker or, without `dependents`, for one that a handler asked for."""
         is_for_pauses = dependents is not None and broker not in self._brokers_of_messages()
 
+        consumers = [self._subscriptions[name] for name in dependents or ()]
+
         def on_failure(error: LinkError) -> None:
-            for name in dependents or ():
-                self._subscriptions[name].connection_failed(error)
+            for running in consumers:
+                running.connection_failed(error)
+
+        def on_connected() -> None:
+            for running in consumers:
+                running.connection_restored()
 
         def needed() -> bool:
             if dependents is None or is_for_pauses:  # A handler may be waiting for it.
                 return True
-            return any(running.publishing for running in self._subscriptions.values())
+            return any(running.needs_connection for running in self._subscriptions.values())
 
         def paused() -> bool:
             if is_for_pauses:  # The jobs can go on without it, so its outage never stops the runtime.
@@ -606,12 +642,14 @@ class Runtime:
             broker,
             self._drain.step_timeout,
             self._drain,
-            Supervisor(broker.name, self._dispatch, self._limits),
+            Supervisor(broker.name, self._dispatch, self._limits, limit_exceeded=self._give_up),
             role=Role.SUPERVISES if self._limits.are_default else Role.DECIDES,
             dependents=tuple(dependents or ()),
             on_failure=on_failure,
+            on_connected=on_connected,
             needed=needed,
             paused=paused,
+            eager=lambda: any(running.keeps_leases for running in consumers),
         )
 
 

@@ -37,7 +37,8 @@ class SubscriptionState(StrEnum):
     """What a subscription is doing. Each member is also a string, such as `"winding down"`.
 
     Attributes:
-        ATTACHING: It has no link, and is attaching one or waiting to try again.
+        ATTACHING: It has no link that can receive, and is attaching one or waiting to try again. Handlers whose leases
+            are still valid go on.
         CONSUMING: It receives messages and starts handlers.
         WINDING_DOWN: It finishes its work before a pause, an open breaker, crash isolation or a stop.
         ISOLATING: It handles a message alone, because the message may have crashed a process.
@@ -89,7 +90,7 @@ TRANSITIONS: Final[Mapping[Cause, tuple[tuple[SubscriptionState, ...], Subscript
     Cause.RECOVERING: ((_ATTACHING, _WINDING_DOWN, _PAUSED, _OPEN), _CONSUMING),
     Cause.TRIPPING: ((_ATTACHING, _CONSUMING, _WINDING_DOWN, _ISOLATING, _OPEN), _WINDING_DOWN),
     Cause.PAUSING: ((_ATTACHING, _CONSUMING, _WINDING_DOWN, _ISOLATING, _OPEN), _WINDING_DOWN),
-    Cause.SUSPECT: ((_CONSUMING, _WINDING_DOWN, _PAUSED, _OPEN), _WINDING_DOWN),
+    Cause.SUSPECT: ((_ATTACHING, _CONSUMING, _WINDING_DOWN, _PAUSED, _OPEN), _WINDING_DOWN),
     Cause.DRAINING: (_RUNNING, _WINDING_DOWN),
     Cause.ALONE: ((_ATTACHING, _WINDING_DOWN, _PAUSED, _OPEN), _ISOLATING),
     Cause.PAUSED: ((_ATTACHING, _WINDING_DOWN, _PAUSED, _OPEN), _PAUSED),
@@ -109,7 +110,7 @@ def state_after(cause: Cause) -> SubscriptionState:
 
 
 def is_attached(cause: Cause) -> bool:
-    """Return whether the subscription has a link."""
+    """Return whether the subscription has a link that has not failed."""
     return state_after(cause) not in (_ATTACHING, _STOPPED) and not is_suspended(cause)
 
 
@@ -181,12 +182,14 @@ class SessionFacts:
         for_probe: Whether it has room for one delivery, because it was attached for a probe.
         can_detach: Whether its link can give back its prefetched deliveries without harm.
         end: Why it has stopped receiving, if it has.
+        cannot_receive: Whether its link is failing, and stays attached only because it keeps its leases.
     """
 
     activity: Activity
     for_probe: bool
     can_detach: bool
     end: SessionEnd | None
+    cannot_receive: bool = False
 
 
 @attrs.frozen
@@ -277,7 +280,7 @@ def _with_link(facts: Facts, session: SessionFacts) -> Decision:
     elif _is_tripped(facts):
         later = SessionEnd.TRIPPED
 
-    cause = _cause(facts, session.activity, later or now or session.end)
+    cause = Cause.FAILED if session.cannot_receive else _cause(facts, session.activity, later or now or session.end)
     return Decision(cause, end_now=now, end_when_finished=later)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, NoReturn
+from typing import Final
 
 import trio
 
@@ -29,7 +29,8 @@ A message that was postponed has then gone to another consumer.
 class HandlerProblems:
     """Passes the problems that library code finds inside a handler to the subscription's recorder.
 
-    The nursery times the reports that outlast their handler call.
+    The nursery times the reports that outlast their handler call. It also gets what `limit_exceeded` raises, which is
+    called with an operation that has had no connection for `outage_timeout`.
     """
 
     def __init__(
@@ -37,6 +38,8 @@ class HandlerProblems:
         recorder: LedgerRecorder,
         nursery: trio.Nursery,
         outage_timeout: float,
+        *,
+        limit_exceeded: Callable[[str, LinkGaveUp], None],
         paused: Callable[[], bool],
         was_busy_since: Callable[[float], bool],
     ) -> None:
@@ -46,11 +49,13 @@ class HandlerProblems:
         self._recorder = recorder
         self._nursery = nursery
         self._outage_timeout = outage_timeout
+        self._limit_exceeded = limit_exceeded
         self._paused = paused
         self._was_busy_since = was_busy_since
         self._outages: dict[str, tuple[float, float]] = {}
         """For each operation that lacks connections, since when it has had none, and when it last failed."""
         self._timers: dict[str, trio.CancelScope] = {}
+        self._giving_up = False
         self._closed = False
 
     def linger(self, operation: str, reason: object, seconds: float) -> None:
@@ -64,7 +69,7 @@ class HandlerProblems:
         self._timers[operation].deadline = trio.current_time() + seconds
 
     def unavailable(self, operation: str, reason: object) -> None:
-        """Report that an operation has got no connection. The runtime stops if that lasts for `outage_timeout`."""
+        """Report that an operation has got no connection. That may last for `outage_timeout`."""
         if self._closed:
             return
         now = trio.current_time()
@@ -74,13 +79,15 @@ class HandlerProblems:
         self._outages[operation] = since, now
         self.degrade(operation, reason, self)
         self.linger(operation, reason, _FORGOTTEN)
-        if now - since > self._outage_timeout:
-            self._closed = True
+        if now - since > self._outage_timeout and not self._giving_up:
+            self._giving_up = True
             why = f"{operation} has been impossible for {now - since:.0f} s (outage); last error: {reason}"
-            self._nursery.start_soon(self._give_up, why)
+            self._nursery.start_soon(self._give_up, operation, why)
 
-    async def _give_up(self, why: str) -> NoReturn:
-        raise LinkGaveUp(self._recorder.subscription, why)
+    async def _give_up(self, operation: str, why: str) -> None:
+        """Report an exceeded limit in a task of its own, so that an error is not raised inside the handler."""
+        self._limit_exceeded(operation, LinkGaveUp(self._recorder.subscription, why))
+        self._giving_up = False
 
     def available(self, operation: str) -> None:
         """Note that an operation has got a connection, which ends its outage once failures have stopped."""

@@ -78,6 +78,8 @@ class LedgerRecorder:
         self.rapid_retries = RapidRetries(subscription)
         self.degraded: dict[str, str] = {}
         """The latest error of each failing operation."""
+        self.overdue: set[str] = set()
+        """The failing operations that have exceeded `outage_timeout` or `max_restarts`."""
         self._reporters: dict[str, set[object]] = {}
         """The components that have reported each failing operation."""
         self._logged_causes: dict[str, dict[str, float]] = {}
@@ -246,6 +248,7 @@ class LedgerRecorder:
 
     def _clear(self, operation: str, *, abandoned: bool) -> None:
         del self._reporters[operation], self._logged_causes[operation], self.degraded[operation]
+        self.overdue.discard(operation)
         text = "%s: the problem reported as '%s' is over"
         if abandoned:
             text = "%s: the problem reported as '%s' is no longer being checked, but its cause may remain"

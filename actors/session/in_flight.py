@@ -134,6 +134,11 @@ class InFlight:
             received.sent_with = sent
         return sent
 
+    def holder_of(self, received: Received[Any]) -> Holder | None:
+        """Return who is processing a delivery, unless it is in the backlog, is being settled or has ended."""
+        holder = self._states.get(received)
+        return None if isinstance(holder, Settlement) else holder
+
     def unsent(self) -> list[Received[Any]]:
         """Return the deliveries whose settlement has not been sent."""
         return [received for received, state in self._states.items() if not isinstance(state, Settlement)]
@@ -141,7 +146,13 @@ class InFlight:
     # --- final statuses
 
     def end_unsettled(self, batch: Sequence[Received[Any]]) -> list[Received[Any]]:
-        """End the deliveries that the caller will give back, and return them without any that were revoked."""
+        """End deliveries without a settlement, and return those that the caller must give back.
+
+        That leaves out those that were revoked, and those that have lapsed, which the link releases when it can.
+        """
+        for received in batch:
+            if received.lapsed and received in self._states:
+                self._end_without_settlement(FinalStatus.SUPERSEDED, received)
         still_open = [received for received in batch if received in self._states]
         self.ended(self.default_status, still_open)
         return still_open
@@ -201,9 +212,10 @@ class InFlight:
             holder.cancel(received)
         return True
 
-    def expire(self, received: Received[Any]) -> bool:
+    def expire(self, received: Received[Any], *, lapses: bool) -> bool:
         """Supersede a delivery whose lease has expired by the local clock, and cancel its holder.
 
+        With `lapses`, it is marked as `Received.lapsed`, so that the link can return it without using an attempt.
         Return False if it has ended, or if its settlement was submitted. The broker then decides about the lease.
         """
         if received not in self._states:
@@ -213,6 +225,7 @@ class InFlight:
             return False
         if holder is not None and not holder.cancel(received):
             return False
+        received.lapsed = lapses
         self._end_without_settlement(FinalStatus.SUPERSEDED, received)
         return True
 

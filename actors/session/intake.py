@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any
 
 import attrs
 import trio
@@ -11,18 +11,16 @@ import trio
 from actors.session.backlog import Backlog
 from actors.session.in_flight import InFlight
 from actors.session.lease_keeper import LeaseKeeper
+from actors.session.receive_failures import ReceiveFailures
 from actors.session.services import Services
 from actors.session.traits import Traits
 from actors.session.worker_pool import WorkerPool
 from actors.state import Activity, SessionEnd
-from actors.supervision.restart_policy import backoff
+from actors.supervision.supervisor import TRANSIENT
 from links.abc import Link, Received, log, log_fields
-from links.errors import LinkBroken, OperationFailed
+from links.errors import OperationFailed
 
 __all__ = ["Intake", "SessionParts"]
-
-MAX_RECEIVE_FAILURES: Final = 5
-"""Consecutive `receive` failures after which the link closes and its restart policy applies."""
 
 
 @attrs.frozen
@@ -53,12 +51,13 @@ class SessionParts:
 
 
 class Intake:
-    """The receiving side of one link session. It calls `changed` when it changes `activity` or `end` by itself."""
+    """The receiving side of one link session. It calls `changed` when it changes a fact of the session by itself."""
 
     def __init__(self, services: Services, session: SessionParts, changed: Callable[[], None]) -> None:
         self.activity = Activity.ALONE if session.isolated else Activity.RECEIVING
         self.end: SessionEnd | None = None
         """Why the session has stopped receiving, or None while it receives."""
+        self.failures = ReceiveFailures(services, session.link, changed, keeps_leases=session.traits.keeps_leases)
         self._services = services
         self._subscription = services.subscription
         self._session = session
@@ -121,7 +120,6 @@ class Intake:
         """Move deliveries from the link to the backlog whenever there are free slots, until the session ends."""
         session = self._session
         capacity = self._capacity
-        failures = 0
         throttle = self._services.throttle
         # A link that attaches only to keep its queue alive takes no messages, since its loss would cost them attempts.
         while session.traits.needs_consumer and throttle.paused:
@@ -135,15 +133,9 @@ class Intake:
                 self._scope.deadline = min(self._scope.deadline, capacity.now() + self._services.isolation.quiet)
             try:
                 batch = await self._link.receive(free_slots)
-            except OperationFailed as error:
-                failures += 1
-                if failures >= MAX_RECEIVE_FAILURES:
-                    raise LinkBroken(f"receiving failed {failures} times in a row: {error}") from error
-                name = self._subscription.name
-                log.warning("%s: receiving failed and will be retried: %s", name, error, extra=log_fields(name))
-                await trio.sleep(backoff(failures, jitter=0.5))
+            except (OperationFailed, *TRANSIENT) as error:
+                await self.failures.wait_to_retry(error)
                 continue
-            failures = 0
 
             # There must be no await between `receive` and here, or a cancellation could lose the batch.
             session.in_flight.take(batch)
@@ -152,6 +144,7 @@ class Intake:
             if session.keeper is not None:
                 session.keeper.watch(batch)
             self._backlog.put(batch)
+            self.failures.clear()
             progressed()
             self._screen(batch)
             del batch  # or its bodies would stay in memory until the next one arrives

@@ -1,18 +1,39 @@
-"""The lease keeper: renews the leases of a link session, and sends `LeasesLost` to the link actor, which
-cancels the work on those deliveries.
+"""The lease keeper: renews the leases of a link session, and decides whether its deliveries are still ours.
+
+A lease is a value that the server stores, so it needs no connection. For a link that `keeps_leases`, the runtime
+therefore separates two questions:
+
+* *Can the link receive?* `actors.session.receive_failures` answers that. If it cannot, the subscription is degraded and
+  starts nothing new. The session goes on, also while its broker reconnects.
+* *Is a delivery still ours?* Only its lease answers that. So a handler is cancelled only by its `within`, a drain, the
+  end of the runtime, or the `LeasesLost` that this actor sends to the link actor.
+
+Work is stopped a margin before the lease ends, so that it ends before another consumer can start. The delivery has then
+*lapsed*, but only the server knows whether another consumer has taken it. So a finished outcome is still offered with
+its token, a thread that cannot be stopped still has its lease renewed, and a cancelled delivery is released without
+using an attempt. The server refuses each of these if the token has changed.
+
+For example, A, B and C are claimed at 0 s with leases of 30 s, and the server goes away at 2 s. A and B have async
+handlers, and C has a `def` handler that takes 60 s.
+
+1. A returns at 4 s. Its ack is not applied, and is sent again every second.
+2. At 10 s the renewal of all three fails, and is tried again every second. So are connecting and receiving.
+3. If the server returns before 27 s, A is acknowledged, B and C are renewed, and no handler notices anything.
+4. Otherwise B is cancelled at 27 s. C's thread runs on, and its ack waits like A's from 60 s on.
+5. When the server returns at 90 s, A and C are acknowledged, and B is released and starts the same attempt again. If
+   another worker has claimed one of them first, that one is recorded as superseded.
+
+Any other link ends with its connection, or when it cannot receive, and that cancels its handlers.
 
 Mailbox: `Leased`, which starts the renewals or brings the next one forward. Each renewal covers every delivery in the
 shared `InFlight` table, which the keeper only reads, so a busy link sends no message per delivery. Workers call
 `expired` synchronously.
 
-Restart rule: after `OperationFailed` the old expiry stays valid, and the keeper tries again every second until the
-leases count as lost. Any other link error ends the session, and the keeper restarts with the link: leases do not carry
-over to another session.
+Restart rule: after `OperationFailed` the old expiry stays valid, and the keeper tries again every second. Any other
+link error ends the session, and the keeper restarts with the link: leases do not carry over to another session.
 
-Work is cancelled a margin before the lease ends, so that it stops before another consumer can start. There are two
-exceptions. A submitted settlement is still sent, because the broker accepts it if no other consumer took the message.
-And if the event loop was blocked past a renewal, the keeper asks the broker first; otherwise a blocking handler would
-get the same message forever.
+If the event loop was blocked past a renewal, the keeper asks the broker before it stops any work. Otherwise a blocking
+handler would get the same message forever.
 
 Cancellation: no lease is renewed any more, and the deliveries stay unsettled.
 """
@@ -148,7 +169,7 @@ class LeaseKeeper:
         if late or deadline == math.inf:
             deadline = trio.current_time() + self._margin
         lost: Sequence[Received[Any]] = ()
-        with trio.move_on_at(deadline):
+        with trio.move_on_at(deadline) as timeout:
             try:
                 lost = await link.extend(held)
             except OperationFailed as error:
@@ -161,6 +182,7 @@ class LeaseKeeper:
                     error,
                     extra=log_fields(self._subscription),
                 )
+        self._is_failing |= timeout.cancelled_caught
         await self._report(lost, confirmed=True)
 
     def _held(self) -> list[Received[Any]]:

@@ -30,7 +30,7 @@ a task of its own, because a settlement can take long.
 
 Restart rule: the tasks of a link session, including its lease keeper and dead-letter publisher, fail together. After a
 transient failure the subscription starts a new session with backoff, within the runtime's restart limits. Any other
-error stops the runtime.
+error stops the runtime. A link that `keeps_leases` does not fail in an outage; see `actors.session.lease_keeper`.
 
 Cancellation: deliveries in flight are recorded as unsettled, or as unknown if their settlement was being sent. Closing
 the link returns them to the broker.
@@ -39,7 +39,7 @@ the link returns them to the broker.
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -65,14 +65,15 @@ from actors.session.services import Services
 from actors.session.settler import Settler
 from actors.session.suspect_intake import SuspectIntake
 from actors.session.traits import Traits, attach
-from actors.session.worker import WorkerContext
+from actors.session.worker import Worker, WorkerContext
 from actors.session.worker_pool import WorkerPool
 from actors.state import Decision, SessionEnd, SessionFacts
 from actors.subscription import BatchSubscription, OfJob, in_flight_limit
 from actors.supervision.isolation import WIND_DOWN
 from actors.supervision.supervisor import TRANSIENT
-from links.abc import Link, Received, SettlementMode, log, log_fields
+from links.abc import ConnectionState, Link, Received, SettlementMode, log, log_fields
 from links.errors import LinkError
+from links.runtime import LINK, connection_of
 from settlement.circuit import Phase
 from settlement.groups import leaves
 from settlement.ledger import FinalStatus
@@ -84,8 +85,10 @@ HEALTHY_AFTER: Final = 60.0
 _LOST: Final = "%s: the lease of delivery %s was lost, so its processing is cancelled. "
 _LOST_IN_THREAD: Final = (
     "%s: the lease of delivery %s was lost, but its handler runs on in a thread and can still have effects, until it "
-    "returns or calls trio.from_thread.check_cancelled(). Its outcome will be ignored. "
+    "returns or calls trio.from_thread.check_cancelled(). "
 )
+_OUTCOME_IGNORED: Final = "Its outcome will be ignored. "
+_OUTCOME_OFFERED: Final = "Its outcome counts only if no other consumer has taken the message by then. "
 _AFTER_LOSS: Final = (
     "Unless the message was deleted, it may be handled again. If this recurs while the broker is reachable, use a "
     "longer lease and check that no handler blocks the event loop"
@@ -147,7 +150,21 @@ class LinkActor:
     @property
     def facts(self) -> SessionFacts:
         """The facts about this session from which the subscription's state is decided. The link must be attached."""
-        return SessionFacts(self._intake.activity, self._for_probe, self._session.traits.can_detach, self._intake.end)
+        intake = self._intake
+        return SessionFacts(
+            intake.activity, self._for_probe, self._session.traits.can_detach, intake.end, self.cannot_receive
+        )
+
+    @property
+    def keeps_leases(self) -> bool:
+        """Whether the link stays attached during an outage. The link must be attached."""
+        return self._session.traits.keeps_leases
+
+    @property
+    def cannot_receive(self) -> bool:
+        """Whether the link stays attached although it, or its broker's connection, is failing. It must be attached."""
+        is_connected = connection_of(self._subscription.source.broker).state is ConnectionState.UP
+        return self.keeps_leases and (self._intake.failures.is_lasting or not is_connected)
 
     @property
     def publishing(self) -> bool:
@@ -197,7 +214,7 @@ class LinkActor:
             ) as link:
                 await trio.lowlevel.checkpoint_if_cancelled()  # a pause or a drain may have overtaken the attach
                 reader = self._prepare(link)
-                link.degraded = partial(recorder.link_degraded, link)
+                link.degraded = partial(self._link_degraded, link)
                 attached()
                 try:
                     async with trio.open_nursery() as nursery:
@@ -218,6 +235,11 @@ class LinkActor:
             self._pool.workers = []
             self._pre_settlement = None
         return self._intake.end or SessionEnd.ISOLATED
+
+    def _link_degraded(self, link: Link[Any], operation: str, reason: str | None) -> None:
+        self._services.recorder.link_degraded(link, operation, reason)
+        if operation == LINK and reason is None:
+            self._intake.failures.clear()
 
     def _prepare(self, link: Link[Any]) -> Decoder | SerialKeys:
         """Create the session's parts, and return the object whose `read` gives workers their decoded deliveries."""
@@ -416,19 +438,32 @@ class LinkActor:
             del message  # or its bodies would stay in memory until the next one arrives
 
     def _supersede(self, message: LeasesLost) -> None:
-        """End the deliveries as superseded, which cancels their handlers, unless a settlement will decide."""
+        """Stop the work on deliveries whose leases are lost, unless a settlement will decide."""
         in_flight = self._session.in_flight
         name = self._subscription.name
-        end = partial(in_flight.lose, FinalStatus.SUPERSEDED) if message.confirmed else in_flight.expire
-        lost = [each for each in message.deliveries if end(each)]
+        if message.confirmed:
+            lost = [each for each in message.deliveries if in_flight.lose(FinalStatus.SUPERSEDED, each)]
+        else:
+            lost = [stopped for each in message.deliveries for stopped in self._expire(each)]
         message.done.set()
         in_threads = self._pool.deliveries_in_threads()
         for received in lost[:LOGGED_AT_ONCE]:
-            text = _LOST_IN_THREAD if received in in_threads else _LOST
+            text = _LOST
+            if (worker := in_threads.get(received)) is not None:
+                is_offered = received in in_flight.open and worker.thread_calls.running
+                text = _LOST_IN_THREAD + (_OUTCOME_OFFERED if is_offered else _OUTCOME_IGNORED)
             text += _AFTER_LOSS
             log.warning(text, name, received.delivery.id, extra=log_fields(name, received.delivery))
         if more := len(lost[LOGGED_AT_ONCE:]):
             log.warning("%s: %d more lease(s) were lost at the same time", name, more, extra=log_fields(name))
+
+    def _expire(self, received: Received[Any]) -> Sequence[Received[Any]]:
+        """Stop the work on a delivery whose lease has run out by the local clock. Return the deliveries to report."""
+        in_flight = self._session.in_flight
+        holder = in_flight.holder_of(received)
+        if self.keeps_leases and isinstance(holder, Worker):
+            return holder.lapse(received)
+        return [received] if in_flight.expire(received, lapses=self.keeps_leases) else []
 
 
 async def _report_idle_progress(progressed: Callable[[], None]) -> None:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import attrs
 
+from actors.errors import LinkGaveUp
 from actors.reporting.blocking import BlockingWatch
 from actors.reporting.recorder import LedgerRecorder
 from actors.subscription import AnySubscription
@@ -30,6 +33,8 @@ class Services:
         throttle: The pause switch and rate limit.
         isolation: Lets one subscription at a time handle the suspect of a crash.
         blocking: Warns of a blocked event loop.
+        outage_timeout: The seconds for which an operation may keep failing.
+        limit_exceeded: Call this with an operation that has failed for longer. It may raise the error that it is given.
         breaker: The subscription's part in its breaker, if it has one.
     """
 
@@ -41,6 +46,8 @@ class Services:
     throttle: Throttle
     isolation: Isolation
     blocking: BlockingWatch
+    outage_timeout: float
+    limit_exceeded: Callable[[str, LinkGaveUp], None]
     breaker: BreakerMember | None = None
 
     def task_name(self, role: str) -> str:

@@ -1,7 +1,7 @@
 """Retries settlements that the broker did not apply, for example because of a constraint or a trigger.
 
 The delivery keeps its lease, and its handler is not called again. It also keeps its slot, unless the link sets
-`NotApplied.frees_slot`. A drain shortens the waits.
+`NotApplied.frees_slot`. The waits do not grow during an outage, and a drain shortens them.
 
 Cancellation: waiting deliveries are left unsettled, as they are when the grace period ends.
 """
@@ -19,6 +19,7 @@ from actors.reporting.recorder import LedgerRecorder
 from actors.session.in_flight import InFlight
 from actors.supervision.drain import DRAIN_RETRY_DELAY, Drain
 from links.abc import Received, Settlement
+from links.errors import NotApplied
 
 __all__ = ["SettlementRetrier"]
 
@@ -33,11 +34,12 @@ OPERATION = "settling"
 
 @attrs.define
 class _Retry:
-    """A settlement that is to be sent again at `due`, after a wait of `wait` seconds."""
+    """A settlement that is to be sent again at `due`, after a wait of `wait` seconds, perhaps for an `outage`."""
 
     settlement: Settlement
     due: float
     wait: float
+    outage: bool
 
 
 class SettlementRetrier:
@@ -59,14 +61,19 @@ class SettlementRetrier:
         self._changed = trio.Event()
         self._closed = self._ended = False
 
-    def add(self, settlement: Settlement, error: object) -> float:
+    def is_in_outage(self, received: Received[Any]) -> bool:
+        """Return whether the previous try of a delivery's settlement has failed because of an outage."""
+        previous = self._retries.get(received)
+        return previous is not None and previous.outage
+
+    def add(self, settlement: Settlement, error: NotApplied) -> float:
         """Schedule a retry, and return the seconds until it is due."""
         received = settlement.received
         previous = self._retries.get(settlement.received)
-        wait = FIRST_WAIT if previous is None else min(2 * previous.wait, LONGEST_WAIT)
+        wait = FIRST_WAIT if previous is None or error.outage else min(2 * previous.wait, LONGEST_WAIT)
         if self._drain.requested.is_set():
             wait = min(wait, DRAIN_RETRY_DELAY)
-        self._retries[received] = _Retry(settlement, trio.current_time() + wait, wait)
+        self._retries[received] = _Retry(settlement, trio.current_time() + wait, wait, error.outage)
         self._in_flight.hand_over(received, self)
         if not received.commits:  # otherwise the worker is needed if the commit fails
             self._capacity.unblock_worker(received)

@@ -174,8 +174,10 @@ class Settler:
                     elif isinstance(verdict, RolledBack):
                         in_flight.roll_back(settlement.received, verdict)
                     else:
+                        is_known = self._outage_continues(settlement, verdict)
                         consequence = self._failed(settlement, verdict, ended)
-                        failures.append((settlement, verdict, consequence))
+                        if not is_known:
+                            failures.append((settlement, verdict, consequence))
                 self._warn(failures)
             else:
                 self._all_done(outgoing, sent)
@@ -203,6 +205,10 @@ class Settler:
         by_status.setdefault(settlement.plan.line, []).append(settlement.received)
         if settlement.plan.after:
             self._capacity.republish(settlement)
+
+    def _outage_continues(self, settlement: Settlement, verdict: SettlementError) -> bool:
+        """Return whether a settlement has failed once more because of an outage, which is not logged every second."""
+        return isinstance(verdict, NotApplied) and verdict.outage and self._retrier.is_in_outage(settlement.received)
 
     def _failed(self, settlement: Settlement, verdict: SettlementError, by_status: _ByStatus) -> str:
         """Retry a failed settlement or end its delivery. Return what happens to the message, for the log."""

@@ -1,4 +1,4 @@
-"""Lets the outcome of a job's `def` handler count although the handler outlasts the grace period of a drain.
+"""Lets the outcome of a job's `def` handler count although the handler outlasts its lease, or a drain's grace period.
 
 A thread cannot be interrupted, so the drain has to wait for it in any case. If the worker were cancelled meanwhile, it
 would discard the thread's outcome, and finished work would be repeated. So the end of the grace period cancels only
@@ -7,6 +7,8 @@ the wait for the thread, and the thread decides what follows:
 * If it returns or raises an error, the worker goes on as usual. The lease has been renewed in the meantime.
 * If it calls into trio, as `trio.from_thread.check_cancelled` does, it gets `trio.Cancelled`. When that ends the
   thread, the worker is cancelled after all, and the delivery is released.
+
+The same happens when the lease runs out on a link that `keeps_leases`, except that the server may refuse the outcome.
 """
 
 from __future__ import annotations
@@ -30,18 +32,15 @@ class ThreadCalls:
 
     def __init__(self, threads: HandlerThreads) -> None:
         self._threads = threads
+        self.asked_to_stop = False
+        """Whether the grace period ended while a thread was running."""
         self._cancel_worker: Callable[[], None] | None = None
-        """The function that cancels the worker, or None before `ask_to_stop`.
+        """The function that cancels the worker, or None before `interrupt`.
 
         It is set only then because it makes a reference cycle, which would keep a worker alive after a reconnect.
         """
         self._scopes: set[trio.CancelScope] = set()
         self._waiters = trio.lowlevel.ParkingLot()
-
-    @property
-    def asked_to_stop(self) -> bool:
-        """Whether the grace period ended while a thread was running."""
-        return self._cancel_worker is not None
 
     @property
     def running(self) -> bool:
@@ -58,16 +57,21 @@ class ThreadCalls:
                 finally:
                     self._scopes.remove(scope)
                     self._waiters.unpark_all()
-        assert self._cancel_worker is not None  # noqa: S101 -- only `ask_to_stop` cancels the scope
+        assert self._cancel_worker is not None  # noqa: S101 -- only `interrupt` cancels the scope
         self._cancel_worker()
         await trio.lowlevel.checkpoint()
-        raise RuntimeError("the grace period has ended, but middleware has shielded the handler from its cancellation")
+        raise RuntimeError("the handler must stop, but middleware has shielded it from its cancellation")
 
-    def ask_to_stop(self, cancel_worker: Callable[[], None]) -> None:
-        """Make the running threads get `trio.Cancelled` at their next call into trio, and start no others."""
+    def interrupt(self, cancel_worker: Callable[[], None]) -> None:
+        """Make the running threads get `trio.Cancelled` at their next call into trio."""
         self._cancel_worker = cancel_worker
         for scope in self._scopes:
             scope.cancel()
+
+    def ask_to_stop(self, cancel_worker: Callable[[], None]) -> None:
+        """Interrupt the running threads, and start no others."""
+        self.asked_to_stop = True
+        self.interrupt(cancel_worker)
 
     async def until_ended(self) -> None:
         """Wait until no thread is running. Cancellation: only the wait is cancelled."""

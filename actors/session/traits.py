@@ -43,6 +43,7 @@ class Traits:
         self.needs_consumer = link.needs_consumer is True
         self.pipelines = link.pipelines is True
         self.broker_dead_letters = link.broker_dead_letters is True
+        self.keeps_leases = link.keeps_leases is True and source.lease is not None
         is_set = isinstance(link.settle_alone, AbstractSet)
         self.settle_alone: AbstractSet[Received[Any]] = link.settle_alone if is_set else frozenset()
 

@@ -195,12 +195,33 @@ class Worker:
 
     def cancel(self, received: Received[Any]) -> bool:
         """Cancel the current work if this delivery is part of it, and return whether it is."""
-        if len(self._current) > 1 and not self._members:
-            self._members = {*self._current}
-        if received not in (self._members or self._current):
+        if not self._is_current(received):
             return False
         self._cancel_scope()
         return True
+
+    def lapse(self, received: Received[Any]) -> Sequence[Received[Any]]:
+        """Stop the current work if this delivery, whose lease has run out, is part of it.
+
+        The work's deliveries stay in flight until it has ended, and the outcome of a job's thread still counts. Return
+        those that had not lapsed before.
+        """
+        if not self._is_current(received):
+            return ()
+        if self.thread_calls.running:
+            self.thread_calls.interrupt(self._cancel_scope)
+        else:
+            self._cancel_scope()
+        if received.lapsed:
+            return ()
+        for each in self._current:
+            each.lapsed = True
+        return self._current
+
+    def _is_current(self, received: Received[Any]) -> bool:
+        if len(self._current) > 1 and not self._members:
+            self._members = {*self._current}
+        return received in (self._members or self._current)
 
     def stop(self) -> None:
         """Cancel the current handler call, with a warning, because the grace period is over."""

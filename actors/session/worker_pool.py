@@ -64,9 +64,9 @@ class WorkerPool:
                     postpone=context.postponer.postpone,
                 )
 
-    def deliveries_in_threads(self) -> set[Received[Any]]:
+    def deliveries_in_threads(self) -> dict[Received[Any], Worker]:
         """Return the deliveries whose handlers are running in threads, which cancellation cannot interrupt."""
-        return {received for worker in self.workers if worker.in_thread for received in worker.deliveries}
+        return {received: worker for worker in self.workers if worker.in_thread for received in worker.deliveries}
 
     async def until_threads_ended(self) -> None:
         """Wait for a job's running `def` handlers, during a drain. Cancellation: only the wait is cancelled."""

@@ -32,8 +32,9 @@ class Connection:
     """Keeps one broker connected, as one of its users.
 
     `dependents` names the subscriptions that consume from the broker. `on_failure` is called with each connection
-    failure after start-up. During a drain, the broker is reconnected only while `needed()` is true or others use it.
-    While `paused()` is true, it does not give up.
+    failure after start-up, and `on_connected` with each connection. During a drain, the broker is reconnected only
+    while `needed()` is true or others use it. While `paused()` is true, it does not give up. While `eager()` is true,
+    it tries to connect about once a second.
     """
 
     def __init__(
@@ -46,8 +47,10 @@ class Connection:
         role: Role = Role.SUPERVISES,
         dependents: tuple[str, ...] = (),
         on_failure: Callable[[LinkError], None] = lambda _: None,
+        on_connected: Callable[[], None] = lambda: None,
         needed: Callable[[], bool] = lambda: True,
         paused: Callable[[], bool] = lambda: False,
+        eager: Callable[[], bool] = lambda: False,
     ) -> None:
         self._broker = broker
         self._role = role
@@ -57,6 +60,8 @@ class Connection:
         self._supervisor = supervisor
         self._dependents = dependents
         self._on_failure = on_failure
+        self._on_connected = on_connected
+        self._eager = eager
         self._needed = needed
         self._paused = paused
         self._scope = trio.CancelScope(shield=True)
@@ -90,7 +95,7 @@ class Connection:
                 else:
                     await self._fail_start_up(startup, error)
                 excused = not self._shared.may_give_up(self) or (startup.gate.is_set() and self._paused())
-                await self._back_off(self._supervisor.failed(error, paused=excused))
+                await self._back_off(self._supervisor.failed(error, paused=excused, eager=self._eager()))
 
     async def _hold(self, startup: StartUp) -> NoReturn:
         """Connect, and raise the error that ends the connection. Cancellation: the connection stays as it is."""
@@ -100,6 +105,7 @@ class Connection:
             self._supervisor.attached()
             self._supervisor.history.progressed()  # connecting is all the progress that a connection has to make
             startup.attached(self._broker)
+            self._on_connected()
 
         began = trio.current_time()
         with trio.move_on_at(self._supervisor.history.attempt_deadline(began)) as attempt:

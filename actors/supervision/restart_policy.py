@@ -15,10 +15,12 @@ import attrs
 
 from settlement.outcomes import Duration, seconds
 
-__all__ = ["MAX_BACKOFF", "Decision", "GiveUp", "Restart", "RestartLimits", "RestartPolicy", "backoff"]
+__all__ = ["EAGER_BACKOFF", "MAX_BACKOFF", "Decision", "GiveUp", "Restart", "RestartLimits", "RestartPolicy", "backoff"]
 
 MAX_BACKOFF = 30.0
 """The longest wait between retries, in seconds."""
+EAGER_BACKOFF = 1.0
+"""The longest wait between retries while a link keeps its leases, which are running out meanwhile."""
 SHORTEST_ATTEMPT = 30.0
 """The seconds that an attempt to connect gets, however short the outage timeout is."""
 _MAX_DOUBLINGS = 30
@@ -42,13 +44,15 @@ class Restart:
 
 @attrs.frozen
 class GiveUp:
-    """Stop restarting.
+    """Stop restarting, or at least tell whoever decides that.
 
     Attributes:
         why: The limit that was exceeded.
+        delay: Seconds to wait first, if another session is started nevertheless.
     """
 
     why: str
+    delay: float = attrs.field(default=MAX_BACKOFF, eq=False)
 
 
 Decision: TypeAlias = Restart | GiveUp
@@ -162,11 +166,13 @@ class RestartPolicy:
             self._failure_times.append(now)
             while self._failure_times[0] < now - self.period:
                 self._failure_times.popleft()
+            delay = backoff(len(self._failure_times), jitter)
             if len(self._failure_times) > self.intensity:
-                return GiveUp(f"{len(self._failure_times)} failures within {self.period:g} s (flapping)")
-            return Restart(backoff(len(self._failure_times), jitter))
+                return GiveUp(f"{len(self._failure_times)} failures within {self.period:g} s (flapping)", delay)
+            return Restart(delay)
+        self._failures += 1
+        delay = backoff(self._failures, jitter)
         if now - self._last_healthy > self.outage_timeout:
             what = "attached but unable to receive" if attached else "unavailable"
-            return GiveUp(f"{what} for {now - self._last_healthy:.0f} s (outage)")
-        self._failures += 1
-        return Restart(backoff(self._failures, jitter))
+            return GiveUp(f"{what} for {now - self._last_healthy:.0f} s (outage)", delay)
+        return Restart(delay)
