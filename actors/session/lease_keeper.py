@@ -42,7 +42,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 import trio
@@ -50,7 +50,7 @@ import trio
 from actors.messages import Leased, LeasesLost
 from actors.reporting.blocking import BlockingWatch
 from actors.session.in_flight import InFlight
-from links.abc import Link, Received, log, log_fields
+from links.abc import Link, Received, Source, log, log_fields
 from links.errors import OperationFailed
 
 __all__ = ["LeaseKeeper", "margin"]
@@ -68,13 +68,13 @@ def margin(lease: float) -> float:
 
 
 class LeaseKeeper:
-    """The lease keeper of one link session. `renewal()` returns the seconds between renewals."""
+    """The lease keeper of one link session, whose `source` has leases of `lease` seconds."""
 
     def __init__(
         self,
         subscription: str,
         lease: float,
-        renewal: Callable[[], float],
+        source: Source[Any],
         in_flight: InFlight,
         blocking: BlockingWatch,
         *,
@@ -84,7 +84,8 @@ class LeaseKeeper:
         self._link_actor = link_actor
         self._subscription = subscription
         self._margin = margin(lease)
-        self._renewal = renewal
+        self._renewal = source.renewal
+        self._broker = source.broker
         self._in_flight = in_flight
         self._now = in_flight.capacity.now
         self._mailbox, self._incoming = trio.open_memory_channel[Leased](math.inf)
@@ -171,7 +172,10 @@ class LeaseKeeper:
         lost: Sequence[Received[Any]] = ()
         with trio.move_on_at(deadline) as timeout:
             try:
-                lost = await link.extend(held)
+                # Trying once a second would waste up to a second of the leases after a reconnect.
+                await self._broker.until_up()
+                if held := self._held():
+                    lost = await link.extend(held)
             except OperationFailed as error:
                 self._is_failing = True
                 log.log(

@@ -260,7 +260,7 @@ class LinkActor:
             keeper = LeaseKeeper(
                 subscription.name,
                 source.lease,
-                source.renewal,
+                source,
                 self._in_flight,
                 services.blocking,
                 link_actor=self._mailbox,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Generator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import lru_cache, partial
 from typing import Any, Final, TypeAlias, TypeVar
 
@@ -45,6 +45,18 @@ _FIRST_PAUSE: Final = 0.05
 """The seconds to wait after the first failure to begin a transaction. Later waits are longer."""
 
 
+class Consumer:
+    """An attached link, as its database sees it."""
+
+    def __init__(self, store: QueueStore[Any], schedule: PollSchedule) -> None:
+        self.store = store
+        self.schedule = schedule
+        self.registrations = ExitStack()
+        """Undoes what ties the link to the broker's current connections."""
+        self.reconnected: Callable[[Connections], None] | None = None
+        """Set by a link that outlives the broker's connections, and called with each new set of them."""
+
+
 class Database:
     """The state of a broker that outlives its connections. It runs calls, and knows the consumer of each queue."""
 
@@ -60,6 +72,7 @@ class Database:
         self._attached: _Attached = {}
         self._problems: dict[tuple[str, PollSchedule], Problems | None] = {}
         """Where to report problems to the subscription of each attached link, by the link's table and poll schedule."""
+        self._consumers: dict[Consumer, None] = {}
         self._long_waits = LongWaits(dialect.name)
         self._probe: Submission[Any] | None = None
         self._writers: dict[Table[Any], TableWriter] = {}
@@ -78,11 +91,19 @@ class Database:
 
     async def run(self, close_timeout: float, started: Callable[[], None]) -> None:
         """Connect, call `started`, and keep the connections open until cancelled. See `Connections.run`."""
-        self.connections = Connections(self.dialect, self)
+        self.connections = Connections(self.broker, self.dialect, self)
         self._writers.clear()  # the database may have been replaced
         self._lock_waits.clear()
+
+        def connected() -> None:
+            for consumer in self._consumers:
+                if consumer.reconnected is not None:
+                    self._register(consumer)
+                    consumer.reconnected(self.connections)
+            started()
+
         with self.pool.opened():
-            await self.connections.run(self.broker, close_timeout, started)
+            await self.connections.run(close_timeout, connected)
 
     def writer(self, table: Table[Any]) -> TableWriter:
         """Return the `TableWriter` that builds a table's new rows and caches its schema."""
@@ -197,10 +218,9 @@ class Database:
             self.connections.publishing.submit(self._probe)
 
     @contextmanager
-    def attached(self, store: QueueStore[Any], schedule: PollSchedule) -> Generator[None, None, None]:
+    def attached(self, store: QueueStore[Any], schedule: PollSchedule) -> Generator[Consumer, None, None]:
         """Register a queue's consumer for the block. Raises `LinkRefused` if this broker already has one."""
         spec = store.queue.spec
-        connections = self.connections
         name = self.dialect.canonical(spec.table.name)
         group = spec.group
         checking = CHECKING.get()
@@ -214,27 +234,43 @@ class Database:
 
         attached[name, group] = (spec.subscription, schedule)
         self._problems[name, schedule] = PROBLEMS.get()
-        store.waits = self._lock_waits[name]
-        if spec.dead_letter is not None:
-            store.dead_waits = self._lock_waits[self.dialect.canonical(spec.dead_letter)]
         if isinstance(spec.strategy, Lease):
             schedule.shared = self._next_polls
             schedule.merged_poll = self._merged_poll
             schedule.notified_queues = self._notified_queues
         if schedule.automatic and self.dialect.polls_eagerly:
             schedule.eager = attached.__len__
-        look_ahead = schedule.look_ahead = LookAhead(store, connections.queues, attached.__len__, schedule.expect)
+        consumer = Consumer(store, schedule)
+        self._consumers[consumer] = None
 
         try:
-            connections.notifier.listen(name, spec.subscription, automatic=schedule.automatic)
-            with connections.in_use():
-                yield
+            self._register(consumer)
+            yield consumer
         finally:
+            consumer.registrations.close()
+            consumer.reconnected = None
             self._merged_poll.leave(store)
-            look_ahead.close()
             schedule.look_ahead = None
+            del self._consumers[consumer]
             del attached[name, group]
             del self._problems[name, schedule]
+
+    def _register(self, consumer: Consumer) -> None:
+        """Tie a consumer to the current connections, instead of any earlier ones."""
+        connections = self.connections
+        store = consumer.store
+        schedule = consumer.schedule
+        spec = store.queue.spec
+        name = self.dialect.canonical(spec.table.name)
+        consumer.registrations.close()
+
+        store.waits = self._lock_waits[name]
+        if spec.dead_letter is not None:
+            store.dead_waits = self._lock_waits[self.dialect.canonical(spec.dead_letter)]
+        schedule.look_ahead = LookAhead(store, connections.queues, self._attached.__len__, schedule.expect)
+        consumer.registrations.callback(schedule.look_ahead.close)
+        connections.notifier.listen(name, spec.subscription, automatic=schedule.automatic)
+        consumer.registrations.enter_context(connections.in_use(outlives_failure=isinstance(spec.strategy, Lease)))
 
     def _notified_queues(self) -> int:
         return len(self._attached) if self.connections.notifier.listening else 0

@@ -462,7 +462,8 @@ class SqlQueue(Source[R]):
     ) -> AsyncGenerator[Link[R], None]:
         """Validate the queue table and any dead-letter table, then open a link.
 
-        Leaving the block releases all rows that are still claimed.
+        Leaving the block releases all rows that are still claimed. With leases, the link stays usable when the broker
+        reconnects; see `links.abc.Link.keeps_leases`.
 
         Args:
             subscription: The subscription's name, for errors and logs.
@@ -503,7 +504,7 @@ class SqlQueue(Source[R]):
         context = LinkContext(store, connections, schedule, database.wake, reader, closing_in, limit, size, warn)
 
         async with AsyncExitStack() as stack:
-            stack.enter_context(database.attached(store, schedule))
+            consumer = stack.enter_context(database.attached(store, schedule))
             if isinstance(store, AdvisoryStore):
                 stack.callback(store.close)
             await self._validate(store, connections, policy, limit // min(size, limit))
@@ -512,6 +513,7 @@ class SqlQueue(Source[R]):
             link: LeaseLink[R] | LockLink[R]
             if isinstance(store, LeaseStore):
                 link = LeaseLink(context, store, self._losses)
+                consumer.reconnected = link.reconnected
             else:
                 pool = stack.enter_context(closing(dialect.pool(exclusive=isinstance(store, AdvisoryStore))))
                 new_holder: Callable[[], LockHolder] = partial(DedicatedHolder, dialect, store, pool)

@@ -24,7 +24,8 @@ For example, the server restarts while a batch is inserting message A, and the i
 3. B needs a connection, so the executor tries to open one. That succeeds after 2 s, and B runs as usual.
 
 Had there been no connection after `TIMING.reconnect` (5 s), the executor would have stopped, and failed B and all
-later submissions with `ConnectionBroken`.
+later submissions with `ConnectionBroken`. The broker then counts as not connected, and its supervisor connects it anew.
+Links with leases carry on with the new executor.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from typing import Any, Final, cast
 
 import trio
 
-from links.abc import log
+from links.abc import in_background, log
 from links.errors import ConnectionBroken, LinkRefused, OperationFailed
 from links.sql.connections.batches import BatchRun, Group, ServerRun, SingleWriterRun
 from links.sql.connections.pool import Pool
@@ -139,9 +140,29 @@ class Executor:
         self.error: ConnectionBroken | None = None
         """Why the executor accepts no more submissions."""
 
-    async def open(self) -> None:
-        """Add an idle connection to the pool. Raises `LinkRefused` or `ConnectionBroken`. Cancellation: no effect."""
-        self._pool.give_back(await self._pool.open())
+    async def open(self, *, after_loss: bool = False) -> None:
+        """Add an idle connection to the pool. Raises `LinkRefused` or `ConnectionBroken`. Cancellation: no effect.
+
+        After a failover, an attempt can hang on the old address while leases run out. So `after_loss` makes further
+        attempts beside one that is slow. The first is not cut short, because connecting may always take that long.
+        """
+        if not after_loss:
+            self._pool.give_back(await self._pool.open())
+            return
+
+        async def try_again(task_status: trio.TaskStatus[None]) -> None:
+            task_status.started()
+            await trio.sleep(TIMING.next_attempt)
+            while not first_attempt.cancel_called:
+                with trio.move_on_after(TIMING.next_attempt):
+                    with contextlib.suppress(ConnectionBroken, LinkRefused):
+                        await self.open()
+                        first_attempt.cancel()
+                    await trio.sleep_forever()
+
+        with trio.CancelScope() as first_attempt:
+            async with in_background(try_again):
+                await self.open()
 
     async def run(self) -> None:
         """Serve until `close` or a failure, which `error` then gives. Raises any unexpected exception of a submission.
@@ -159,6 +180,7 @@ class Executor:
         abandoned = [submission for run in self._running for submission in run.batch.operations]
         self._running = {}
         for submission in abandoned:
+            submission.abandoned = True
             submission.finish(
                 ConnectionBroken(
                     f"{self._name} was closed while the operation was still running; its result is unknown"
@@ -408,7 +430,7 @@ class Executor:
             await trio.sleep_until(self._connect_after)
             while not self._pool.idle and self._scheduler.wants_connection:
                 try:
-                    await self.open()
+                    await self.open(after_loss=had_no_connection)
                     break
                 except (ConnectionBroken, LinkRefused) as error:
                     failure = error

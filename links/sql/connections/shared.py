@@ -20,8 +20,10 @@ from links.sql.model.timing import TIMING
 class Connections:
     """A broker's shared connections, from connecting until the first failure that it cannot recover from."""
 
-    def __init__(self, dialect: Connector, consumers: Consumers) -> None:
+    def __init__(self, broker: Broker, dialect: Connector, consumers: Consumers) -> None:
         self.dialect = dialect
+        self._broker = broker
+        self._earlier_connections = broker.connection_count
         self._watch = None if dialect.single_writer else dialect.watch
         mutex = WriterMutex() if dialect.single_writer else None
         # Only a file commits a publish more carefully than a settlement. On a server, both can use any connection.
@@ -36,10 +38,11 @@ class Connections:
         self.notifier = dialect.notifier(self.publishing, consumers)
         self.count = len(self._executors) + self.notifier.required_connections
         """How many shared connections the broker needs."""
-        self._links = 0
+        self._links: dict[object, bool] = {}
+        """For each link that uses the connections, whether it outlives their failure."""
         self._changed = trio.lowlevel.ParkingLot()
         self.closing = trio.Event()
-        """Set when links must close."""
+        """Set when the connections have failed, or are closed on purpose."""
         self.failure: ConnectionBroken | None = None
         """The failure that has ended the connections. None while they work, or if they were closed on purpose."""
 
@@ -47,7 +50,11 @@ class Connections:
         """Tell other processes that a queue has rows."""
         self.notifier.notify(self.dialect.canonical(table), group)
 
-    async def run(self, broker: Broker, close_timeout: float, started: Callable[[], None]) -> None:
+    async def until_replaced(self) -> None:
+        """Wait until the broker has connected anew. Raises `NotConnected` if it is closed. Cancellation: no effect."""
+        await self._broker.until_up(after=self._earlier_connections + 1)
+
+    async def run(self, close_timeout: float, started: Callable[[], None]) -> None:
         """Connect, and serve until cancelled. Raises `LinkRefused` or `ConnectionBroken`.
 
         Cancellation: links release their rows and the connections are closed, within `close_timeout`.
@@ -55,9 +62,9 @@ class Connections:
         deadline = math.inf
         try:
             for executor in self._executors:
-                await executor.open()
+                await executor.open(after_loss=self._earlier_connections > 0)
             # After a restart, consumers need not wait for the notifier.
-            if broker.connection_count == 0:
+            if self._earlier_connections == 0:
                 await self.notifier.open()
             async with trio.open_nursery() as nursery:
                 for executor in self._executors:
@@ -67,7 +74,7 @@ class Connections:
                     nursery.start_soon(self._expire_idle_connections)
                 nursery.start_soon(self.notifier.run)
                 try:
-                    with broker.up():
+                    with self._broker.up():
                         started()
                         while not (self.queues.error or self.publishing.error):
                             await self._changed.park()
@@ -105,7 +112,7 @@ class Connections:
         """Let the links close and the operations end. Keep a tenth of the time for interrupting what still runs."""
         try:
             with trio.move_on_at(deadline - close_timeout / 10, shield=True):
-                while self._links and self.queues.error is None:
+                while self._has_closing_links() and self.queues.error is None:
                     await self._changed.park()
                 for executor in self._executors:
                     executor.close()
@@ -115,14 +122,18 @@ class Connections:
             for executor in self._executors:
                 executor.abort(deadline)
 
+    def _has_closing_links(self) -> bool:
+        return any(self.failure is None or not outlives_failure for outlives_failure in self._links.values())
+
     @contextmanager
-    def in_use(self) -> Generator[None, None, None]:
+    def in_use(self, *, outlives_failure: bool) -> Generator[None, None, None]:
         """Register a link for the duration of the block, so that the connections wait for it before they close."""
-        self._links += 1
+        link = object()
+        self._links[link] = outlives_failure
         try:
             yield
         finally:
-            self._links -= 1
+            del self._links[link]
             self._changed.unpark_all()
 
 

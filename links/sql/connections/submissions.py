@@ -67,6 +67,8 @@ class Submission(Generic[P]):
         self.on_long_wait: Callable[[Submission[P]], None] | None = None
         """A function that is called once, if the operation has waited for a lock for `TIMING.stall_report`."""
         self.withdrawn = False
+        self.abandoned = False
+        """Whether the executor stopped while the operation was running, so that its results may not be committed."""
         self.resumes = 0
         """How often the operation has had to run again because its connection was lost or read-only."""
         self.error: Exception | None = None

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 import trio
 
 from links.abc import Link, Received
-from links.errors import ConnectionBroken
+from links.errors import ConnectionBroken, NotConnected
 from links.sql.connections.notifier import Wake
 from links.sql.connections.shared import Connections
 from links.sql.consuming.claims import ClaimRequest, ClaimResult
@@ -56,7 +56,7 @@ class LinkContext(NamedTuple):
 
 
 class SqlLink(Link[R]):
-    """Consumes a queue, until the broker's connections end."""
+    """Consumes a queue, until the broker's connections end or, if it `keeps_leases`, until the broker is closed."""
 
     def __init__(self, context: LinkContext) -> None:
         self.context = context
@@ -119,12 +119,25 @@ class SqlLink(Link[R]):
         return unreadable
 
     async def until_broken(self) -> NoReturn:
-        """Wait until links must close, and raise `ConnectionBroken` with the reason. Cancellation: no effect.
+        """Wait until the link must close, and raise `ConnectionBroken` with the reason. Cancellation: no effect."""
+        while True:
+            connections = self.context.connections
+            await self._watch(connections)
+            if connections.failure is None or not self.keeps_leases:
+                break
+            try:
+                await connections.until_replaced()
+            except NotConnected:
+                break
+            # The checks begin anew, and would not end what they have reported before.
+            self.degraded(_WAITING, None)
+            self.degraded(_REMOVING, None)
+        why = connections.failure or ConnectionBroken(f"{connections.dialect.name} was closed")
+        raise ConnectionBroken(f"{self.name!r}: {why}") from why.__cause__
 
-        Meanwhile, report the link as degraded while one of its operations does not end, or finished rows slow it down.
-        """
+    async def _watch(self, connections: Connections) -> None:
+        """Until the connections end, report an operation that does not end, and finished rows that slow claims down."""
         spec = self.context.spec
-        connections = self.context.connections
         finished = self.context.store.finished_rows
         previous = set[Any]()
         checks_to_recover = 0
@@ -153,5 +166,3 @@ class SqlLink(Link[R]):
         finally:
             if checks_to_recover and not (connections.closing.is_set() or self._running()):
                 self.degraded(_WAITING, None)
-        why = connections.failure or ConnectionBroken(f"{connections.dialect.name} was closed")
-        raise ConnectionBroken(f"{spec.subscription!r}: {why}") from why.__cause__

@@ -1,7 +1,8 @@
 """Decide what an outage costs a message: nothing, unless the message may be its cause.
 
 A lost connection does not tell whose fault it was, and a handler can even crash the server. So each attempt of a
-message is forgiven a few lost connections, and the next one counts as its failure.
+message is forgiven a few lost connections, and the next one counts as its failure. A lease that has run out because it
+could not be renewed counts as one of them.
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ from typing import Final
 
 import attrs
 
+from links.errors import ConnectionBroken, LinkRefused, OperationFailed
+from links.sql.model.session import Disconnected, Failure, StatementFailed, is_transient
 from settlement.outcomes import Retry, RetryAfter
 from settlement.plans import Plan, Wait
 from settlement.policy import Ending
@@ -24,6 +27,14 @@ _REMEMBERED: Final = 10_000
 """The most rows of a queue whose lost connections are counted."""
 _MEMORY: Final = 3600.0
 """The seconds after which a row's lost connections may be forgotten, to make room for another row's."""
+_FOR_EVERY_ROW: Final = Failure.READ_ONLY | Failure.DENIED | Failure.SCHEMA_CHANGED
+
+
+def is_outage(error: BaseException | None) -> bool:
+    """Return whether one of the library's writes has failed because of the server or the table, and not of its rows."""
+    if isinstance(error, StatementFailed):
+        return is_transient(error) or bool(error.failure & _FOR_EVERY_ROW)
+    return isinstance(error, ConnectionBroken | Disconnected | LinkRefused | OperationFailed)
 
 
 def wait_until(now: float, deadline: float) -> float:

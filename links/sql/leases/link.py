@@ -3,6 +3,10 @@
 Every operation is submitted to the broker's executor. A callback records each result even if nobody waits for it any
 more, so a cancellation leaves no row behind. While the queue is full, a settlement also claims the next rows, which the
 link keeps until `receive` asks for them. Large rows are freed before the next ones are claimed.
+
+The link outlives the broker's connections, as `links.abc.Link` describes for `keeps_leases`. While the broker is not
+connected, its stopped executor fails every operation at once. The rows keep their tokens, and `reconnected` brings the
+next executor.
 """
 
 from __future__ import annotations
@@ -17,6 +21,7 @@ import trio
 from links.abc import Received, Settlement, Verdict
 from links.errors import ConnectionBroken
 from links.runtime import LINK
+from links.sql.connections.shared import Connections
 from links.sql.connections.submissions import Submission
 from links.sql.consuming.claim_sizes import is_timeout
 from links.sql.consuming.link import LinkContext, SqlLink
@@ -53,11 +58,13 @@ _ANY_TABLE: Final = (Claim, None)
 class LeaseLink(SqlLink[R]):
     """Claims rows, and passes them on to be renewed, settled or released."""
 
+    keeps_leases = True
     spreads = True
 
     def __init__(self, context: LinkContext, store: LeaseStore[Any, Any], losses: Losses) -> None:
         super().__init__(context)
         self._store = store
+        self._losses = losses
         self._close_timeout = max(context.close_timeout, _MIN_CLOSE_TIMEOUT)
         submissions = self._submissions = LeaseSubmissions(context.connections.queues, store)
         rows = self._rows = LeasedRows(store.duration, self.aside)
@@ -85,9 +92,22 @@ class LeaseLink(SqlLink[R]):
         """The rows that have been claimed, and that `receive` has not returned yet."""
         self._backlog = False
         """Whether the latest claim got all the rows that it wanted, so that more are probably ready."""
+        self._claim_failed = False
         self._read_only = False
         self._slow_claims = 0
         """How many slow claims are recent enough to keep the link reported as degraded."""
+
+    def reconnected(self, connections: Connections) -> None:
+        """Go on with the broker's new connections, and restart the background work that ended with the old ones."""
+        self.context = self.context._replace(connections=connections)
+        self._submissions.executor = connections.queues
+        if not connections.dialect.reconnects:  # Another file can have the same fingerprint.
+            self._store.queue.cache.forget()
+        self._releases.reconnected(self.context)
+        self._renewals.reconnected()
+        self._slow_claims = 0
+        self.degraded(_CLAIMING, None)
+        self._schedule.catch_up()
 
     def _running(self) -> set[Any]:
         committing = (each for each in self._rows.with_transactions if row_of(each).state is State.SETTLING)
@@ -171,7 +191,10 @@ class LeaseLink(SqlLink[R]):
 
     def _new_claim(self, limit: int) -> Claim:
         self._schedule.polling()
+        self._releases.repeat_owed()
         request = self._request(limit, self._rows.held)
+        if self._rows.owed:
+            request = request.skipping(self._rows.owed)
         return OrderedClaim(self._store, request, self._turns) if self._turns else Claim(self._store, request)
 
     def _merge_keys(self) -> tuple[Hashable, ...]:
@@ -182,7 +205,7 @@ class LeaseLink(SqlLink[R]):
         """
         spec = self.context.spec
         turns = self._turns
-        if self._backlog or "claim" in spec.custom:
+        if self._backlog or self._claim_failed or "claim" in spec.custom:  # a merged poll would not check the table
             return ()
         if turns is not None and (not turns.is_idle or turns.suspect is not None):
             return ()  # only a claim of its own ends a lap, or learns that a head is no longer locked
@@ -225,10 +248,13 @@ class LeaseLink(SqlLink[R]):
         if self._stopped:
             self._releases.release(claimed)
             return []
+        self._claim_failed = submission.error is not None
+        if self._claim_failed:  # or a missing table would make the other queues' query fail
+            self._schedule.merged_poll.leave(self._store)
         if self._read_only != is_read_only(submission.error):
             self._read_only = not self._read_only
             self.degraded("writing to the database", str(submission.error) if self._read_only else None)
-        if self._read_only and not claimed:  # a failure would restart the link, with ever longer pauses
+        if self._read_only and not claimed:  # This is reported above, and is no reason to give up.
             await trio.sleep(TIMING.reconnect_interval)
         elif not claimed:
             doing = f"claiming rows for {self.name!r}"
@@ -280,7 +306,7 @@ class LeaseLink(SqlLink[R]):
         else:
             uncontended = store.claims_successors and time.monotonic() < turns.uncontended_until
             worthwhile = uncontended and all(type(each) is Finish for each in actions.values())
-        if self._stopped or not worthwhile or store.settlements.are_slow(actions.values()):
+        if self._stopped or not worthwhile or self._rows.owed or store.settlements.are_slow(actions.values()):
             return None
         if any_large(actions) or (self._rows.any_refused and any(row_of(each).refused for each in actions)):
             return None
@@ -293,8 +319,7 @@ class LeaseLink(SqlLink[R]):
     def _on_settled(self, submission: Submission[Settle]) -> None:
         settle = submission.operation
         if left := self._schedule.left_to_others():  # a waiting claim would no longer skip them as held
-            for search in (each.operation.search for each in self._submissions.of(Claim)):
-                search.request = search.request.skipping(left)
+            self._skip_in_waiting_claims(left)
         if settle.claim is not None:
             claimed = self._on_claimed(submission, settle.claim, settle.room, succeeded=settle.claimed)
             self._ahead.extend(claimed)
@@ -306,6 +331,10 @@ class LeaseLink(SqlLink[R]):
                 self.stop()
             elif self._ahead:
                 self._schedule.interrupt()
+
+    def _skip_in_waiting_claims(self, ids: Sequence[Any]) -> None:
+        for search in (each.operation.search for each in self._submissions.of(Claim)):
+            search.request = search.request.skipping(ids)
 
     def stop(self) -> None:
         """Claim no more, and release the rows that were claimed ahead."""
@@ -341,12 +370,13 @@ class LeaseLink(SqlLink[R]):
             self._transactions.undo(received)
 
     def forget(self, received: Received[R]) -> None:
-        """Release a row that will not be settled.
-
-        If less than half of its lease remains, let it expire instead: its cancelled handler may still be running.
-        """
+        """Release a row that will not be settled, now or when the database is back."""
         self._transactions.discard(received)
-        if received in self._rows and (received.expires or 0.0) > trio.current_time() + self._store.duration / 2:
+        if received in self._rows:
+            row_id = received.token.id
+            if received.lapsed and received.started and not self._losses.forgive(row_id, time.monotonic()):
+                received.lapsed = False  # The message itself may be why its leases cannot be renewed.
+            self._skip_in_waiting_claims([row_id])
             self._releases.release([received])
         self._rows.move([received], State.RELEASING)
 

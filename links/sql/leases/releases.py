@@ -1,6 +1,8 @@
 """Release the rows of a lease link in the background.
 
 A release that meets a lock is repeated. Giving up would delay the row until its lease expires, and cost it an attempt.
+One that meets an outage is repeated before each claim, even after the lease has expired: unless another consumer has
+claimed the row, it still has its token, and can get its attempt back.
 """
 
 from __future__ import annotations
@@ -15,10 +17,11 @@ from links.abc import Received
 from links.errors import OperationFailed
 from links.sql.connections.submissions import Submission
 from links.sql.consuming.link import LinkContext
+from links.sql.consuming.outages import is_outage
 from links.sql.consuming.set_aside import SetAside, Step
 from links.sql.leases.rows import LeasedRows, State, row_of
 from links.sql.leases.store import LeaseStore
-from links.sql.leases.submissions import LeaseSubmissions
+from links.sql.leases.submissions import LeaseSubmissions, in_doubt
 from links.sql.leases.writes import GONE, Deliveries, Release, RowLocked
 from links.sql.model.session import StatementFailed
 from links.sql.model.timing import TIMING
@@ -60,6 +63,7 @@ class LeaseReleases:
         submission that is still waiting, since a drain returns them one by one.
         """
         self._rows.move(deliveries, State.RELEASING)
+        self._rows.owe(deliveries)
         ready = [each for each in deliveries if each in self._rows.releasing and not row_of(each).renewing]
         counted = {each: each.counts and not row_of(each).refused for each in ready}
         if not counted:
@@ -84,7 +88,7 @@ class LeaseReleases:
         results = {
             each: submission.operation.results.get(each, submission.error) for each in submission.operation.tokens
         }
-        self._rows.doubt(submission.operation.interrupted)
+        self._rows.doubt(in_doubt(submission))
         if ended := [each for each, result in results.items() if result is None or isinstance(result, GONE)]:
             self._rows.move(ended, State.ENDED)
             context.schedule.wake()
@@ -97,6 +101,8 @@ class LeaseReleases:
             if error and (isinstance(error, RowLocked) or self._row_waited(error))
         }
         aside.discard(Step.RELEASE, (each.token.id for each in results if each not in blocked))
+        self._rows.stop_owing(results)
+        self._rows.owe(each for each, error in results.items() if is_outage(error) and each not in blocked)
         if blocked:
             causes = {each.token.id: cause for each, cause in blocked.items()}
             # Another consumer's claim locks rows for a moment, which is not worth a report.
@@ -108,6 +114,21 @@ class LeaseReleases:
     def _repeat(self, deliveries: Deliveries) -> None:
         now = trio.current_time()
         self._rows.move([each for each in deliveries if (each.expires or 0.0) <= now], State.ENDED)
+        self._release_again(deliveries)
+
+    def repeat_owed(self) -> None:
+        """Try again to release the rows that an outage has held up."""
+        if self._rows.owed:
+            self._release_again([*self._rows.owed.values()])
+
+    def reconnected(self, context: LinkContext) -> None:
+        """Repeat the releases that have failed, whose timers have ended with the broker's previous connections."""
+        self._context = context
+        blocked = self._aside.rows(Step.RELEASE)
+        self._release_again([each for each in self._rows.releasing if each.token.id in blocked])
+        self.repeat_owed()
+
+    def _release_again(self, deliveries: Deliveries) -> None:
         # Rows that are being released already are left out, because a second write could end another lease.
         running = [submission.operation.tokens for submission in self._submissions.of(Release)]
         self.release([each for each in deliveries if not any(each in tokens for tokens in running)])
@@ -125,7 +146,8 @@ class LeaseReleases:
         if submission:
             await submission.done.wait()
             doing = f"releasing rows for {self._context.spec.subscription!r}"
-            submission.check(doing)
+            if submission.error is not None:
+                raise OperationFailed(f"{doing}: {submission.error}") from submission.error.__cause__
             for received in ours:
                 result = submission.operation.results.get(received)
                 if isinstance(result, StatementFailed) and not self._row_waited(result):

@@ -9,13 +9,13 @@ from typing import Any, Final
 import trio
 
 from links.abc import Received
-from links.errors import ConnectionBroken, LinkError, LinkRefused, OperationFailed
+from links.errors import LinkError, OperationFailed
 from links.sql.connections.submissions import Submission
 from links.sql.consuming.set_aside import SetAside, Step
 from links.sql.leases.releases import LeaseReleases
 from links.sql.leases.rows import LeasedRows, State, row_of
 from links.sql.leases.store import LeaseStore
-from links.sql.leases.submissions import LeaseSubmissions
+from links.sql.leases.submissions import LeaseSubmissions, in_doubt
 from links.sql.leases.transactions import LeaseTransactions
 from links.sql.leases.writes import GONE, Deliveries, Extend, RowLocked
 from links.sql.model.session import caused_by
@@ -58,7 +58,23 @@ class LeaseRenewals:
         Cancellation: an extension that has started still updates the tokens.
         """
         waiting = {row_id for row_id, row in self._aside.rows(Step.RENEW).items() if self._row_waited(row.cause)}
-        return await self._extend([each for each in held if each.token.id not in waiting])
+        if waiting:
+            self._start_repeating()
+            held = [each for each in held if each.token.id not in waiting]
+        if self._store.queue.table.fifo:
+            # An expired lease cannot be renewed there. It would be reported as lost, but can still be settled.
+            now = trio.current_time()
+            held = [each for each in held if (each.expires or 0.0) > now]
+        return await self._extend(held)
+
+    def reconnected(self) -> None:
+        """Note that the task that renews locked rows has ended with the broker's previous connections."""
+        self._repeating = False
+
+    def _start_repeating(self) -> None:
+        if not self._repeating:
+            self._repeating = True
+            self._submissions.executor.start_soon(self._repeat)
 
     def _blocked(self) -> Deliveries:
         failures = self._aside.rows(Step.RENEW).items()
@@ -85,15 +101,12 @@ class LeaseRenewals:
                 deliveries.append(received)
         if not deliveries or self._closed:
             await trio.lowlevel.checkpoint()
-            if executor.error is not None:
-                raise ConnectionBroken(f"{doing} failed: {executor.error}")
             return []
 
         submission = self._new_submission(deliveries, [*filter(self._transactions.is_open, deliveries)])
         await executor.execute(submission)
-        if isinstance(submission.error, LinkRefused):  # an unsuitable table ends the link at its next claim, not here
+        if submission.error is not None:
             raise OperationFailed(f"{doing}: {submission.error}") from submission.error.__cause__
-        submission.check(doing)
 
         failures = {each: error for each, error in submission.operation.results.items() if error is not None}
         lost = [each for each, error in failures.items() if isinstance(error, GONE)]
@@ -112,6 +125,11 @@ class LeaseRenewals:
         if due := self.due(deliveries):
             self._submissions.executor.submit(self._new_submission(due, []))
 
+    def find_tokens(self, deliveries: Iterable[Received[Any]]) -> None:
+        """Renew in the background the rows whose last renewal was interrupted, which may have changed their tokens."""
+        if unsure := [each for each in deliveries if row_of(each).maybe_renewed and not row_of(each).renewing]:
+            self._submissions.executor.submit(self._new_submission(unsure, []))
+
     def _new_submission(self, deliveries: Deliveries, in_transaction: Deliveries) -> Submission[Extend]:
         self._rows.renewing(deliveries)
         ours = [each for each in deliveries if not row_of(each).maybe_ended]
@@ -123,7 +141,7 @@ class LeaseRenewals:
         rows = self._rows
         results = extend.results.copy()  # the thread of an abandoned submission may still change them
         extended = {each: extend.renewed[each] for each, failure in results.items() if failure is None}
-        rows.doubt(extend.interrupted)
+        rows.doubt(in_doubt(submission))
         rows.renewed(extend.tokens | extended, extended, submission.started_at or 0.0)
         rows.move([each for each, failure in results.items() if isinstance(failure, GONE)], State.ENDED)
         for received in extended:
@@ -133,6 +151,5 @@ class LeaseRenewals:
         failed = {each.token.id: error for each, error in results.items() if error and each in rows}
         self._aside.add(Step.RENEW, failed, self._pause, longest=self._pause)
         self._releases.release([each for each in extend.tokens if each in rows.releasing])
-        if failed and not self._repeating:
-            self._repeating = True
-            self._submissions.executor.start_soon(self._repeat)
+        if failed:
+            self._start_repeating()

@@ -72,9 +72,15 @@ class LeasedRows:
         self.held: dict[Any, Received[Any]] = {}
         """By id, the deliveries that are held or settling. This link does not claim them, even if they look expired."""
         self.releasing: set[Received[Any]] = set()
+        self.owed: dict[Any, Received[Any]] = {}
+        """By id, the rows whose release has yet to reach the database.
+
+        Their leases may have expired, but this link does not claim them before that, because it would use an attempt.
+        """
         self.with_transactions: set[Received[Any]] = set()
         """The held deliveries whose handlers have had a transaction."""
         self.any_refused = False
+        self.any_maybe_renewed = False
         self._pruned_at = -math.inf
         self._renewals = 0
         self._renewal_ended = trio.Event()
@@ -85,6 +91,16 @@ class LeasedRows:
     def claimed(self, by_id: Mapping[Any, Received[Any]]) -> None:
         """Start holding rows."""
         self.held.update(by_id)
+
+    def owe(self, deliveries: Iterable[Received[Any]]) -> None:
+        """Note that these rows are to be released, however long the database is away."""
+        self.owed.update((each.token.id, each) for each in deliveries if row_of(each).state is not State.ENDED)
+
+    def stop_owing(self, deliveries: Iterable[Received[Any]]) -> None:
+        """Let claims take these rows again."""
+        for received in deliveries:
+            if self.owed.get(received.token.id) is received:
+                del self.owed[received.token.id]
 
     def in_transaction(self, deliveries: Iterable[Received[Any]]) -> None:
         """Note that the handler of these rows has a transaction."""
@@ -120,22 +136,26 @@ class LeasedRows:
             self.releasing.update(moved)
         else:
             self.releasing.difference_update(moved)
+            if self.owed:
+                self.stop_owing(moved)
 
     def _prune(self) -> None:
-        """Stop trying to release the rows whose leases have long expired.
+        """Stop trying to release the rows whose leases have long expired, unless they only wait for the database.
 
         They are looked for only once per lease duration, since a batch may be lost one row at a time.
         """
         long_ago = trio.current_time() - self._duration
         if long_ago >= self._pruned_at:
             self._pruned_at = long_ago + self._duration
-            self.move([each for each in self.releasing if (each.expires or math.inf) < long_ago], State.ENDED)
+            expired = [each for each in self.releasing if (each.expires or math.inf) < long_ago]
+            self.move([each for each in expired if each.token.id not in self.owed], State.ENDED)
 
     def doubt(self, deliveries: Iterable[Received[Any]]) -> None:
         """Note that a connection was lost while it wrote to these rows."""
         for row in map(row_of, deliveries):
             if row.renewing:
                 row.maybe_renewed = True
+                self.any_maybe_renewed = True
             else:
                 row.maybe_ended = True
 

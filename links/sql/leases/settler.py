@@ -11,11 +11,12 @@ from typing import Any, Final, TypeAlias
 import trio
 
 from links.abc import Received, Settlement, Verdict
-from links.errors import ConnectionBroken, LeaseLost, NotApplied, SettlementUnknown
+from links.errors import LeaseLost, NotApplied, SettlementUnknown
 from links.sql.connections.submissions import Submission
 from links.sql.consuming.handler_transactions import by_transaction, run_callbacks
 from links.sql.consuming.link import SqlLink
 from links.sql.consuming.moves import is_refused_dead_letter
+from links.sql.consuming.outages import is_outage
 from links.sql.consuming.settle_deadline import SettleDeadline
 from links.sql.consuming.verdicts import RESULT_UNKNOWN
 from links.sql.leases.claims import Claim
@@ -23,7 +24,7 @@ from links.sql.leases.releases import LeaseReleases
 from links.sql.leases.renewals import LeaseRenewals
 from links.sql.leases.rows import LeasedRows, State, row_of
 from links.sql.leases.store import LeaseStore
-from links.sql.leases.submissions import LeaseSubmissions
+from links.sql.leases.submissions import LeaseSubmissions, in_doubt
 from links.sql.leases.transactions import LeaseTransactions
 from links.sql.leases.writes import GONE, DestinationLocked, RowLocked, Settle
 from links.sql.model.session import Disconnected, caused_by
@@ -94,8 +95,12 @@ class LeaseSettler:
         ended: Verdicts = {}
         had_transactions = not self._rows.with_transactions.isdisjoint(actions)
         try:
+            if self._rows.any_maybe_renewed:
+                self._renewals.find_tokens(actions)
             if not await self._until_renewed(actions, deadline):
-                return [NotApplied(f"{self._doing}: a lease extension was still running") for _ in settlements]
+                delayed = NotApplied(f"{self._doing}: a lease extension was still running")
+                delayed.outage = True
+                return [delayed] * len(settlements)
             if groups := by_transaction(settlements):
                 ended = await self._transactions.end(groups, deadline)
                 deadline.restart(lease_end(actions))
@@ -191,8 +196,8 @@ class LeaseSettler:
         if not submission.done.is_set():
             self._rows.move(part, State.RELEASING)  # nobody tries again, so `_on_settled` releases what is left
             return False, {each: deadline.expired(self._doing) for each in part}
-        if isinstance(submission.error, ConnectionBroken):
-            submission.check(self._doing)
+        if submission.abandoned:
+            return False, dict.fromkeys(part, SettlementUnknown(f"{self._doing}: {submission.error}"))
         results = submission.operation.results
         if submission.error is not None and not gave_way:
             results = {each: results.get(each, submission.error) for each in part}
@@ -206,28 +211,30 @@ class LeaseSettler:
     def _verdict(self, received: Received[Any], action: SettlementAction, failure: Exception) -> Verdict:
         delivery = received.delivery
         table = self._store.queue.table
-        in_doubt = row_of(received).maybe_ended
+        maybe_ended = row_of(received).maybe_ended
         kind = type(action.move if isinstance(action, RecordFailure) else action).__name__
         subject = f"{kind} of row {delivery.id} of {delivery.source!r}, table {table.name!r}"
-        if isinstance(failure, LeaseLost) and in_doubt:
+        if isinstance(failure, LeaseLost) and maybe_ended:
             return SettlementUnknown(f"{subject}: connection lost during settlement; {RESULT_UNKNOWN}")
         if isinstance(failure, GONE):
             return type(failure)(f"{subject}: {failure}")
         if isinstance(failure, Disconnected):  # it timed out, and may have committed
             return caused_by(SettlementUnknown(f"{subject}: {failure}; {RESULT_UNKNOWN}"), failure)
         verdict = caused_by(NotApplied(f"{subject}: {failure}"), failure)
-        verdict.uncertain = in_doubt
+        verdict.uncertain = maybe_ended
         refused = is_refused_dead_letter(action, failure) and not isinstance(failure, RowLocked)
         if refused or isinstance(failure, DestinationLocked):
             verdict.frees_slot = True
             self._rows.refuse(received)
+        else:
+            verdict.outage = is_outage(failure) and not self._store.queue.row_may_have_waited(failure)
         return verdict
 
     def _on_settled(self, submission: Submission[Settle]) -> None:
         settle = submission.operation
         rows = self._rows
         context = self._link.context
-        rows.doubt(settle.interrupted)
+        rows.doubt(in_doubt(submission))
         results = settle.results.copy()  # the thread of an abandoned submission may still change them
         ended = [*results]
         if any(results.values()):
@@ -242,6 +249,6 @@ class LeaseSettler:
                     context.schedule.settled(action, received.token.id, table, context.wake)
         self._settled(submission)
         if len(ended) < len(settle.actions):
-            if isinstance(submission.error, Disconnected):  # reported as unknown, so nobody tries again
+            if submission.abandoned or isinstance(submission.error, Disconnected):  # unknown, so nobody tries again
                 rows.move([each for each in settle.actions if each not in results], State.RELEASING)
             self._releases.release([each for each in settle.actions if each in rows.releasing])

@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, TypeVar
 
+from links.abc import Received
 from links.sql.connections.executor import Executor
 from links.sql.connections.submissions import Submission
 from links.sql.leases.store import LeaseStore
+from links.sql.leases.writes import Extend, Release, Settle
 from links.sql.model.operation import Lane, Operation
 
 P = TypeVar("P", bound=Operation)
+
+
+def in_doubt(submission: Submission[Settle] | Submission[Extend] | Submission[Release]) -> Collection[Received[Any]]:
+    """Return the rows that an ended submission may have written on a connection that was then lost."""
+    operation = submission.operation
+    if not submission.uncertain:
+        return operation.interrupted
+    return {*operation.interrupted, *(each for each in operation.tokens if each not in operation.results)}
 
 
 class LeaseSubmissions:

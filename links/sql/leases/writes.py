@@ -31,7 +31,7 @@ from functools import partial
 from typing import Any, Final, TypeAlias
 
 from links.abc import Received
-from links.errors import LeaseLost, LinkError, SettlementUnknown
+from links.errors import LeaseLost, LinkError, LinkRefused, SettlementUnknown
 from links.sql.consuming.custom import run_for_row, settle_custom
 from links.sql.consuming.moves import DeadLettering, InPlace, destination_of
 from links.sql.consuming.verdicts import RESULT_UNKNOWN, SUPPRESSED
@@ -109,6 +109,17 @@ class _LeasedDeadLettering(DeadLettering):
             raise NoRowsAffected(SUPPRESSED)  # rolls back the records
 
 
+async def _follow_schema(session: Session, store: LeaseStore[Any, Any]) -> None:
+    """Adopt a changed schema before a write, if looking for that is cheap.
+
+    A table that has become unsuitable stops claims. Its rows are still written with the previous statements, which fail
+    if they no longer fit. A move to another table checks for itself that it leaves no column behind.
+    """
+    if store.queue.catalog.cheap_fingerprint:
+        with contextlib.suppress(LinkRefused):
+            await store.queue.refresh(session)
+
+
 async def _apply(
     session: Session, store: LeaseStore[Any, Any], actions: Sequence[SettlementAction], tokens: Sequence[Token]
 ) -> Collection[int]:
@@ -178,8 +189,7 @@ async def settle_in_transaction(
     It does not wait on the server, which could end the other transaction as a deadlock. Raises `LeaseLost` if a token
     is gone.
     """
-    if store.queue.catalog.cheap_fingerprint:
-        await store.queue.refresh(session)
+    await _follow_schema(session, store)
     size = 1 if isinstance(action, Custom) else _MAX_WRITTEN
     pause = 0.0
     deadline = math.inf
@@ -256,8 +266,7 @@ class _RowOperation(Operation):
         for received in deliveries:
             if received not in self.results:
                 batches.setdefault(self._batch_key(received), []).append(received)
-        if self._store.queue.catalog.cheap_fingerprint:
-            await self._store.queue.refresh(session)
+        await _follow_schema(session, self._store)
         for batch in batches.values():
             for start in range(0, len(batch), _MAX_WRITTEN):
                 failures = await isolate(batch[start : start + _MAX_WRITTEN], partial(self._attempt, session))

@@ -26,7 +26,9 @@ class Timing:
     # --- Opening and closing connections
 
     reconnect = 5.0
-    """How long to keep trying to replace a lost connection."""
+    """How long to try to replace a lost connection, before the broker counts as not connected."""
+    next_attempt = 2.0
+    """How long an attempt to reconnect may hang before another begins beside it."""
     reconnect_interval = 1.0
     """The pause before a failed connection, or the work that failed with it, is tried again."""
     spare_connection = 10.0

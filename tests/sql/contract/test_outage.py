@@ -201,10 +201,9 @@ async def test_a_service_recovers_after_the_server_was_read_only(
                     pass
             claimed = {name for name, body in service.started if body == b"meanwhile"}
             assert claimed <= (set() if server.postgres else {"row_lock"})  # MySQL does not count that as a write
-            if disconnect:  # if the broker restarts, it abandons its leases
-                server.backends["lease"].run("UPDATE jobs SET locked_until = NULL")
             await server.set_read_only("off")
         assert "Traceback" not in caplog.text
+        assert service.started.count(("lease", b"held")) == 1
         if server.postgres and not disconnect:  # a transaction that began earlier can still commit
             assert service.started.count(("row_lock", b"held")) == 1
 

@@ -20,7 +20,6 @@ from links.sql.model.timing import TIMING
 from links.sql.postgres.dialect import PostgresDialect
 from links.sql.postgres.session import PostgresSession
 from settlement import Delivery, Policy, Retry
-from settlement.groups import leaves
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sql_links import attached, bodies, broker_of, open_link, order
 from tests.support.waiting import PATIENCE, until
@@ -181,12 +180,10 @@ async def test_the_broker_fails_if_it_cannot_reconnect(
             server.run(f'ALTER DATABASE "{name}" ALLOW_CONNECTIONS off')
             server.run("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = %s", name)
             await link.settle([order(queue, received, Retry())])
+            await trio.sleep(PATIENCE)
 
-    with pytest.raises((ConnectionBroken, ExceptionGroup)) as caught:  # the connection and the link race to raise it
+    with pytest.raises(ConnectionBroken, match="the connection was lost and reconnecting failed"):
         await out_of_reach()
-    for error in leaves(caught.value):
-        assert isinstance(error, ConnectionBroken)
-        assert "the connection was lost and reconnecting failed" in str(error)
 
 
 @pytest.mark.parametrize(
