@@ -124,8 +124,8 @@ class LeaseTransactions:
         if (members := self._active.get(current)) is None:  # settled or forgotten meanwhile
             self._discarded.discard(current)
             current.abort()
-        elif current.interrupted:
-            self._forgive(members)
+        elif current.interrupted and not any(each.lapsed for each in members.deliveries):
+            self._forgive(members)  # `LeaseLink.forget` counts the loss of a lapsed delivery.
 
     def _forgive(self, members: _Members) -> bool:
         """Count a transaction's lost or read-only connection, only once, and return whether that costs no attempt."""
