@@ -22,6 +22,8 @@ from actors.reporting.health import RunningCall, Statistics
 from actors.reporting.recorder import LedgerRecorder
 from actors.session.link_actor import LinkActor
 from actors.session.services import Services
+from actors.session.stragglers import Stragglers
+from actors.session.worker import Worker
 from actors.state import (
     TRANSITIONS,
     Cause,
@@ -55,6 +57,8 @@ RECONNECT_WAIT: Final = 60.0
 """The seconds that a link waits for a new connection after finding its own broken, before it tries that again."""
 SLOW_ATTACH: Final = 5.0
 """Seconds after which a subscription that is changing links, or has been resumed, is degraded."""
+_WAITING: Final = "waiting for handlers"
+"""The name under which health reports that the handlers of a failed link keep a new one from attaching."""
 LISTED: Final = 5
 """The most running calls that are listed for a subscription, and the most ids for a batch."""
 
@@ -107,6 +111,7 @@ class RunningSubscription:
         self._breaker: BreakerMember | None = None
         if (breaker := subscription.breaker) is not None:
             self._breaker = BreakerMember(breaker, subscription, self._throttle, self.recorder, self._breaker_changed)
+        self._stragglers = Stragglers()
         self._services = Services(
             subscription,
             self.recorder,
@@ -116,6 +121,7 @@ class RunningSubscription:
             self._throttle,
             isolation,
             blocking,
+            self._stragglers,
             limits.outage_timeout,
             self._limit_exceeded,
             self._breaker,
@@ -149,6 +155,7 @@ class RunningSubscription:
                     paused=lambda: self.paused,
                     was_busy_since=self.was_busy_since,
                 )
+                self._stragglers.nursery = nursery
                 PROBLEMS.set(problems)  # for this task and its handlers
                 nursery.start_soon(self._timer.run, name=f"{self.subscription.name}: delay timer")
                 try:
@@ -189,12 +196,13 @@ class RunningSubscription:
             previous = ended
 
     async def _wait_to_attach(self, previous: SessionEnd | LinkError | None, delay: float) -> None:
-        """Wait out the backoff after a failure, and then for a connection."""
+        """Wait out the backoff after a failure, and then for a free slot and a connection."""
         broker = self.source.broker
         if isinstance(previous, LinkError):
             await trio.sleep(delay)
             self._restarts += 1
         began = trio.current_time()
+        await self._until_a_slot_is_free()
         if isinstance(previous, ConnectionBroken):
             with trio.move_on_after(RECONNECT_WAIT):
                 await broker.until_up(after=self._connection_in_use)
@@ -202,16 +210,45 @@ class RunningSubscription:
         self._connection_in_use = connection_of(broker).count
         self._supervisor.history.exclude_time(trio.current_time() - began)
 
+    async def _until_a_slot_is_free(self) -> None:
+        """Wait while stragglers have all slots, so that a link does not take messages that it cannot start."""
+        try:
+            while (count := len(self._stragglers.workers)) >= self.subscription.concurrency:
+                self._report_waiting(count)
+                with self._stragglers.until_one_ends():
+                    await trio.sleep_forever()
+        finally:
+            self.recorder.recover(_WAITING)
+
+    def _report_waiting(self, handlers: int) -> None:
+        problem = (
+            f"{handlers} handler(s) of the failed link are still running, and no message is received until they end. "
+            "A thread can stop sooner if it calls trio.from_thread.check_cancelled() between its steps"
+        )
+        self.recorder.degrade(_WAITING, problem, self, retrying=False)
+
     async def _run_session(self, startup: StartUp, *, isolated: bool) -> SessionEnd:
         isolation = self._services.isolation.exclusively() if isolated else nullcontext()
         async with isolation:
-            self._session = session = LinkActor(self._services, self.update_state, self._failing, isolated=isolated)
+            failed = trio.Event()
+            failing = partial(self._failing, failed)
+            self._session = session = LinkActor(self._services, self.update_state, failing, isolated=isolated)
             try:
                 watch = in_background(self._report_slow_attach) if startup.gate.is_set() else nullcontext()
-                async with watch:
+                async with watch, in_background(partial(self._report_slow_handlers, session, failed)):
                     return await session.run(partial(self._attached, session, startup), self._progressed, startup.gate)
             finally:
                 self._session = None
+                self.recorder.recover(_WAITING)
+
+    async def _report_slow_handlers(
+        self, session: LinkActor, failed: trio.Event, task_status: trio.TaskStatus[None]
+    ) -> None:
+        task_status.started()
+        await failed.wait()
+        await trio.sleep(SLOW_ATTACH)
+        if count := session.pool.running:
+            self._report_waiting(count)
 
     async def _report_slow_attach(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
@@ -235,7 +272,8 @@ class RunningSubscription:
             self.recorder.recover(LINK)
         self._supervisor.history.progressed()
 
-    def _failing(self, error: LinkError) -> None:
+    def _failing(self, failed: trio.Event, error: LinkError) -> None:
+        failed.set()
         self._set_link(LinkState.FAILED)
         self.recorder.degrade(LINK, error, self)
 
@@ -371,14 +409,16 @@ class RunningSubscription:
         session = self._session
         return session is not None and session.was_busy_since(time)
 
+    def _busy_workers(self) -> list[Worker]:
+        """Return the workers that are calling the handler, including stragglers. Any thread may call this."""
+        session = self._session
+        current = () if session is None else session.pool.workers
+        return [worker for worker in dict.fromkeys((*self._stragglers.workers, *current)) if worker.in_handler]
+
     def longest_calls(self) -> list[RunningCall]:
         """Return the few handler calls that have been running longest, oldest first. Any thread may call this."""
-        session = self._session
-        if session is None:
-            return []
-        busy = [worker for worker in session.pool.workers if worker.in_handler]
         calls: list[RunningCall] = []
-        for worker in heapq.nsmallest(LISTED, busy, key=attrgetter("since")):
+        for worker in heapq.nsmallest(LISTED, self._busy_workers(), key=attrgetter("since")):
             since = worker.since
             batch = worker.deliveries
             # In the runtime's thread, the worker may have gone on to another call meanwhile.
@@ -427,11 +467,9 @@ class RunningSubscription:
         """A snapshot of the subscription's state."""
         cause = self._cause
         session = self._session
-        in_flight = 0
-        oldest_handler = None
-        if session is not None:
-            in_flight = session.count()
-            oldest_handler = session.oldest_handler
+        in_flight = 0 if session is None else session.count()
+        oldest_start = min((worker.since for worker in self._busy_workers()), default=None)
+        oldest_handler = None if oldest_start is None else max(self._now() - oldest_start, 0.0)
         return Statistics(
             attached=is_attached(cause),
             degraded=tuple(f"{what}: {why}" for what, why in self.recorder.degraded.copy().items()),

@@ -133,19 +133,11 @@ class LinkActor:
         """Why the session is to end once its started deliveries are settled, or None if it is to go on."""
         self._end_requested = trio.Event()
 
-    # --- reports; any thread may use `count` and `oldest_handler`
+    # --- reports; any thread may use `count`
 
     def count(self) -> int:
         """Return the number of deliveries that have no final status yet."""
         return 0 if self._in_flight is None else self._in_flight.count()
-
-    @property
-    def oldest_handler(self) -> float | None:
-        """The seconds for which the longest-running handler has run, if any is running."""
-        since = self._pool.oldest_start
-        if since is None:
-            return None
-        return max(self._session.in_flight.capacity.now() - since, 0.0)
 
     @property
     def facts(self) -> SessionFacts:
@@ -315,7 +307,9 @@ class LinkActor:
         async with trio.open_nursery() as background:
             self._start(background, "dead-letter publisher", dead_letters.run)
             if session.keeper is not None:
-                self._start(background, "lease keeper", session.keeper.run, session.link)
+                self._start(
+                    background, "lease keeper", self._reporting_failure, partial(session.keeper.run, session.link)
+                )
                 self._start(background, "lost leases", self._serve_lost_leases)
             self._start(background, "backlog", session.backlog.run)
             self._start(background, "wind-down", self._wind_down)
@@ -381,7 +375,8 @@ class LinkActor:
                 self._start(nursery, "pre-settlement", pre_settlement.run)
                 self._start(nursery, "settler", self._reporting_failure, settler.run)
                 if link.proves:
-                    self._start(nursery, "confirmer", Confirmer(link, in_flight).run, unconfirmed)
+                    confirm = partial(Confirmer(link, in_flight).run, unconfirmed)
+                    self._start(nursery, "confirmer", self._reporting_failure, confirm)
                 try:
                     await self._reporting_failure(partial(self._intake.run, progressed, postponer.postpone))
                 except BaseException:
@@ -401,7 +396,24 @@ class LinkActor:
                 if isinstance(first, TRANSIENT):
                     self._failed = True
                     self._failing(first)
+                    self._leave_stragglers()
             raise
+
+    def _leave_stragglers(self) -> None:
+        """Let the failed session end without waiting for its threads, if `actors.session.stragglers` allows that."""
+        subscription = self._subscription
+        is_serial = not isinstance(subscription, BatchSubscription) and subscription.serial_by is not None
+        if is_serial or subscription.source.settles is SettlementMode.ALONE:
+            return
+        if count := self._pool.leave_stragglers():
+            log.warning(
+                "%s: %d handler(s) run on in threads although their link has failed, and keep their slots. Their "
+                "outcomes will be ignored, and their messages can be handled again meanwhile. To let them stop "
+                "sooner, call trio.from_thread.check_cancelled() between their steps",
+                subscription.name,
+                count,
+                extra=log_fields(subscription.name),
+            )
 
     # --- ending
 

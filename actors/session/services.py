@@ -9,6 +9,7 @@ import attrs
 from actors.errors import LinkGaveUp
 from actors.reporting.blocking import BlockingWatch
 from actors.reporting.recorder import LedgerRecorder
+from actors.session.stragglers import Stragglers
 from actors.subscription import AnySubscription
 from actors.supervision.breaker import BreakerMember
 from actors.supervision.delay_timer import DelayTimer
@@ -33,6 +34,7 @@ class Services:
         throttle: The pause switch and rate limit.
         isolation: Lets one subscription at a time handle the suspect of a crash.
         blocking: Warns of a blocked event loop.
+        stragglers: The handlers of failed links that still run in threads.
         outage_timeout: The seconds for which an operation may keep failing.
         limit_exceeded: Call this with an operation that has failed for longer. It may raise the error that it is given.
         breaker: The subscription's part in its breaker, if it has one.
@@ -46,6 +48,7 @@ class Services:
     throttle: Throttle
     isolation: Isolation
     blocking: BlockingWatch
+    stragglers: Stragglers
     outage_timeout: float
     limit_exceeded: Callable[[str, LinkGaveUp], None]
     breaker: BreakerMember | None = None

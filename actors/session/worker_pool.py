@@ -14,6 +14,7 @@ from actors.session.batch_worker import BatchWorker
 from actors.session.collector import BatchCollector
 from actors.session.prober import probe
 from actors.session.services import Services
+from actors.session.stragglers import Detachable
 from actors.session.worker import SingleWorker, Worker, WorkerContext
 from actors.subscription import BatchSubscription, OfJob
 from links.abc import Received, in_background
@@ -28,16 +29,12 @@ class WorkerPool:
         self._services = services
         self._subscription = services.subscription
         self.workers: list[Worker] = []
+        self._detachable = Detachable(services.stragglers.nursery)
 
     @property
     def running(self) -> int:
         """The number of handler calls in progress."""
         return sum(worker.in_handler for worker in self.workers)
-
-    @property
-    def oldest_start(self) -> float | None:
-        """When the longest-running handler call began, if there is one."""
-        return min((worker.since for worker in self.workers if worker.in_handler), default=None)
 
     @property
     def is_probing(self) -> bool:
@@ -46,23 +43,55 @@ class WorkerPool:
 
     async def run(self, context: WorkerContext, batch_size: int) -> None:
         """Run the workers until the backlog is closed and empty. Cancellation: their deliveries stay unsettled."""
+        await self._detachable.run(partial(self._run, context, batch_size), self._services.task_name("worker pool"))
+
+    def leave_stragglers(self) -> int:
+        """If handlers run in threads, cancel all workers and let the failed session end without them.
+
+        Return the number of those handlers.
+        """
+        in_threads = sum(worker.in_thread for worker in self.workers)
+        if in_threads:
+            self._services.stragglers.add(worker for worker in self.workers if worker.in_handler)
+            self._detachable.detach()
+        return in_threads
+
+    async def _run(self, context: WorkerContext, batch_size: int) -> None:
         services = self._services
         concurrency = self._subscription.concurrency
         self.workers = self._new_workers(context, concurrency, batch_size)
         threads = in_background(context.threads.run) if isinstance(self._subscription, OfJob) else nullcontext()
         async with threads, trio.open_nursery() as nursery:
-            for worker in self.workers:
-                nursery.start_soon(worker.run, name=services.task_name("worker"))
+            for earlier, worker in enumerate(self.workers):
+                nursery.start_soon(
+                    self._run_in_slot, worker, earlier, context.backlog, name=services.task_name("worker")
+                )
             if services.breaker is not None:
                 await probe(
                     services.breaker,
                     context.backlog,
                     services.throttle,
                     services.drain,
-                    is_full=lambda: self.running >= concurrency,
+                    is_full=lambda: self.running + len(services.stragglers.workers) >= concurrency,
                     handle=partial(self._handle_alone, context),
                     postpone=context.postponer.postpone,
                 )
+
+    async def _run_in_slot(self, worker: Worker, earlier: int, backlog: Backlog) -> None:
+        """Run a worker as soon as the stragglers and the `earlier` workers leave it a slot."""
+        stragglers = self._services.stragglers
+        while earlier + len(stragglers.workers) >= self._subscription.concurrency:
+            if backlog.closed:
+                return
+            with stragglers.until_one_ends():
+                await backlog.changed()
+        await self._run_worker(worker)
+
+    async def _run_worker(self, worker: Worker) -> None:
+        try:
+            await worker.run()
+        finally:
+            self._services.stragglers.discard(worker)
 
     def deliveries_in_threads(self) -> dict[Received[Any], Worker]:
         """Return the deliveries whose handlers are running in threads, which cancellation cannot interrupt."""
@@ -93,6 +122,6 @@ class WorkerPool:
         (worker,) = self._new_workers(attrs.evolve(context, backlog=backlog), 1, 1)
         self.workers = [*self.workers, worker]
         try:
-            await worker.run()
+            await self._run_worker(worker)
         finally:
             self.workers = self.workers[:-1]
