@@ -294,7 +294,7 @@ async def test_a_publish_for_which_the_apps_own_loop_is_blocked_ends_with_an_err
 
 def test_a_thread_stops_waiting_to_publish_when_the_app_gives_up(loop):
     errors = []
-    app = App(MemoryBroker(), loop=loop.name, outage_timeout=0.2)
+    app = App(MemoryBroker(), loop=loop.name, outage_timeout=0.2, grace=0)
     app.broker.fill("work", [b"1"])
 
     async def publish():

@@ -66,6 +66,8 @@ class SqlLink(Link[R]):
         table = context.spec.table
         self._locked_head = LockedHead(context.spec, self) if table.fifo or table.ordered else None
         self._stopped = False
+        self._stalled = set[Any]()
+        """The operations, as `_running` identifies them, for which the link is reported as waiting."""
 
     @abstractmethod
     def _running(self) -> set[Any]:
@@ -86,6 +88,12 @@ class SqlLink(Link[R]):
 
     def _is_stopped(self) -> bool:
         return self._stopped
+
+    def _note_quick_success(self) -> None:
+        """End the report of stalled operations if they have ended too, without waiting for the next checks."""
+        if self._stalled and self._stalled.isdisjoint(self._running()):
+            self._stalled = set()
+            self.degraded(_WAITING, None)
 
     def _request(self, limit: int, held: Collection[Any], *, large: bool = False) -> ClaimRequest:
         skipped = self.aside.skipped()
@@ -150,10 +158,11 @@ class SqlLink(Link[R]):
                 # A late timer means that the event loop was blocked, which is not the database's fault.
                 punctual = 0 <= trio.current_time() - interval.deadline < TIMING.late_timer
                 running = self._running()
-                stalled = not previous.isdisjoint(running)
+                stalled = previous & running
                 previous = running
                 if stalled and punctual:
                     checks_to_recover = _CHECKS_TO_RECOVER
+                    self._stalled = stalled
                     self.degraded(_WAITING, f"table {spec.table.name!r} {_STALLED}")
                 elif checks_to_recover:
                     checks_to_recover -= 1

@@ -66,7 +66,7 @@ class LeaseLink(SqlLink[R]):
         self._store = store
         self._losses = losses
         self._close_timeout = max(context.close_timeout, _MIN_CLOSE_TIMEOUT)
-        submissions = self._submissions = LeaseSubmissions(context.connections.queues, store)
+        submissions = self._submissions = LeaseSubmissions(context.connections.queues, store, self._note_quick_success)
         rows = self._rows = LeasedRows(store.duration, self.aside)
         transactions = self._transactions = LeaseTransactions(context, store, rows, losses, self.aside)
         releases = self._releases = LeaseReleases(context, store, submissions, rows, self.aside)

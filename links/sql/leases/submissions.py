@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Any, TypeVar
 
+import trio
+
 from links.abc import Received
 from links.sql.connections.executor import Executor
 from links.sql.connections.submissions import Submission
 from links.sql.leases.store import LeaseStore
 from links.sql.leases.writes import Extend, Release, Settle
 from links.sql.model.operation import Lane, Operation
+from links.sql.model.timing import TIMING
 
 P = TypeVar("P", bound=Operation)
 
@@ -24,9 +27,13 @@ def in_doubt(submission: Submission[Settle] | Submission[Extend] | Submission[Re
 
 
 class LeaseSubmissions:
-    """Creates a lease link's submissions for the executor, and tracks those that have not ended."""
+    """Creates a lease link's submissions for the executor, and tracks those that have not ended.
 
-    def __init__(self, executor: Executor, store: LeaseStore[Any, Any]) -> None:
+    `quick_success` is called whenever one has succeeded too soon to count as stalled.
+    """
+
+    def __init__(self, executor: Executor, store: LeaseStore[Any, Any], quick_success: Callable[[], None]) -> None:
+        self._quick_success = quick_success
         self.executor = executor
         self._store = store
         self._claiming = Lane()
@@ -74,6 +81,8 @@ class LeaseSubmissions:
             self.running.discard(submission)
             self.gave_up_on_lock = submission.gave_up_on_lock and not submission.withdrawn
             on_done(submission)
+            if submission.error is None and trio.current_time() < submission.created_at + TIMING.stall_report:
+                self._quick_success()
 
         submission = Submission(operation, lane, done, timeout)
         self.running.add(submission)

@@ -1,0 +1,148 @@
+"""The edges of a lease that outlives its connection. tests/promises checks the rule itself."""
+
+from urllib.parse import urlsplit
+
+import pytest
+import trio
+
+from actors import App, Job
+from links.sql import Lease, SqlBroker, Table
+from links.sql.leases.writes import Extend
+from links.sql.model.session import Failure, StatementFailed
+from links.sql.model.timing import TIMING
+from settlement import DeadLetter
+from tests.support.faulty_network import faulty_network
+from tests.support.sql_variants import backends, set_schema_check_interval, shorten_retry_delays
+from tests.support.waiting import PATIENCE, until
+
+pytestmark = pytest.mark.slow
+on_servers = backends("postgres lease", "mariadb lease", "mysql lease")
+
+
+def leased_job(broker, lease):
+    return Job("work", int, source=broker.queue(Table.standard("work"), claim=Lease(lease)))
+
+
+def is_disconnected(runtime):
+    return any(problem.operation == "the connection" for problem in runtime.health().problems)
+
+
+@on_servers
+async def test_an_outcome_is_settled_after_a_renewal_whose_reply_was_lost(site, monkeypatch):
+    """The renewal has changed the token, and the handler ends before another renewal could find that out."""
+    monkeypatch.setattr(TIMING, "reconnect", 0.2)
+    shorten_retry_delays(monkeypatch)
+    release = trio.Event()
+    async with faulty_network("127.0.0.1", urlsplit(site.url).port) as network:
+        broker = SqlBroker(network.url(site.url), poll_interval=PATIENCE)
+        job = leased_job(broker, 600)
+        renewals = iter([1.0])
+        monkeypatch.setattr(job.source, "renewal", lambda: next(renewals, 200.0))
+        monkeypatch.setattr("actors.session.lease_keeper._RETRY_INTERVAL", 200.0)
+        app = App(broker)
+        write = Extend._write
+
+        async def lose_the_reply(self, session, batch):
+            monkeypatch.setattr(Extend, "_write", write)
+            await write(self, session, batch)
+            token.run_sync_soon(network.refuse)
+            token.run_sync_soon(network.cut)
+            while True:
+                await session.execute("SELECT 1")
+
+        token = trio.lowlevel.current_trio_token()
+        monkeypatch.setattr(Extend, "_write", lose_the_reply)
+
+        @app.handle(job)
+        async def work(_delivery):
+            await release.wait()
+
+        async with app.open(create=True) as runtime:
+            await app.publish(job, 1)
+            await until(lambda: is_disconnected(runtime))
+            release.set()
+            network.admit()
+            await runtime.wait_for("work", in_flight=0, within=PATIENCE)
+    assert (runtime.ledger("work").acked, site.bodies()) == (1, [])
+
+
+@on_servers
+async def test_an_attempt_to_reconnect_that_hangs_does_not_hold_up_the_next(site, monkeypatch):
+    monkeypatch.setattr(TIMING, "reconnect", 0.2)
+    monkeypatch.setattr(TIMING, "next_attempt", 0.5)
+    monkeypatch.setattr(TIMING, "statement", 2 * PATIENCE)
+    async with faulty_network("127.0.0.1", urlsplit(site.url).port) as network:
+        url = network.url(site.url)
+        broker = SqlBroker(f"{url}{'&' if '?' in url else '?'}connect_timeout={2 * PATIENCE:.0f}")
+        app = App(broker)
+        job = leased_job(broker, 30)
+
+        @app.handle(job)
+        async def work(_delivery):
+            await trio.lowlevel.checkpoint()
+
+        async with app.open(create=True) as runtime:
+            network.refuse()
+            network.cut()
+            await until(lambda: is_disconnected(runtime))
+            network.freeze()
+            network.admit()
+            await until(lambda: network.open)
+            network.silence()
+            network.thaw()
+            await until(lambda: not is_disconnected(runtime))
+
+
+@backends("sqlite lease")
+async def test_a_message_whose_lease_can_never_be_renewed_uses_its_attempts_in_the_end(site, monkeypatch):
+    async def refuse(*_):
+        raise StatementFailed("no renewal", Failure.TRANSIENT)
+
+    monkeypatch.setattr(Extend, "_write", refuse)
+    broker = site.broker()
+    app = App(broker)
+    job = leased_job(broker, 0.6)
+    attempts = []
+
+    @app.handle(job)
+    async def work(delivery):
+        attempts.append(delivery.attempt)
+        if delivery.attempt == 1:
+            await trio.sleep_forever()
+
+    async with app.open(create=True) as runtime:
+        await app.publish(job, 1)
+        await runtime.wait_for("work", acked=1, within=PATIENCE)
+    assert attempts == [1, 1, 1, 2]
+
+
+@backends("lease")
+async def test_only_dead_letters_wait_while_their_table_lacks_a_column(site, monkeypatch):
+    set_schema_check_interval(monkeypatch, 0.05)
+    shorten_retry_delays(monkeypatch)
+    app = App(site.broker())
+    job = Job("work", str)
+    started = []
+    release = trio.Event()
+
+    @app.handle(job, concurrency=3)
+    async def work(delivery):
+        started.append(delivery.message)
+        await release.wait()
+        return DeadLetter("bad") if delivery.message == "bad" else None
+
+    async with app.open(create=True) as runtime:
+        await app.publish_many(job, ["good", "bad"])
+        await until(lambda: len(started) == 2)
+        site.run("ALTER TABLE work ADD COLUMN note varchar(10)")
+        site.run("UPDATE work SET note = 'kept'")
+        await until(lambda: not runtime.health().ready)
+        release.set()
+        await runtime.wait_for("work", acked=1, within=PATIENCE)
+        await until(lambda: any(problem.operation == "settling" for problem in runtime.health().problems))
+
+        site.run("ALTER TABLE dead_work ADD COLUMN note varchar(10)")
+        await runtime.wait_for("work", dead_lettered=1, within=PATIENCE)
+        await until(lambda: not runtime.health().degraded)
+    assert sorted(started) == ["bad", "good"]
+    assert site.run("SELECT note FROM dead_work") == [("kept",)]
