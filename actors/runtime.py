@@ -98,7 +98,7 @@ class Runtime:
         max_restarts: How often a working link or connection may fail within a minute before the runtime stops with
             `LinkGaveUp`, or None for no limit.
         outage_timeout: How long a link or connection may be unusable before the runtime stops with `LinkGaveUp`, or
-            None for no limit.
+            None for no limit. An `App` stops only if that holds for a connection or for all jobs of a broker.
         schedules: `Schedule` objects with distinct names. They run from start-up until a drain, also during a pause.
 
     Attributes:

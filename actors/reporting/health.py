@@ -77,11 +77,11 @@ class Statistics:
     """A snapshot of one subscription's state.
 
     Attributes:
-        attached: Whether the link is attached.
+        attached: Whether the link is attached and has not failed.
         degraded: A description of each failing operation; empty if there is none.
         in_flight: Deliveries that were received and have no final status yet.
         waiting: Retry copies that this process has yet to publish.
-        restarts: How often the link has been restarted.
+        restarts: How often the link has been restarted. A link with leases rides out an outage without that.
         paused: Whether a pause has been requested. `state` says whether it has taken full effect.
         state: What the subscription is doing.
         reason: Why it is in that state. This is one of a few fixed texts, and never quotes an error.

@@ -32,6 +32,8 @@ Restart rule: the tasks of a link session, including its lease keeper and dead-l
 transient failure the subscription starts a new session with backoff, within the runtime's restart limits. Any other
 error stops the runtime. A link that `keeps_leases` does not fail in an outage; see `actors.session.lease_keeper`.
 
+A failed session does not wait for handlers in threads; see `actors.session.stragglers`.
+
 Cancellation: deliveries in flight are recorded as unsettled, or as unknown if their settlement was being sent. Closing
 the link returns them to the broker.
 """
