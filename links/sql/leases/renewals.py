@@ -89,7 +89,7 @@ class LeaseRenewals:
                 await self._extend(self._blocked())
         self._repeating = False
 
-    async def _extend(self, held: Deliveries) -> Deliveries:
+    async def _extend(self, held: Sequence[Received[Any]]) -> Deliveries:
         """Renew the leases that are not being settled or renewed, and return the deliveries whose leases are lost."""
         executor = self._submissions.executor
         doing = f"lease extension for {self._store.queue.spec.subscription!r}"
