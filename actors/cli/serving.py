@@ -16,6 +16,7 @@ from actors.app.choice import Choice
 from actors.app.job_log import with_job_log
 from actors.app.service import Service
 from actors.cli.application import Application, runtime_of, with_application
+from actors.cli.refusals import how_to_start_the_others
 from actors.cli.signals import escalating
 from actors.cli.terminal import Terminal
 from actors.monitoring.counts import copy_counts, delivery_counts
@@ -86,7 +87,8 @@ def run(
         if metrics not in instruments:
             options["instruments"] = [metrics, *instruments]
     job_output = JobOutput(terminal, terminal.as_json) if log_jobs else None
-    service = _service(application, Choice(only, excepted), options, job_output)
+    choice = Choice(only, excepted)
+    service = _service(application, choice, options, job_output)
     runtime = cast("Runtime", service.runtime)
     if port is not None:
         status = StatusApp(metrics=metrics, depth_interval=depth_interval or None)
@@ -94,7 +96,12 @@ def run(
     name_application(runtime, click.get_current_context().params["reference"])
 
     terminal.serving = True
-    code = trio.run(_serve, terminal, service, status, host, port or 0)
+    try:
+        code = trio.run(_serve, terminal, service, status, host, port or 0)
+    except Exception as failure:
+        if not isinstance(application, Runtime):
+            terminal.advice = how_to_start_the_others(failure, runtime, choice)
+        raise
     _print_ledgers(terminal, runtime)
     return code
 

@@ -58,6 +58,8 @@ class Terminal(logging.Handler):
         self.debug = debug
         self.serving = False
         """Whether the application has begun to run, so that a `ValueError` no longer means wrong usage."""
+        self.advice: str | None = None
+        """What to do about the exception that is ending the command. It is written after that."""
         self._threshold = logging.getLevelNamesMapping()[log_level.upper()]
         self._out = Console(file=sys.stdout, width=None if sys.stdout.isatty() else _PIPE_WIDTH)
         self._err = Console(file=sys.stderr)
@@ -150,7 +152,10 @@ class Terminal(logging.Handler):
         try:
             yield
         except (Exception, BaseExceptionGroup, KeyboardInterrupt) as group:  # noqa: BLE001 -- all are reported
-            sys.exit(max(self._report(error) for error in leaves(group)))
+            code = max(self._report(error) for error in leaves(group))
+            if self.advice is not None:
+                self.note("info", self.advice)
+            sys.exit(code)
 
     def _report(self, error: BaseException) -> int:
         """Write an exception that has ended the command, and return its exit code."""

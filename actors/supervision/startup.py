@@ -6,13 +6,25 @@ Refusals are collected until every link and connection has made one attempt, so 
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
-from typing import Protocol
+from typing import Final, Protocol
+from weakref import WeakKeyDictionary
 
 import trio
 
 from links.errors import LinkError, LinkRefused
 
-__all__ = ["StartUp"]
+__all__ = ["StartUp", "refused_with"]
+
+_REFUSED: Final = WeakKeyDictionary[LinkRefused, set[Hashable]]()
+"""For each error of a start-up, the participants that got it.
+
+They are not attributes of the error, which could then no longer be pickled.
+"""
+
+
+def refused_with(error: BaseException) -> set[Hashable]:
+    """Return the participants that were refused with this error at start-up. For any other error, there are none."""
+    return _REFUSED.get(error, set()) if isinstance(error, LinkRefused) else set()
 
 
 class _Checked(Hashable, Protocol):
@@ -42,6 +54,7 @@ class StartUp:
     def refused(self, participant: Hashable, error: LinkRefused) -> None:
         """Report that the broker refused a link or connection."""
         self._refusals.setdefault(participant, error)
+        _REFUSED.setdefault(error, set()).add(participant)
         self._reported(participant)
 
     def failed(self, participant: Hashable) -> None:

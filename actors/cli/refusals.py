@@ -1,0 +1,57 @@
+"""Advice for an operator whose worker was refused at start-up because of only some of its jobs."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Hashable
+
+from actors.app.choice import Choice
+from actors.runtime import Runtime
+from actors.subscription import AnySubscription
+from actors.supervision.startup import refused_with
+from actors.supervision.stored_delay_relay import StoredDelayRelay
+from links.abc import SchedulingPublisher
+from links.runtime import resources_of
+from settlement.groups import leaves
+
+
+def how_to_start_the_others(failure: BaseException, runtime: Runtime, choice: Choice) -> str | None:
+    """Name the options of `run` that leave out the refused jobs, or return None if no options would start a worker.
+
+    `runtime` has ended with `failure`, and `choice` has selected its subscriptions.
+    """
+    jobs = [each for each in runtime.subscriptions if not isinstance(each.handler, StoredDelayRelay)]
+    needs = {each.name: _needs(each) for each in jobs}
+    refused: set[Hashable] = set()
+    for error in leaves(failure):
+        participants = refused_with(error)
+        if not participants:
+            return None
+        refused |= participants
+    # Leaving out jobs does not get past a refused connection, schedule or table of pauses.
+    if refused.difference(*needs.values()):
+        return None
+
+    others = [name for name, needed in needs.items() if needed.isdisjoint(refused)]
+    if not others:
+        return None
+    if choice.only:
+        option = "--only"
+        names = others
+    else:
+        option = "--except"
+        names = [*choice.excepted, *(name for name in needs if name not in others)]
+    arguments = " ".join(f"{option} {shlex.quote(name)}" for name in names)
+    advice = f"no job was started; to run those that were not refused, use {arguments}"
+
+    # Start-up can end before a schedule has been checked, so its refusal may be yet to come.
+    places = [each.source.place for each in jobs if each.name not in others]
+    for schedule in runtime.schedules:
+        if isinstance(schedule.target, SchedulingPublisher) and schedule.target.place in places:
+            return f"{advice}; schedule {schedule.name!r} runs even then, so its queue must exist"
+    return advice
+
+
+def _needs(subscription: AnySubscription) -> set[Hashable]:
+    """Return the participants in start-up without which a subscription cannot run: itself, and any inbox."""
+    return {subscription.name, *resources_of(subscription.handler)}
