@@ -61,10 +61,6 @@ class LeaseRenewals:
         if waiting:
             self._start_repeating()
             held = [each for each in held if each.token.id not in waiting]
-        if self._store.queue.table.fifo:
-            # An expired lease cannot be renewed there. It would be reported as lost, but can still be settled.
-            now = trio.current_time()
-            held = [each for each in held if (each.expires or 0.0) > now]
         return await self._extend(held)
 
     def reconnected(self) -> None:
