@@ -230,24 +230,23 @@ class RunningSubscription:
     async def _run_session(self, startup: StartUp, *, isolated: bool) -> SessionEnd:
         isolation = self._services.isolation.exclusively() if isolated else nullcontext()
         async with isolation:
-            failed = trio.Event()
-            failing = partial(self._failing, failed)
+            ended = trio.Event()
+            failing = partial(self._failing, ended)
             self._session = session = LinkActor(self._services, self.update_state, failing, isolated=isolated)
             try:
                 watch = in_background(self._report_slow_attach) if startup.gate.is_set() else nullcontext()
-                async with watch, in_background(partial(self._report_slow_handlers, session, failed)):
+                async with watch:
                     return await session.run(partial(self._attached, session, startup), self._progressed, startup.gate)
             finally:
                 self._session = None
+                ended.set()
                 self.recorder.recover(_WAITING)
 
-    async def _report_slow_handlers(
-        self, session: LinkActor, failed: trio.Event, task_status: trio.TaskStatus[None]
-    ) -> None:
-        task_status.started()
-        await failed.wait()
-        await trio.sleep(SLOW_ATTACH)
-        if count := session.pool.running:
+    async def _report_slow_handlers(self, session_ended: trio.Event) -> None:
+        """Report the handlers that keep a failed session from ending."""
+        with trio.move_on_after(SLOW_ATTACH):
+            await session_ended.wait()
+        if not session_ended.is_set() and self._session is not None and (count := self._session.pool.running):
             self._report_waiting(count)
 
     async def _report_slow_attach(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -272,8 +271,8 @@ class RunningSubscription:
             self.recorder.recover(LINK)
         self._supervisor.history.progressed()
 
-    def _failing(self, failed: trio.Event, error: LinkError) -> None:
-        failed.set()
+    def _failing(self, session_ended: trio.Event, error: LinkError) -> None:
+        self._stragglers.nursery.start_soon(self._report_slow_handlers, session_ended)
         self._set_link(LinkState.FAILED)
         self.recorder.degrade(LINK, error, self)
 

@@ -110,14 +110,16 @@ class _LeasedDeadLettering(DeadLettering):
 
 
 async def _follow_schema(session: Session, store: LeaseStore[Any, Any]) -> None:
-    """Adopt a changed schema before a write, if looking for that is cheap.
+    """Adopt a changed schema before a write, if looking for that is cheap. Raises `LinkRefused`.
 
-    A table that has become unsuitable stops claims. Its rows are still written with the previous statements, which fail
-    if they no longer fit. A move to another table checks for itself that it leaves no column behind.
+    An unsuitable dead-letter table does not stop the write. A move checks for itself that it leaves no column behind.
     """
     if store.queue.catalog.cheap_fingerprint:
-        with contextlib.suppress(LinkRefused):
+        try:
             await store.queue.refresh(session)
+        except LinkRefused:
+            if not store.queue.own_table_fits:
+                raise
 
 
 async def _apply(

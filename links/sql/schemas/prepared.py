@@ -128,6 +128,8 @@ class PreparedQueue(Generic[Q]):
         self.tables = [spec.table.name, *filter(None, [spec.dead_letter])]
         self.dead: TableSchema[Column] | None = None
         """The schema of the table to which dead letters are moved, if there is one."""
+        self.own_table_fits = True
+        """Whether the latest validation has accepted the queue's table, even if it refused the dead-letter table."""
         self.reads_dead_letters = True
         """False if this user may be unable to look up ids in the dead-letter table."""
         self.may_write_headers = True
@@ -248,8 +250,10 @@ class PreparedQueue(Generic[Q]):
         """Validate the tables and build the statements."""
         spec = self.spec
         validator = Validator(session, self.catalog, str(spec))
+        self.own_table_fits = False
         statements = self._build(spec, await validator.queue(spec))
         warnings = await validator.statements(statements)
+        self.own_table_fits = True
 
         sorts_by_priority_and_due = statements.order[:2] == (spec.table.priority, spec.table.retry_after)
         may_be_crowded = False

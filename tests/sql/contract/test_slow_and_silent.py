@@ -603,7 +603,7 @@ async def test_a_link_that_failed_is_healthy_again_without_a_delivery(backend: B
 
     monkeypatch.setattr(PreparedQueue, "refresh", refresh)
     async with serving(backend, handler) as (runtime, _):
-        await until(lambda: runtime.statistics()["billing"].restarts)
+        await until(lambda: any(problem.operation == "the link" for problem in runtime.health().problems))
         failing = False
         await until(lambda: runtime.health().ready and not runtime.health().degraded)
 

@@ -110,8 +110,8 @@ async def settle(database: Database, how: str) -> None:
     async with open_link(database.broker().queue(database.table())) as link:
         received = await link.receive(1)
         FILE_FAULTS[how](database.path)
-        with pytest.raises(ConnectionBroken, match="a database file"):
-            await link.settle(finish(received))
+        (verdict,) = await link.settle(finish(received))
+        assert "a database file" in str(verdict)
         await trio.sleep_forever()
 
 
