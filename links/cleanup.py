@@ -31,6 +31,10 @@ class CleanupLimit:
         finally:
             _LIMITS.reset(token)
 
+    def apply(self) -> None:
+        """Apply the limit for good, in the current task and in those that it starts."""
+        _LIMITS.set((*_LIMITS.get(), self))
+
     def lower(self, seconds: float) -> None:
         """Set the limit, and count it from now for the blocks that are running."""
         self.seconds = seconds

@@ -40,7 +40,7 @@ from actors.reporting.recorder import CONSEQUENCES, LedgerRecorder
 from actors.session.backlog import Backlog
 from actors.session.handler_threads import HandlerThreads
 from actors.session.in_flight import InFlight
-from actors.session.lease_keeper import LeaseKeeper
+from actors.session.lease_keeper import LeaseKeeper, margin
 from actors.session.outcomes import Handled, Outcomes, describe, fields_of
 from actors.session.postponer import Postponer
 from actors.session.pre_settlement import PreSettlement
@@ -52,6 +52,7 @@ from actors.subscription import AnySubscription, OfJob, Subscription
 from actors.supervision.breaker import BreakerMember
 from actors.supervision.drain import Drain
 from links.abc import Received, Settlement, log
+from links.runtime import CleanupLimit
 from settlement.circuit import Charge
 from settlement.delivery import Delivery
 from settlement.groups import raise_bare
@@ -150,6 +151,8 @@ class Worker:
         """The current batch as a set, built on demand, because `cancel` may be called for each of thousands."""
         self._cancelled = False
         """Whether the worker's current cancel scope was cancelled."""
+        self._cleanup = CleanupLimit()
+        """Limits the library's shielded waits in the current work, such as the wait for a cancelled statement."""
         self.thread_calls = ThreadCalls(context.threads)
         self._other_threads: list[None] = []
         self._raised = Raised()
@@ -173,6 +176,7 @@ class Worker:
         """Fix the context variables with which each handler call starts. Call this in the worker's own task."""
         if isinstance(self._subscription, OfJob):
             THREAD_CALLS.set(self.thread_calls)
+        self._cleanup.apply()
         CALL_REPORT.set(self._report)
         UNINTERRUPTIBLE.set(self._other_threads)
         RAISED.set(self._raised)
@@ -197,6 +201,7 @@ class Worker:
         """Cancel the current work if this delivery is part of it, and return whether it is."""
         if not self._is_current(received):
             return False
+        self._hurry()
         self._cancel_scope()
         return True
 
@@ -208,6 +213,7 @@ class Worker:
         """
         if not self._is_current(received):
             return ()
+        self._hurry()
         if self.thread_calls.running:
             self.thread_calls.interrupt(self._cancel_scope)
         else:
@@ -217,6 +223,12 @@ class Worker:
         for each in self._current:
             each.lapsed = True
         return self._current
+
+    def _hurry(self) -> None:
+        """Make work that has lost its lease end within the margin, even if it has to give up a silent connection."""
+        if self._source.lease is not None:
+            # Stopping a statement can take three waits in a row.
+            self._cleanup.lower(margin(self._source.lease) / 4)
 
     def _is_current(self, received: Received[Any]) -> bool:
         if len(self._current) > 1 and not self._members:
@@ -257,6 +269,7 @@ class Worker:
     def _new_scope(self) -> trio.CancelScope:
         """Return a cancel scope for the next piece of work. After the grace period, it is usually cancelled."""
         self._scope = scope = trio.CancelScope()
+        self._cleanup.seconds = math.inf
         # The outcome of a thread that has outlasted the grace period is carried out within the close timeout.
         self._cancelled = self._drain.grace_over.is_set() and not self.thread_calls.asked_to_stop
         if self._cancelled:
