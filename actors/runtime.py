@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
 from contextvars import copy_context
 from functools import partial
 from typing import Any, TypeVar, cast
@@ -144,6 +144,8 @@ class Runtime:
 
         self._subscriptions: dict[str, RunningSubscription] = {}
         self._unconsumed: list[AnySubscription] = []
+        self._left_out: set[Hashable] = set()
+        """The places of the queues that the worker's options leave to other workers."""
         self._paused_by_program: set[str] = set()
         self._follower: PauseFollower | None = None
         self._on_asyncio: list[str] = []
@@ -551,7 +553,8 @@ class Runtime:
                 for schedule in self.schedules:
                     warn_of_doubtful_times(schedule)
                 for scheduler in self._schedulers:
-                    if isinstance(scheduler, Scheduler):
+                    # Leaving out a job must get a worker past that job's broken queue.
+                    if isinstance(scheduler, Scheduler) and scheduler.place not in self._left_out:
                         startup.check(scheduler, watchers)
                 if self._follower is not None:
                     watchers.start_soon(self._follower.run, startup)
@@ -674,6 +677,15 @@ def unconsumed(runtime: Runtime) -> list[AnySubscription]:
     The app fills it before the runtime starts, but after `Instrument.bind`. These subscriptions never run.
     """
     return runtime._unconsumed  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+
+
+def leave_out(runtime: Runtime, subscriptions: Sequence[AnySubscription]) -> None:
+    """Internal. Tell a runtime that has not started which subscriptions its worker's options have left out.
+
+    They are `unconsumed`. Their schedules still run, but do not hold up start-up.
+    """
+    unconsumed(runtime).extend(subscriptions)
+    runtime._left_out.update(each.source.place for each in subscriptions)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
 
 def follow_pauses(runtime: Runtime, table: PauseTable) -> None:

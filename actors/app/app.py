@@ -38,7 +38,7 @@ from actors.app.service import Service
 from actors.app.signatures import BatchDecorator, Decorator, HandlerOptions, RuntimeOptions
 from actors.app.unawaited import mark_as_async, must_be_awaited
 from actors.reporting.job_output import JobOutput
-from actors.runtime import Instrument, Runtime, follow_pauses, unconsumed
+from actors.runtime import Instrument, Runtime, follow_pauses, leave_out, unconsumed
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription, BatchSubscription, Subscription
 from actors.supervision.pause_follower import PauseTable
@@ -705,7 +705,8 @@ class App(Generic[S]):
             unhandled = unhandled_jobs(self._without_handlers(), placement, subscriptions)
             chosen, left_out = choice.split(subscriptions, unhandled)
             service.runtime = Runtime(*chosen, schedules=schedules, **options)
-            unconsumed(service.runtime).extend([*left_out, *(job.subscription for job in unhandled.values())])
+            leave_out(service.runtime, left_out)
+            unconsumed(service.runtime).extend(job.subscription for job in unhandled.values())
             brokers += [each.source.broker for each in left_out]  # Handlers may publish to them.
             if (pauses := placement.pauses(self._pauses)) is not None:
                 follow_pauses(service.runtime, pauses)

@@ -8,9 +8,9 @@ from collections.abc import Hashable
 from actors.app.choice import Choice
 from actors.runtime import Runtime
 from actors.subscription import AnySubscription
+from actors.supervision.scheduler import Scheduler
 from actors.supervision.startup import refused_with
 from actors.supervision.stored_delay_relay import StoredDelayRelay
-from links.abc import SchedulingPublisher
 from links.runtime import resources_of
 from settlement.groups import leaves
 
@@ -27,8 +27,8 @@ def how_to_start_the_others(failure: BaseException, runtime: Runtime, choice: Ch
         participants = refused_with(error)
         if not participants:
             return None
-        refused |= participants
-    # Leaving out jobs does not get past a refused connection, schedule or table of pauses.
+        refused.update(each.place if isinstance(each, Scheduler) else each for each in participants)
+    # Leaving out jobs does not get past a refused connection, table of pauses or schedule of another app's job.
     if refused.difference(*needs.values()):
         return None
 
@@ -42,16 +42,9 @@ def how_to_start_the_others(failure: BaseException, runtime: Runtime, choice: Ch
         option = "--except"
         names = [*choice.excepted, *(name for name in needs if name not in others)]
     arguments = " ".join(f"{option} {shlex.quote(name)}" for name in names)
-    advice = f"no job was started; to run those that were not refused, use {arguments}"
-
-    # Start-up can end before a schedule has been checked, so its refusal may be yet to come.
-    places = [each.source.place for each in jobs if each.name not in others]
-    for schedule in runtime.schedules:
-        if isinstance(schedule.target, SchedulingPublisher) and schedule.target.place in places:
-            return f"{advice}; schedule {schedule.name!r} runs even then, so its queue must exist"
-    return advice
+    return f"no job was started; to run those that were not refused, use {arguments}"
 
 
 def _needs(subscription: AnySubscription) -> set[Hashable]:
-    """Return the participants in start-up without which a subscription cannot run: itself, and any inbox."""
-    return {subscription.name, *resources_of(subscription.handler)}
+    """Return what start-up checks only for this subscription: itself, its queue for any schedule, and any inbox."""
+    return {subscription.name, subscription.source.place, *resources_of(subscription.handler)}

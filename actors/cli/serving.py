@@ -24,7 +24,7 @@ from actors.monitoring.sampler import INTERVAL
 from actors.monitoring.status import StatusApp, name_application
 from actors.portal.asyncio_portal import run_asyncio
 from actors.reporting.job_output import JobOutput
-from actors.runtime import Instrument, Runtime, add_instrument, unconsumed, uses_asyncio
+from actors.runtime import Instrument, Runtime, add_instrument, leave_out, uses_asyncio
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription
 
@@ -119,7 +119,7 @@ def _service(
         chosen, left_out = choice.split([each for each in application if not isinstance(each, Schedule)])
         application = [*chosen, *(each for each in application if isinstance(each, Schedule))]
     runtime = runtime_of(application, **options)
-    unconsumed(runtime).extend(left_out)
+    leave_out(runtime, left_out)
     service = Service("asyncio" if uses_asyncio(runtime) else "trio")
     service.runtime = runtime
     service.brokers = [*dict.fromkeys(each.source.broker for each in left_out)]  # Handlers may publish to them.

@@ -143,6 +143,7 @@ class Scheduler:
     def __init__(self, queue: SchedulingPublisher) -> None:
         self._queue = queue
         self.broker = queue.broker
+        self.place = queue.place
         self.entries: list[_Entry] = []
         self._sleep = trio.CancelScope()
 

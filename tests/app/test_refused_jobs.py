@@ -35,7 +35,6 @@ app.handle(Job("orders", int))(inbox.tracked(handle, consumer="orders", id=lambd
 
 runtime = Runtime(*(app.subscription(Job(name, int)) for name in ("reports", "emails")))
 """
-CAVEAT = "schedule 'reports' runs even then, so its queue must exist"
 
 
 def sql(statement):
@@ -72,7 +71,8 @@ def worker(tmp_path, monkeypatch):
     ("dropped", "line", "advice"),
     [
         (["emails"], "worker:app", "--except emails"),
-        (["dead_reports", "emails"], "worker:app", f"--except reports --except emails; {CAVEAT}"),
+        (["dead_reports", "emails"], "worker:app", "--except reports --except emails"),
+        (["reports"], "worker:app", "--except reports"),
         (["emails"], "worker:app --except orders", "--except orders --except emails"),
         (["emails"], "worker:app --only emails --only orders", "--only orders"),
         (["emails"], "worker:app --only emails", None),
@@ -91,11 +91,6 @@ def test_a_job_whose_inbox_is_refused_is_left_out():
     assert advice_of("worker:app") == "--except orders"
 
 
-def test_a_refused_schedule_is_never_promised_away():
-    sql("DROP TABLE reports")
-    assert advice_of("worker:app") in (None, f"--except reports; {CAVEAT}")
-
-
 def test_a_refused_connection_gets_no_advice():
     Path("shop.db").unlink()
     assert advice_of("worker:app") is None
@@ -103,15 +98,15 @@ def test_a_refused_connection_gets_no_advice():
 
 @pytest.mark.servers
 @pytest.mark.parametrize("loop", ["trio", "asyncio"])
-def test_the_advice_starts_the_other_jobs(loop, monkeypatch):
+def test_the_advice_starts_the_other_jobs_even_if_the_refused_one_has_a_schedule(loop, monkeypatch):
     monkeypatch.setenv("LOOP", loop)
-    sql("DROP TABLE orders")
+    sql("DROP TABLE reports")
     sql("INSERT INTO emails (body) VALUES ('1')")
     run = [sys.executable, "-um", "actors.cli", "run", "worker:app"]
     refused = subprocess.run(run, text=True, capture_output=True, check=False)
-    assert refused.stderr.endswith("use --except orders\n")
+    assert refused.stderr.endswith("use --except reports\n")
 
-    with subprocess.Popen([*run, "--except", "orders"], text=True, stdout=subprocess.PIPE) as process:
+    with subprocess.Popen([*run, "--except", "reports"], text=True, stdout=subprocess.PIPE) as process:
         try:
             assert process.stdout.readline() == "handled emails\n"
         finally:

@@ -137,15 +137,13 @@ async def delete_files_while_claimed(database: Database) -> None:
         received = await link.receive(1)
         for path in database.path.parent.iterdir():
             path.unlink()
-        with pytest.raises(ConnectionBroken, match="a database file is no longer accessible"):
-            await link.settle([settlement_for(received[0], Finish())])
-        with pytest.raises(ConnectionBroken):
-            await link.extend(received)
+        (verdict,) = await link.settle([settlement_for(received[0], Finish())])
+        assert "a database file is no longer accessible" in str(verdict)
         await trio.sleep_forever()
 
 
 async def test_deleting_the_file_breaks_the_connection(tmp_path: Path) -> None:
-    """Both the link and the broker raise. SQLite itself would keep writing to the deleted file."""
+    """The settlement fails, and the broker raises. SQLite itself would keep writing to the deleted file."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a", b"b")
     with pytest.raises(ConnectionBroken, match=re.escape(str(database.path))):

@@ -276,7 +276,7 @@ async def test_an_idle_link_notices_a_broken_connection(tmp_path: Path) -> None:
 
 
 async def test_superseded_rows_are_forgotten(virtual_clock: VirtualClock, tmp_path: Path) -> None:
-    """A forgotten row is claimed again after its lease expires, and the link does not accumulate entries."""
+    """A forgotten row is claimed again, and the link does not accumulate entries."""
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
     link: Any
@@ -285,6 +285,7 @@ async def test_superseded_rows_are_forgotten(virtual_clock: VirtualClock, tmp_pa
         for _ in range(4):
             with trio.fail_after(5):
                 seen += await link.receive(1)
+            seen[-1].started = True
             await trio.sleep(0.06)
             link.forget(seen[-1])
         assert [each.delivery.attempt for each in seen] == [1, 2, 3, 4]
