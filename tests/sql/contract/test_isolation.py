@@ -365,7 +365,7 @@ async def test_idle_tables_share_their_polls(
             backend.run(f"INSERT INTO {name} (payload) VALUES ('a')")  # noqa: S608 -- a constant
         await until(lambda: all(runtime.ledger(name).acked == 1 for name in names), within=30)
         await backend.alter(f"ALTER TABLE {names[-1]} DROP COLUMN payload")  # which the shared query does not read
-        await until(lambda: runtime.statistics()[names[-1]].restarts, within=30)
+        await until(lambda: runtime.statistics()[names[-1]].degraded, within=30)
 
 
 @each_server

@@ -155,7 +155,7 @@ async def test_further_looks_are_few_and_can_share_a_query(autojump_clock):
         for _ in range(90):
             await trio.sleep(0.01)
             schedule.look_again()
-        await trio.sleep(600)
+        await trio.sleep(NEVER / 2)  # The interval varies by a fifth.
         nursery.cancel_scope.cancel()
     assert [time for time in polls if time % 0.25 == 0] == [0, 0.25, 0.5, 0.75, 1, 1.25]
     # A transaction that has skipped its notification may take a while to commit, whatever the interval.

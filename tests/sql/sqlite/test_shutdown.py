@@ -11,9 +11,10 @@ import pytest
 import trio
 import trio.testing
 
+from actors import connected
 from links.abc import Link, Received, Verdict
 from links.errors import ConnectionBroken, NotApplied
-from links.sql import Lease, SqlBroker
+from links.sql import Lease
 from links.sql.sqlite.session import SqliteSession
 from tests.support.sql_links import attached, finish, open_link
 from tests.support.sqlite_fixtures import Database, Gate, WriteLockHolder
@@ -254,24 +255,18 @@ async def test_a_hung_connect_can_be_cancelled(monkeypatch: pytest.MonkeyPatch, 
 # --- a broken connection
 
 
-async def break_publishing_connection(broker: SqlBroker, database: Database) -> None:
-    async with broker.connect(), attached(broker.queue(database.table())) as link:
-        (received,) = await link.receive(1)
-        with trio.fail_after(20):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(link.until_broken)
-                await trio.testing.wait_all_tasks_blocked()
-                broker.database.connections.publishing._stop(ConnectionBroken("a disk hiccup"))
-                assert received.token == (1, database.row()["locked_until"], 2)
-
-
-async def test_an_idle_link_notices_a_broken_connection(tmp_path: Path) -> None:
-    """`until_broken` raises immediately, and the rows are released on the connection that still works."""
+async def test_an_idle_link_keeps_its_rows_while_the_broker_reconnects(tmp_path: Path) -> None:
     database = Database(tmp_path / "q.db").create()
     database.add(b"a")
-    with pytest.raises(BaseExceptionGroup) as caught:
-        await break_publishing_connection(database.broker(poll_interval=3600.0), database)
-    assert caught.group_contains(ConnectionBroken, match="'test': a disk hiccup")
+    broker = database.broker(poll_interval=3600.0)
+    async with connected(broker), attached(broker.queue(database.table())) as link, trio.open_nursery() as nursery:
+        (received,) = await link.receive(1)
+        nursery.start_soon(link.until_broken)
+        broker.database.connections.publishing._stop(ConnectionBroken("a disk hiccup"))
+        await until(lambda: broker.connection_count == 2)
+        assert received.token == (1, database.row()["locked_until"], 2)
+        assert await link.extend([received]) == []
+        nursery.cancel_scope.cancel()
     assert (database.row()["attempt"], database.row()["locked_until"]) == (1, None)
 
 
