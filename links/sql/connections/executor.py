@@ -429,6 +429,8 @@ class Executor:
         with trio.move_on_after(TIMING.reconnect) as timeout:
             await trio.sleep_until(self._connect_after)
             while not self._pool.idle and self._scheduler.wants_connection:
+                if not had_no_connection and not self._pool:
+                    break  # The others were lost too, so `_continue` starts anew, and a failure is then fatal.
                 try:
                     await self.open(after_loss=had_no_connection)
                     break

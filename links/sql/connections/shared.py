@@ -61,8 +61,11 @@ class Connections:
         """
         deadline = math.inf
         try:
-            for executor in self._executors:
-                await executor.open(after_loss=self._earlier_connections > 0)
+            for executor, pool in zip(self._executors, self._pools, strict=True):
+                if self._earlier_connections == 0:
+                    await executor.open()
+                elif not pool:  # Leases are running out, and can be renewed before a second login.
+                    await executor.open(after_loss=True)
             # After a restart, consumers need not wait for the notifier.
             if self._earlier_connections == 0:
                 await self.notifier.open()

@@ -29,6 +29,7 @@ from links.sql.consuming.outages import Losses
 from links.sql.consuming.set_aside import Step
 from links.sql.leases.claims import Claim
 from links.sql.leases.key_turns import KeyTurns, OrderedClaim
+from links.sql.leases.lost_claims import LostClaims
 from links.sql.leases.releases import LeaseReleases
 from links.sql.leases.renewals import LeaseRenewals
 from links.sql.leases.rows import LeasedRow, LeasedRows, State, row_of
@@ -84,6 +85,7 @@ class LeaseLink(SqlLink[R]):
             claim_ahead=self._claim_ahead,
             settled=self._on_settled,
         )
+        self._lost_claims = LostClaims(store, submissions, rows, context.schedule.wake)
         self.settle_alone = rows.with_transactions
         self._turns = KeyTurns() if context.spec.table.ordered else None
         self._followed: set[Any] = set()
@@ -135,6 +137,8 @@ class LeaseLink(SqlLink[R]):
             if self._stopped:
                 await trio.sleep_forever()
             await self._schedule.until_due()
+            if self._lost_claims:
+                await self._lost_claims.before_claim()
 
             # Also fill the slots that were freed during the wait. A second claim for them would split a backlog into
             # two batches that alternate for as long as it lasts, at twice the round trips.
@@ -268,6 +272,8 @@ class LeaseLink(SqlLink[R]):
         self, submission: Submission[Any], claim: Claim, room: int, *, succeeded: bool
     ) -> list[Received[R]]:
         """Start holding the rows of a claim, and return those to deliver."""
+        if (submission.uncertain or submission.resumes) and not self.context.connections.dialect.single_writer:
+            self._lost_claims.note(submission)
         expires = (submission.started_at or 0.0) + self._store.duration
         result = claim.result
         read = self.context.reader.read
@@ -306,7 +312,9 @@ class LeaseLink(SqlLink[R]):
         else:
             uncontended = store.claims_successors and time.monotonic() < turns.uncontended_until
             worthwhile = uncontended and all(type(each) is Finish for each in actions.values())
-        if self._stopped or not worthwhile or self._rows.owed or store.settlements.are_slow(actions.values()):
+        if self._stopped or not worthwhile or store.settlements.are_slow(actions.values()):
+            return None
+        if self._rows.owed or self._lost_claims.are_due:  # These rows must be released before the next claim.
             return None
         if any_large(actions) or (self._rows.any_refused and any(row_of(each).refused for each in actions)):
             return None

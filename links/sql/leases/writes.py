@@ -62,8 +62,9 @@ Batch: TypeAlias = Sequence[Received[Any]]
 GONE: Final = (LeaseLost, SettlementUnknown)
 """The errors of a write to a leased row after which the link no longer treats the lease as its own."""
 LEASE_LOST: Final = "the lease was lost: the row was deleted, claimed or changed by another connection"
-_REFUND: Final = Delay(0, count=False, refund=True)
-_MAX_WRITTEN: Final = 10_000
+REFUND: Final = Delay(0, count=False, refund=True)
+"""The action that releases a row and restores its attempt."""
+MAX_WRITTEN: Final = 10_000
 """The most rows that one statement writes. For some 30,000 ids, MariaDB gives up the index, and locks every row."""
 
 
@@ -192,7 +193,7 @@ async def settle_in_transaction(
     is gone.
     """
     await _follow_schema(session, store)
-    size = 1 if isinstance(action, Custom) else _MAX_WRITTEN
+    size = 1 if isinstance(action, Custom) else MAX_WRITTEN
     pause = 0.0
     deadline = math.inf
     while True:
@@ -270,8 +271,8 @@ class _RowOperation(Operation):
                 batches.setdefault(self._batch_key(received), []).append(received)
         await _follow_schema(session, self._store)
         for batch in batches.values():
-            for start in range(0, len(batch), _MAX_WRITTEN):
-                failures = await isolate(batch[start : start + _MAX_WRITTEN], partial(self._attempt, session))
+            for start in range(0, len(batch), MAX_WRITTEN):
+                failures = await isolate(batch[start : start + MAX_WRITTEN], partial(self._attempt, session))
                 for received, failure in failures.items():
                     self.results.setdefault(received, failure)
 
@@ -578,5 +579,5 @@ class Release(_RowOperation):
     _batch_key = _refunds
 
     async def _write(self, session: Session, batch: Batch) -> Collection[int]:
-        action = PutBack(count=False) if self._counted[batch[0]] else _REFUND
+        action = PutBack(count=False) if self._counted[batch[0]] else REFUND
         return await self._store.settle(session, [action] * len(batch), [self.tokens[received] for received in batch])

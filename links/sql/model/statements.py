@@ -321,6 +321,16 @@ class Statements(ABC, Generic[S]):
         """The query for the `Token` of each of the rows `ids`, and for whether its lease is unexpired."""
         return f"SELECT {self.token}, {self.unexpired} FROM {self.schema.sql} AS j WHERE {self.by_ids}"
 
+    @cached_property
+    def leases_ending(self) -> str:
+        """The query for the leases that end between `earliest` and `latest`: their `Token`, their end, and the time."""
+        time = self.lease.time
+        earliest = time.from_now("%(earliest)s")
+        latest = time.from_now("%(latest)s")
+        where = all_of(self.unfinished, f"{self.lease.ref} BETWEEN (SELECT {earliest}) AND (SELECT {latest})")
+        selected = f"{self.token}, {time.exact(self.lease.ref)}, {time.exact_now}"
+        return f"SELECT {selected} FROM {self.schema.sql} AS j WHERE {where} LIMIT %(limit)s"
+
     given_order = ""
     """An ORDER BY that follows the list `ids`, for ids that Python cannot match with those of a custom claim."""
 

@@ -7,7 +7,8 @@ import trio
 
 from actors import App, Job
 from links.sql import Lease, SqlBroker, Table
-from links.sql.leases.writes import Extend
+from links.sql.leases.claims import Claim
+from links.sql.leases.writes import Extend, Settle
 from links.sql.model.session import Failure, StatementFailed
 from links.sql.model.timing import TIMING
 from settlement import DeadLetter
@@ -64,6 +65,61 @@ async def test_an_outcome_is_settled_after_a_renewal_whose_reply_was_lost(site, 
             network.admit()
             await runtime.wait_for("work", in_flight=0, within=PATIENCE)
     assert (runtime.ledger("work").acked, site.bodies()) == (1, [])
+
+
+@on_servers
+@pytest.mark.parametrize("outage", ["none", "longer than the lease"])
+@pytest.mark.parametrize("claim", ["alone", "with a settlement"])
+async def test_a_claim_whose_reply_is_lost_uses_no_attempt_and_spares_other_workers(site, monkeypatch, claim, outage):
+    monkeypatch.setattr(TIMING, "reconnect", 0.2)
+    monkeypatch.setattr("links.sql.leases.lost_claims._LAST_PART", 0.3)  # for a busy machine
+    job = Job("work", str)
+    calls = []
+    release = trio.Event()
+    token = trio.lowlevel.current_trio_token()
+
+    async def work(delivery):
+        calls.append((delivery.message, delivery.attempt))
+        if delivery.message == "the other worker's":
+            await release.wait()
+
+    def loses_the_reply(run):
+        async def lossy(self, session):
+            await run(self, session)
+            claiming = self if claim == "alone" else self.claim
+            if claiming and any(row.payload == b'"lost"' for row in claiming.search.rows) and not lost:
+                lost.append(True)
+                claiming.reset()
+                self.claimed = False
+                if outage != "none":
+                    token.run_sync_soon(network.refuse)
+                token.run_sync_soon(network.cut)
+                while True:
+                    await session.execute("SELECT 1")
+
+        return lossy
+
+    lost = []
+    operation = Claim if claim == "alone" else Settle
+    monkeypatch.setattr(operation, "run", loses_the_reply(operation.run))
+    other = App(site.broker())
+    other.handle(job, concurrency=1, lease=3 if outage == "none" else PATIENCE)(work)
+    async with faulty_network("127.0.0.1", urlsplit(site.url).port) as network, other.open(create=True):
+        await other.publish(job, "the other worker's")
+        await until(lambda: calls)
+        await other.publish_many(job, ["lost"] if claim == "alone" else ["first", "lost"])
+        app = App(SqlBroker(network.url(site.url)))
+        app.handle(job, concurrency=1, lease=3)(work)
+        async with app.open():
+            await until(lambda: lost)
+            if outage != "none":
+                now = site.backend.choose(postgres="now()", mysql="UTC_TIMESTAMP(6)")
+                await until(lambda: site.run(f"SELECT 1 FROM work WHERE locked_until < {now}"))  # noqa: S608 -- a constant
+                network.admit()
+            await until(lambda: calls[-1][0] == "lost")
+            release.set()
+            await until(lambda: not site.bodies())
+    assert [call for call in calls if call[0] != "first"] == [("the other worker's", 1), ("lost", 1)]
 
 
 @on_servers
