@@ -2,17 +2,26 @@
 
 A call that fails transiently is retried while the leases last. A nack waits for any running extension of the same
 message, because an extension that arrived later would undo the nack.
+
+With exactly-once delivery, Pub/Sub refuses every request with an expired ack ID. Without it, Pub/Sub replies OK
+(https://cloud.google.com/pubsub/docs/exactly-once-delivery), and may apply the request to a delivery that another
+consumer holds by now. So once a lease has expired:
+
+* An ack is still sent. The work is done, so the message may as well be removed.
+* A nack is not sent, as in Google's Java client. It could take the message away from that other consumer.
+* An extension that has been failing is not tried again, because an OK would not show that the lease is ours.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 import trio
 
 from links.abc import Received, Verdict
-from links.errors import OperationFailed
+from links.errors import LeaseLost, OperationFailed
 from links.pubsub.ack_results import TRANSIENT_CODES, AckResult, Failure, chunks, results_for, verdict
 from links.pubsub.connection import CallFailed, PubSubConnection
 from links.pubsub.outstanding import MessageState, Outstanding
@@ -25,6 +34,11 @@ _CALL_TIMEOUT: Final = 10.0
 """Seconds to wait for the response to one call."""
 _MIN_RETRY_TIME: Final = 5.0
 """Minimum seconds for which an ack or nack is retried, even if the lease is about to expire."""
+_LONGEST_BACKOFF: Final = 1.0
+"""The most seconds between two tries of a call. It is short because leases are running out meanwhile."""
+_LAST_PART: Final = 0.25
+"""The part of a lease, at its end, in which a failed extension is reported to the caller instead of being retried."""
+_EXPIRED_DURING_CALL: Final = Failure("DEADLINE_EXCEEDED", "a lease expired before the nack was answered")
 _REPORT_AFTER: Final = 5.0
 """Seconds for which calls must have failed before the subscription is degraded."""
 _REPORT_FOR: Final = 20.0
@@ -80,10 +94,17 @@ class AckBatcher:
         return await self._settle(batch, None)
 
     async def nack(self, batch: Sequence[Received[bytes]]) -> list[Verdict]:
-        """Nack the deliveries. Results, errors and cancellation are as for `acknowledge`."""
+        """Nack the deliveries that are still ours. Results, errors and cancellation are as for `acknowledge`."""
         while not self._extending.isdisjoint(each.token for each in batch):
             await self._extended.wait()
-        return await self._settle(batch, 0)
+        if self.exactly_once:
+            return await self._settle(batch, 0)
+
+        now = trio.current_time()
+        leased = [each for each in batch if _expiry(each) > now]
+        verdicts = dict(zip(leased, await self._settle(leased, 0), strict=True))
+        reason = "the lease had expired, so no nack was sent; Pub/Sub redelivers the message by itself"
+        return [verdicts[each] if each in verdicts else LeaseLost(reason) for each in batch]
 
     async def _settle(self, batch: Sequence[Received[bytes]], seconds: int | None) -> list[Verdict]:
         """Acknowledge the deliveries if `seconds` is None, or nack them if it is 0. Return a verdict for each."""
@@ -104,7 +125,7 @@ class AckBatcher:
             first = await self._settle_chunk(chunk[:half], ids[:half], seconds)
             return first + await self._settle_chunk(chunk[half:], ids[half:], seconds)
         return [
-            verdict(result, failure, ambiguous=received.token.ambiguous)
+            verdict(result, failure, ambiguous=received.token.ambiguous, nack=seconds == 0)
             for result, received in zip(results_for(ids, failure), chunk, strict=True)
         ]
 
@@ -115,20 +136,30 @@ class AckBatcher:
 
         The call is repeated while it fails transiently as a whole, and the leases last.
         """
-        first_expiry = min(received.expires or 0.0 for received in chunk)
+        first_expiry = min(map(_expiry, chunk))
         deadline = max(first_expiry, trio.current_time() + _MIN_RETRY_TIME)
+        cutoff = math.inf
+        if seconds == 0 and not self.exactly_once:  # A call can wait for a connection, and be sent too late.
+            deadline = first_expiry
+            cutoff = first_expiry
         failures = 0
-        while (failure := await self._call(ids, seconds)) is not None:
+        while (failure := await self._call_until(cutoff, ids, seconds)) is not None:
             for received in chunk:
                 if failure.ambiguous_for(received.token.ack_id):
                     received.token.ambiguous = True
             failures += 1
-            wait = backoff(failures)
+            wait = backoff(failures, _LONGEST_BACKOFF)
             can_repeat_call = not failure.ids and results_for(ids[:1], failure) == [AckResult.TRY_AGAIN]
             if not can_repeat_call or trio.current_time() + wait > deadline:
                 break
             await trio.sleep(wait)
         return failure
+
+    async def _call_until(self, cutoff: float, ids: Sequence[str], seconds: int | None) -> Failure | None:
+        """Make a call as `_call` does, but give it up at the time `cutoff`."""
+        with trio.move_on_at(cutoff):
+            return await self._call(ids, seconds)
+        return _EXPIRED_DURING_CALL
 
     async def _call(self, ids: Sequence[str], seconds: int | None) -> Failure | None:
         """Set the ack deadlines to `seconds` from now (0 is a nack), or acknowledge if `seconds` is None."""
@@ -155,11 +186,15 @@ class AckBatcher:
     async def extend(self, batch: Sequence[Received[bytes]], *, once: bool = False) -> list[Received[bytes]]:
         """Extend the leases and return the deliveries whose lease was lost.
 
-        Transient failures are retried until cancellation, unless `once` is set. Raises `OperationFailed` for any other
-        failure, and `ConnectionBroken`.
+        Transient failures are retried while the leases have time left, or ignored if `once` is set. A lease that has
+        expired during such failures is left as it is, until Pub/Sub redelivers its message to this link.
 
-        Cancellation: the previous expiry times apply.
+        Raises `OperationFailed` or `ConnectionBroken`. Cancellation: the previous expiry times apply.
         """
+        now = trio.current_time()
+        batch = [each for each in batch if _expiry(each) > now or not each.token.renewing]
+        for received in batch:
+            received.token.renewing = True
         lost: list[Received[bytes]] = []
         self._extending.update(each.token for each in batch)
         try:
@@ -207,16 +242,18 @@ class AckBatcher:
                     self._outstanding.mark_renewed(received, sent_at)
                 elif result is AckResult.REFUSED:
                     lost.append(received)
-            if AckResult.FAILED in results:
+            retries = AckResult.TRY_AGAIN in results and not once
+            remaining_time = min(map(_expiry, chunk)) - trio.current_time()
+            if AckResult.FAILED in results or (retries and remaining_time < _LAST_PART * self._lease):
                 raise OperationFailed(
                     f"ModifyAckDeadline failed for {self._name!r} on {self._connection.name}: {failure}"
                 )
-            if AckResult.TRY_AGAIN not in results or once:
+            if not retries:
                 return lost
 
             self._finish_extending(chunk)  # allow nacks during the backoff; the retry skips nacked messages
             failures += 1
-            await trio.sleep(backoff(failures))
+            await trio.sleep(backoff(failures, _LONGEST_BACKOFF))
             retry = [
                 index
                 for index, result in enumerate(results)
@@ -227,3 +264,7 @@ class AckBatcher:
             chunk = [chunk[index] for index in retry]
             ids = [ids[index] for index in retry]
             self._extending.update(each.token for each in chunk)
+
+
+def _expiry(received: Received[bytes]) -> float:
+    return received.expires or 0.0

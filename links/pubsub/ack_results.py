@@ -102,8 +102,12 @@ def _classify(reason: str) -> AckResult:
     return AckResult.REFUSED if reason.startswith(_PERMANENT) else AckResult.FAILED
 
 
-def verdict(result: AckResult, failure: Failure, *, ambiguous: bool) -> Verdict:
-    """Convert a final result to a verdict. `ambiguous` means that a response for this ack ID was lost."""
+def verdict(result: AckResult, failure: Failure, *, ambiguous: bool, nack: bool = False) -> Verdict:
+    """Convert a final result to a verdict. `ambiguous` means that a response for this ack ID was lost.
+
+    An ack that may have been applied is tried again. Such a `nack` is not, because another consumer may have the
+    message by now, and the end of the lease has the same effect.
+    """
     match result:
         case AckResult.DONE:
             return None
@@ -116,13 +120,14 @@ def verdict(result: AckResult, failure: Failure, *, ambiguous: bool) -> Verdict:
             return LeaseLost(
                 f"Pub/Sub refused the ack ID as expired or invalid ({failure}); the message may be redelivered"
             )
-        case AckResult.TRY_AGAIN if ambiguous and not failure.ids:
+        case AckResult.TRY_AGAIN if nack and ambiguous and not failure.ids:
             return SettlementUnknown(
                 f"Pub/Sub did not confirm the request in time ({failure}); the message may be redelivered"
             )
         case _:
             not_applied = NotApplied(str(failure))
             not_applied.uncertain = ambiguous
+            not_applied.outage = not failure.ids
             return not_applied
 
 

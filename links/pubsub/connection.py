@@ -44,13 +44,13 @@ _OPTIONS: Final = (
     ("grpc.keepalive_time_ms", 30_000),
     ("grpc.initial_reconnect_backoff_ms", 200),
     ("grpc.min_reconnect_backoff_ms", 10_000),
-    ("grpc.max_reconnect_backoff_ms", 5_000),
+    ("grpc.max_reconnect_backoff_ms", 1_000),
     ("grpc.use_local_subchannel_pool", 1),  # otherwise another broker's backoff delays this one
 )
 """The options of every gRPC channel to Pub/Sub.
 
-Message sizes are left for Pub/Sub to check. The short backoff finds a restarted server within seconds. Despite its
-name, `min_reconnect_backoff_ms` is the time allowed for one connection attempt, including the TLS handshake.
+Message sizes are left for Pub/Sub to check. The short backoff finds a restarted server while the leases last. Despite
+its name, `min_reconnect_backoff_ms` is the time allowed for one connection attempt, including the TLS handshake.
 
 With exactly-once delivery, response metadata lists every failed ack ID. There can be thousands, of 200 bytes each.
 """

@@ -2,11 +2,16 @@
 
 Pub/Sub sends messages before the runtime asks for them, and redelivers any whose lease runs out. So every message needs
 someone who extends its lease. Until `receive` returns it, a message is *buffered*: it waits for capacity or for its
-ordering key, and the link extends its lease. After that, the runtime's lease keeper calls `extend` for it.
+ordering key, and the link extends its lease. After that, the runtime's lease keeper calls `extend` for it, until its
+ack is in progress. That can take long, so the link then extends the lease again.
 
 The first extension after a message arrives is its *receipt*, which the link sends in either state. Receipts wait for
 0.25 s, because messages that are settled by then need none. With exactly-once delivery they are sent at once, and
 `receive` returns a message only after Pub/Sub has confirmed its receipt.
+
+A lease needs no stream and no connection, so the link stays attached through outages and refusals, which only `receive`
+raises. A delivery whose lease expires meanwhile stays outstanding until the runtime has finished with it. If Pub/Sub
+redelivers its message to this link, it takes over the new lease, so a running thread or a waiting ack is not repeated.
 
 `stop` ends the stream and then nacks the buffered messages, since an open stream would receive them again. `close`
 nacks all remaining ones within the close timeout.
@@ -73,6 +78,7 @@ class PubSubLink(Link[bytes]):
 
     broker_dead_letters = True
     detaches_on_pause = False  # a nack counts as an attempt
+    keeps_leases = True
 
     def __init__(
         self,
@@ -117,7 +123,10 @@ class PubSubLink(Link[bytes]):
         self._stopped = False
         self._extend_error: str | None = None
         """The text of the error with which lease extensions are failing, so that it causes only one warning."""
+        self._in_outage = False
+        """Whether `receive` has raised an error whose end the runtime has yet to hear of."""
         self._error: LinkError | None = None
+        """The error that has ended the link, if any."""
         self._broken = trio.Event()
         self._closed = trio.Event()
 
@@ -131,7 +140,8 @@ class PubSubLink(Link[bytes]):
                 ordered=response.subscription_properties.message_ordering_enabled,
             )
         now = trio.current_time()
-        self.degraded(LINK, None)
+        if self.reader.error is None:
+            self.degraded(LINK, None)
         if self.reader.streaming:
             self._flow.record_response(now, delivered=bool(response.received_messages))
             self.prefetch = self._flow.allowance
@@ -171,11 +181,13 @@ class PubSubLink(Link[bytes]):
     async def receive(self, limit: int) -> Sequence[Received[bytes]]:
         """Return up to `limit` buffered messages, waiting until at least one is ready.
 
-        Raises the `LinkError` that ended the session. Cancellation: no message is taken.
+        Raises the `LinkError` that ended the session. If none is buffered, raises `OperationFailed` during an outage,
+        and `LinkRefused` while streams are refused. Cancellation: no message is taken.
         """
         while True:
             await trio.lowlevel.checkpoint_if_cancelled()
-            self.check()
+            if self._error is not None:
+                raise self._error
             now = trio.current_time()
             if stale := self.outstanding.remove_stale(now):
                 self._stale += stale
@@ -184,6 +196,7 @@ class PubSubLink(Link[bytes]):
                 taken = self._take(limit, now)
                 if taken:
                     return taken
+                self.check()
             with trio.move_on_at(self._next_deadline()):
                 await self._changed.park()
 
@@ -196,9 +209,22 @@ class PubSubLink(Link[bytes]):
         return math.inf if deadline is None else deadline
 
     def check(self) -> None:
-        """Raise the error that ended this link session, if any."""
+        """Raise the error that has ended this link session, or that keeps it from receiving at present, if any."""
         if self._error is not None:
             raise self._error
+        if (error := self._outage()) is not None:
+            self._in_outage = True
+            raise type(error)(*error.args)  # The traceback of a single exception would grow with each call.
+
+    def _outage(self) -> LinkError | None:
+        """Return the reason why no messages can arrive for now, if Pub/Sub is the cause."""
+        # A full link has no stream that could fail, so only its other calls can show an outage.
+        if self.reader.waits_for_capacity and (problem := self._batcher.problem(trio.current_time())):
+            return OperationFailed(
+                f"cannot receive from {self._name!r} on {self._connection.name}, because the messages that it holds "
+                f"cannot be settled or renewed: {problem}"
+            )
+        return self.reader.error
 
     @trio.lowlevel.enable_ki_protection
     async def until_broken(self) -> NoReturn:
@@ -287,12 +313,13 @@ class PubSubLink(Link[bytes]):
 
     @trio.lowlevel.enable_ki_protection
     async def extend(self, held: Sequence[Received[bytes]]) -> Sequence[Received[bytes]]:
-        """Extend the leases, retrying until cancelled. Return the deliveries that are lost or past `max_lease`.
+        """Extend the leases, with some retries. Return the deliveries that are lost or past `max_lease`.
 
         `max_lease` counts from the first extension after the handler has started, so time spent waiting is excluded.
 
         Raises `OperationFailed` or `ConnectionBroken`. Cancellation: the previous expiry times apply.
         """
+        await trio.lowlevel.checkpoint_if_cancelled()
         now = trio.current_time()
         self._start_max_lease(held, now)
         renewable = [each for each in held if each.token.lease_limit > now and self.outstanding.holds(each)]
@@ -327,12 +354,16 @@ class PubSubLink(Link[bytes]):
 
     @trio.lowlevel.enable_ki_protection
     def forget(self, received: Received[bytes]) -> None:
-        """Abandon a delivery. Pub/Sub redelivers it when its lease expires or `close` nacks it."""
+        """Abandon a delivery. Unless it has lapsed, it is not nacked until the link closes."""
         now = trio.current_time()
         self.outstanding.finish([received], now, expect_redelivery=True)
         if len(self._abandoned) > _PRUNE_THRESHOLD:
             self._abandoned = [each for each in self._abandoned if (each.expires or 0.0) > now]
-        self._abandoned.append(received)
+        if received.lapsed:  # Its lease may have been renewed while its handler was ending.
+            self._stale.append(received)
+            self._buffer_changed.set()
+        else:
+            self._abandoned.append(received)
         self._notify_removed()
 
     @trio.lowlevel.enable_ki_protection
@@ -374,6 +405,11 @@ class PubSubLink(Link[bytes]):
     def _review(self, now: float) -> None:
         """Bring the link's health up to date. This is called about every second, or more often."""
         self.reader.review()
+        if self._outage() is not None:
+            self._changed.unpark_all()
+        elif self._in_outage:
+            self._in_outage = False
+            self.degraded(LINK, None)
         self.degraded("settling messages and extending leases", self._batcher.problem(now))
         self.degraded("keeping order", _OVERDUE_KEY if self.outstanding.has_overdue_key(now) else None)
 
@@ -406,8 +442,7 @@ class PubSubLink(Link[bytes]):
                     self._schedule_receipts(trio.current_time() + _RECEIPT_RETRY_DELAY)
             if trio.current_time() >= renewal:
                 renewal = trio.current_time() + self._renewal()
-                # Skip new arrivals: they would count as confirmed, and `_send_receipts` would never mark them ready.
-                await self._extend_once([each for each in self.outstanding.waiting() if each.token.confirmed])
+                await self._extend_once(self.outstanding.renewed_by_link())
 
     async def _send_receipts(self) -> bool:
         """Extend the leases of new messages for the first time, and return whether Pub/Sub confirmed all of them."""

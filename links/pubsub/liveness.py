@@ -13,7 +13,7 @@ import attrs
 
 from links.pubsub.ack_results import NOT_SENT, Failure
 
-__all__ = ["MUTE_AFTER", "PROBE_TIMEOUT", "Step", "StreamRecord", "ends_session", "next_step"]
+__all__ = ["MUTE_AFTER", "PROBE_TIMEOUT", "Step", "StreamRecord", "is_outage", "next_step"]
 
 PROBE_TIMEOUT: Final = 10
 """Seconds for which a probe may be unanswered before its connection is replaced."""
@@ -36,9 +36,9 @@ If more time has passed since the previous check, the process was blocked or fro
 """
 _HEALTHY_AFTER: Final = 1.0
 """Seconds for which a stream without messages must last in order to count as working."""
-_MAX_IDLE_OUTAGE: Final = 20.0
-"""Seconds of failing streams after which a link that holds no message ends. It must end before the runtime takes an
-idle minute for progress, or the failures would never count towards `outage_timeout`."""
+_OUTAGE_AFTER: Final = 20.0
+"""Seconds of failing streams that count as an outage. The runtime must hear of it before it takes an idle minute for
+progress, or the failures would never count towards `outage_timeout`."""
 
 
 class Step(Enum):
@@ -127,12 +127,7 @@ class StreamRecord:
         return outlived and (self.responded or not answers_heartbeats)
 
 
-def ends_session(failure: Failure | None, failing_for: float, *, holding: bool, lease: float) -> bool:
-    """Return whether a link whose streams keep failing should end, which makes its subscription unready.
-
-    Ending cancels handlers and delays, so a link that is `holding` messages waits for as long as their leases may last.
-    """
-    if holding:
-        return failing_for > lease
+def is_outage(failure: Failure | None, failing_for: float) -> bool:
+    """Return whether streams that fail transiently are an outage, which makes their subscription unready."""
     unreachable = failure is not None and failure.code == NOT_SENT
-    return unreachable or failing_for > _MAX_IDLE_OUTAGE
+    return unreachable or failing_for > _OUTAGE_AFTER

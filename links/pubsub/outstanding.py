@@ -47,6 +47,7 @@ class MessageState:
         attempt: The attempt number of the latest delivery. A running handler may have an earlier one.
         lease_limit: The time after which the lease is no longer extended.
         confirmed: Whether Pub/Sub has confirmed a lease extension. The first one serves as the receipt.
+        renewing: Whether an extension of the lease has been sent or tried since the last one that was confirmed.
         ready: Whether the message may be passed to the runtime.
         taken: Whether the message has been passed to the runtime.
         carried: Whether it arrived on an earlier stream, so that the current stream's allowance excludes it.
@@ -61,6 +62,7 @@ class MessageState:
     attempt: int
     lease_limit: float = math.inf
     confirmed: bool = False
+    renewing: bool = False
     ready: bool = False
     taken: bool = False
     carried: bool = False
@@ -229,6 +231,17 @@ class Outstanding:
             received for received in self.held.values() if not received.token.confirmed and not received.token.acking
         ]
 
+    def renewed_by_link(self) -> list[Received[bytes]]:
+        """Return the messages that the lease keeper does not renew: buffered ones, and those being acknowledged.
+
+        New arrivals are left out. They would count as confirmed, and their receipts would never mark them ready.
+        """
+        return [
+            received
+            for received in self.held.values()
+            if received.token.acking or (received.token.confirmed and not received.token.taken)
+        ]
+
     def holds(self, received: Received[bytes]) -> bool:
         """Return whether this delivery is still outstanding."""
         return self.held.get(received.delivery.id) is received
@@ -248,6 +261,7 @@ class Outstanding:
         """Record that Pub/Sub has confirmed an extension of the lease, which was requested at `sent_at`."""
         token: MessageState = received.token
         token.confirmed = True
+        token.renewing = False
         received.expires = min(sent_at + self._lease, token.lease_limit)
         # `set_aside` may have replaced the delivery during the call.
         current = self.held.get(received.delivery.id)

@@ -4,6 +4,9 @@ Pub/Sub routinely ends streams. The reader then opens another, without affecting
 pauses, because an unread message cannot be leased. `end_stream` and `stop` half-close the stream and read the messages
 still in transit. Cancellation aborts the stream. `links.pubsub.liveness` decides which streams count as failures.
 
+Leases do not depend on a stream, so the reader goes on through outages and refusals, and only notes them in `error`. It
+ends if the subscription or the connection is gone, because no message can be settled after that.
+
 `_read` and the tasks it starts run on the asyncio loop, which may be in another thread. They reach the link and the
 reader's state only through the bridge.
 """
@@ -18,10 +21,10 @@ from typing import Any, Final
 import grpc
 import trio
 
-from links.errors import ConnectionBroken, LinkBroken, LinkError, LinkRefused
+from links.errors import ConnectionBroken, LinkError, LinkRefused, OperationFailed
 from links.pubsub.ack_results import NOT_SENT, Failure
 from links.pubsub.connection import READY_TIMEOUT, SILENT, Channel, PubSubConnection, is_cancelled, until_ready
-from links.pubsub.liveness import MUTE_AFTER, StreamRecord, ends_session
+from links.pubsub.liveness import MUTE_AFTER, StreamRecord, is_outage
 from links.pubsub.topology import link_error
 from links.pubsub.wire import STREAMING_PULL, failure_of
 
@@ -40,7 +43,7 @@ _SETTINGS_WAIT: Final = 1.0
 _AUTHENTICATION_RETRIES: Final = 3
 """How often a link that has worked retries `UNAUTHENTICATED`, which an expired token can cause."""
 
-_PERMANENT_CODES: Final = frozenset(
+_REFUSAL_CODES: Final = frozenset(
     {
         "FAILED_PRECONDITION",
         "INVALID_ARGUMENT",
@@ -51,7 +54,7 @@ _PERMANENT_CODES: Final = frozenset(
         "UNIMPLEMENTED",
     }
 )
-"""Status codes that reopening the stream would not fix."""
+"""Status codes that reopening the stream will not fix until someone intervenes."""
 _MUTE: Final = Failure("DEADLINE_EXCEEDED", f"the stream did not answer a heartbeat within {MUTE_AFTER:g} s")
 
 _FIRST_BACKOFF: Final = 0.1
@@ -62,10 +65,10 @@ _MAX_DOUBLINGS: Final = 10
 """The limit on the exponent of the retry delay, which would otherwise overflow a float in a long outage."""
 
 
-def backoff(failures: int) -> float:
-    """Return a retry delay that doubles from 0.1 s up to 5 s, with jitter to spread out retries."""
+def backoff(failures: int, longest: float = _MAX_BACKOFF) -> float:
+    """Return a retry delay that doubles from 0.1 s up to `longest`, with jitter to spread out retries."""
     doublings = min(failures, _MAX_DOUBLINGS)
-    delay = min(_FIRST_BACKOFF * 2**doublings, _MAX_BACKOFF)
+    delay = min(_FIRST_BACKOFF * 2**doublings, longest)
     return float(delay * random.uniform(0.5, 1.0))  # noqa: S311 -- jitter only
 
 
@@ -79,8 +82,6 @@ class Reader:
         on_response: Called synchronously with each response.
         before_reopen: Awaited briefly after Pub/Sub has ended a stream. It raises `LinkRefused` to end the link.
         on_degraded: Called with the reason when there is no working stream, and with None on recovery.
-        holding: Returns whether the link has unsettled messages.
-        lease: The ack deadline in seconds.
     """
 
     def __init__(
@@ -92,21 +93,19 @@ class Reader:
         on_response: Callable[[Any], None],
         before_reopen: Callable[[], Awaitable[None]],
         on_degraded: Callable[[str | None], None],
-        holding: Callable[[], bool],
-        lease: float,
     ) -> None:
         self.opened = trio.Event()
         """Set when Pub/Sub has accepted or refused the first stream."""
         self.ended = trio.Event()
         """Set when the last stream has ended."""
+        self.error: LinkError | None = None
+        """The refusal or outage that keeps streams from working at present, if any."""
         self._connection = connection
         self._name = name
         self._request = request
         self._on_response = on_response
         self._before_reopen = before_reopen
         self._on_degraded = on_degraded
-        self._holding = holding
-        self._lease = lease
         self._stopping = False
         self._stream = StreamRecord()
         self._failed: StreamRecord | None = None
@@ -120,6 +119,11 @@ class Reader:
         self._half_close = asyncio.Event()
         self._scope = trio.CancelScope()
         """The cancel scope around all streams, to which `stop` gives a deadline."""
+
+    @property
+    def waits_for_capacity(self) -> bool:
+        """Whether there is no stream because the link holds enough messages."""
+        return bool(self._resumed)
 
     def review(self) -> None:
         """Report a recovery, or replace a stream that has left a heartbeat unanswered. Call this about every second."""
@@ -135,9 +139,14 @@ class Reader:
     def _report_recovery(self) -> None:
         answers = self._connection.answers_heartbeats
         if self._failed is not None and self._stream.shows_recovery(self._failed, answers_heartbeats=answers):
-            self._failed = None
+            self._clear_failure()
         # Both states are repeated, because the runtime hears no report that is made while the link is attaching.
         self._on_degraded(None if self._failed is None else self._reason)
+
+    def _clear_failure(self) -> None:
+        self._failed = None
+        self.error = None
+        self._on_degraded(None)
 
     def stop(self, within: float) -> None:
         """End the stream and open no other. Abort it if it has not ended after `within` seconds."""
@@ -173,15 +182,14 @@ class Reader:
             self.ended.set()
 
     async def _read_streams(self) -> LinkError | None:
-        """Open one stream after another until `stop`. Return an error if a failure is permanent or lasts too long."""
+        """Open one stream after another until `stop`. Return an error if the subscription no longer exists."""
         failures = 0
         authentication_retries = 0
         failing_since = 0.0
         while not self._stopping:
             if (request := self._request()) is None:
                 failures = 0
-                self._failed = None
-                self._on_degraded(None)
+                self._clear_failure()
                 await self._resumed.park()
                 continue
 
@@ -203,15 +211,17 @@ class Reader:
             unauthenticated = failure is not None and failure.code == "UNAUTHENTICATED"
             if worked:
                 authentication_retries = _AUTHENTICATION_RETRIES
+            refusal = None
             if unauthenticated and authentication_retries:
                 authentication_retries -= 1
-            elif failure is not None and failure.code in _PERMANENT_CODES:
-                return link_error(self._name, failure)
+            elif failure is not None and failure.code in _REFUSAL_CODES:
+                refusal = link_error(self._name, failure)
+                if failure.code == "NOT_FOUND":  # The leases have ended with the subscription.
+                    return refusal
 
-            if worked:
+            if worked and refusal is None:
                 failures = 0
-                self._failed = None
-                self._on_degraded(None)
+                self._clear_failure()
                 if replaced:
                     continue
             else:
@@ -220,16 +230,25 @@ class Reader:
                     failures = 0
                     failing_since = now
                 failures += 1
-                self._failed = stream
-                self._reason = str(failure or "Pub/Sub closed the stream immediately")
-                self._on_degraded(self._reason)
-                if ends_session(failure, now - failing_since, holding=self._holding(), lease=self._lease):
-                    return LinkBroken(f"cannot receive from {self._name!r} on {self._connection.name}: {self._reason}")
+                self._note_failure(failure, refusal, now - failing_since)
 
             await trio.sleep(backoff(failures))
             with trio.move_on_after(_SETTINGS_WAIT):
                 await self._before_reopen()
         return None
+
+    def _note_failure(self, failure: Failure | None, refusal: LinkError | None, failing_for: float) -> None:
+        """Report that the latest stream has failed, and set `error` if it was refused or there is an outage."""
+        self._failed = self._stream
+        self._reason = str(failure or "Pub/Sub closed the stream immediately")
+        self._on_degraded(self._reason)
+        if refusal is not None:
+            self.error = refusal
+            self.opened.set()
+        elif is_outage(failure, failing_for):
+            self.error = OperationFailed(
+                f"cannot receive from {self._name!r} on {self._connection.name}: {self._reason}"
+            )
 
     async def _read(self, request: Any) -> Failure | None:
         """Read one stream to its end and return the failure, if any. Runs on the asyncio loop."""

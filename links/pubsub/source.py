@@ -310,8 +310,6 @@ class PubSubSource(Source[bytes]):
                 on_response=on_response,
                 before_reopen=before_reopen,
                 on_degraded=lambda reason: link.degraded("receiving messages", reason),
-                holding=lambda: bool(outstanding.held),
-                lease=lease,
             )
 
         return self._link_factory(policy)(

@@ -71,7 +71,7 @@ def test_failure_that_lists_ids_is_not_ambiguous() -> None:
         (AckResult.REFUSED, False, LeaseLost),
         (AckResult.REFUSED, True, SettlementUnknown),
         (AckResult.TRY_AGAIN, False, NotApplied),
-        (AckResult.TRY_AGAIN, True, SettlementUnknown),
+        (AckResult.TRY_AGAIN, True, NotApplied),
         (AckResult.FAILED, False, NotApplied),
         (AckResult.FAILED, True, NotApplied),
     ],

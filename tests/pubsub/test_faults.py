@@ -351,8 +351,6 @@ async def test_no_stream_is_opened_after_stop() -> None:
         on_response=lambda _: None,
         before_reopen=drained,
         on_degraded=lambda _: None,
-        holding=lambda: True,
-        lease=60.0,
     )
     assert await reader.run() is None
     assert streams == 1
