@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sqlite3
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager, closing, suppress
@@ -16,7 +17,7 @@ import trio
 import trio.testing
 
 from links.abc import Broker, ConnectionState, Link, Lost, Publisher, Received, Settlement, SettlementMode, Verdict
-from links.errors import LinkBroken, NotConnected, PublishNotAccepted
+from links.errors import LeaseLost, LinkBroken, NotConnected, PublishNotAccepted
 from links.memory import MemoryBroker, MemoryLink, MemoryPublisher, MemoryQueue
 from links.memory.store import MemoryStore
 from links.sql import AdvisoryLock, Lease, SqlBroker, SqlQueue, Table
@@ -37,6 +38,17 @@ from settlement.ledger import FinalStatus
 from settlement.memory import Accept, PutBack, Reject, SettlementAction
 from settlement.policy import Ending
 from tests.support.conformance import NETWORK_RULES, conforms
+from tests.support.memory_outages import Route
+
+
+class RoutedQueue(MemoryQueue):
+    """A queue whose links have a `route` that can be cut."""
+
+    @asynccontextmanager
+    async def attach(self, *arguments: Any, **options: Any) -> AsyncGenerator[Link[bytes], None]:
+        async with super().attach(*arguments, **options) as link:
+            link.route = Route(link)
+            yield link
 
 
 @attrs.define
@@ -52,6 +64,16 @@ class MemoryHarness(Harness):
 
     async def cut(self) -> None:
         self.memory.sever_connection()
+
+    @asynccontextmanager
+    async def cut_off(self) -> AsyncGenerator[None, None]:
+        (link,) = self.memory.store(self.names[-1]).links
+        route = link.route
+        route.cut()
+        try:
+            yield
+        finally:
+            route.restore()
 
     async def freeze(self) -> None:
         """No network can lose a reply here, so the transport has no deadlines, and the silence has to end."""
@@ -70,12 +92,14 @@ class MemoryHarness(Harness):
     def source(self, broker: Broker, name: str, *, lease: float | None = None) -> MemoryQueue:
         assert broker is self.memory
         capabilities = self.capabilities
-        return self.memory.queue(
+        queue = self.memory.queue(
             name,
             delays=Native() if capabilities.native_delay else Copies(),
             lease=capabilities.lease and (lease or 30.0),
             settles=capabilities.settles,
         )
+        queue.__class__ = RoutedQueue
+        return queue
 
 
 SHAPES = {
@@ -203,7 +227,9 @@ WAITING_RULES = {"K-14", "L-1", "L-3", "L-4"}
 )
 async def test_sqlite_conforms(shape: str, check: Check, tmp_path: Path) -> None:
     """A file has no connection to cut or freeze."""
-    await conforms(check, SQLITE_SHAPES[shape](tmp_path / "queues.db"), impossible=NETWORK_RULES)
+    harness = SQLITE_SHAPES[shape](tmp_path / "queues.db")
+    impossible = {*NETWORK_RULES} - ({"F-5"} if harness.keyed else set())  # without leases, F-5 needs no fault
+    await conforms(check, harness, impossible=tuple(impossible))
 
 
 @pytest.mark.sqlite
@@ -252,6 +278,51 @@ class Faulty(Link[bytes]):
 
     def settled_as(self, settlement: Settlement, action: SettlementAction) -> Settlement:
         return Settlement(settlement.received, attrs.evolve(settlement.plan, verb=action))
+
+
+class KeepsLeases(Faulty):
+    keeps_leases = True
+
+    def __init__(self, inner: MemoryLink) -> None:
+        super().__init__(inner)
+        inner.degraded = lambda what, why: self.degraded(what, why)  # noqa: PLW0108 -- the runtime replaces it later
+
+
+class BreaksInAnOutage(KeepsLeases):
+    async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
+        verdicts = await self.inner.settle(settlements)
+        if any(verdicts):
+            raise LinkBroken("the server is away")
+        return verdicts
+
+
+class DropsLateOutcomes(KeepsLeases):
+    async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
+        if not any(self.inner.is_lapsed(each.received) for each in settlements):
+            return await self.inner.settle(settlements)
+        for each in settlements:
+            self.inner.forget(each.received)
+        return [LeaseLost("too late") for _ in settlements]
+
+
+class CountsLapsedDeliveries(KeepsLeases):
+    def forget(self, received: Received[bytes]) -> None:
+        received.lapsed = False
+        self.inner.forget(received)
+
+
+class HidesFailedRenewals(KeepsLeases):
+    """Tells the runtime that its leases never expire."""
+
+    async def receive(self, limit: int) -> Sequence[Received[bytes]]:
+        return [Received(each.delivery, each, math.inf) for each in await self.inner.receive(limit)]
+
+    async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Verdict]:
+        return await self.inner.settle([Settlement(each.received.token, each.plan) for each in settlements])
+
+    async def extend(self, held: Sequence[Received[bytes]]) -> Sequence[Received[bytes]]:
+        await self.inner.extend([each.token for each in held])
+        return []
 
 
 class SwallowsEveryThirdAck(Faulty):
@@ -510,7 +581,7 @@ class ConfirmsTooEarly(MemoryPublisher):
             await super().send(message)
 
 
-class FaultyQueue(MemoryQueue):
+class FaultyQueue(RoutedQueue):
     link: type[Faulty]
 
     @asynccontextmanager
@@ -604,6 +675,26 @@ FAULTS: Sequence[tuple[Fault, str]] = [
     (RaisesOnMalformed, "F-4"),
     (HidesMalformed, "F-4"),
 ]
+
+
+@pytest.mark.slow
+@pytest.mark.memory
+@pytest.mark.parametrize(
+    ("fault", "name"),
+    [
+        (BreaksInAnOutage, "a_short_outage_repeats_nothing"),
+        (DropsLateOutcomes, "a_long_outage_repeats_no_finished_work"),
+        (CountsLapsedDeliveries, "a_long_outage_repeats_no_finished_work"),
+        (HidesFailedRenewals, "a_consumer_that_is_cut_off_stops_first"),
+    ],
+)
+async def test_a_link_that_does_not_keep_its_leases_is_caught(
+    fault: Fault, name: str, autojump_clock: trio.testing.MockClock
+) -> None:
+    (check,) = (each for each in CHECKS if each.name == name)
+    assert await check(FaultyHarness(SHAPES["lease"], fault=KeepsLeases)) is None
+    with pytest.raises(ConformanceError):
+        await check(FaultyHarness(SHAPES["lease"], fault=fault))
 
 
 @pytest.mark.slow
@@ -746,7 +837,7 @@ async def test_a_forgotten_message_may_wait_for_its_lease(autojump_clock: trio.t
 class HarnessWithoutFaults(Harness):
     """Has only the methods that the released versions ask for."""
 
-    capabilities = SHAPES["together"]
+    capabilities = SHAPES["lease"]
 
     def __init__(self) -> None:
         self.memory = MemoryBroker()
@@ -755,7 +846,7 @@ class HarnessWithoutFaults(Harness):
         return self.memory
 
     def source(self, broker: Broker, name: str, *, lease: float | None = None) -> MemoryQueue:
-        return broker.queue(name, lease=lease)
+        return broker.queue(name, lease=lease or 30.0)
 
 
 async def test_checks_that_cannot_run_are_reported(
@@ -764,9 +855,8 @@ async def test_checks_that_cannot_run_are_reported(
     checks = [check for check in CHECKS if check.rules[0].startswith("F-")]
     not_run = await run_all(HarnessWithoutFaults(), [CHECKS[0], *checks])
     assert list(not_run) == [str(check) for check in checks]
-    assert set(not_run.values()) == {
-        f"HarnessWithoutFaults does not implement {hook}()" for hook in ("cut", "freeze", "refuse", "put_malformed")
-    }
+    hooks = ("cut", "freeze", "cut_off", "refuse", "put_malformed")
+    assert set(not_run.values()) == {f"HarnessWithoutFaults does not implement {hook}()" for hook in hooks}
     assert all(f"{check} could not run: {reason}" in caplog.text for check, reason in not_run.items())
 
 
@@ -774,6 +864,15 @@ async def test_checks_that_cannot_run_are_reported(
 async def test_a_check_without_its_hook_is_skipped(check: Check, autojump_clock: trio.testing.MockClock) -> None:
     with pytest.raises(pytest.skip.Exception, match="does not implement"):
         await conforms(check, HarnessWithoutFaults(), impossible=check.rules)
+
+
+async def test_a_link_that_does_not_declare_keeps_leases_needs_no_outage(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    class ReleasedHarness(FaultyHarness):
+        cut_off = Harness.cut_off
+
+    assert await run_all(ReleasedHarness(SHAPES["lease"]), [each for each in CHECKS if "F-5" in each.rules]) == {}
 
 
 class CutsSlowly(MemoryHarness):
@@ -805,7 +904,7 @@ async def test_real_time_transports_are_not_run_on_virtual_time(autojump_clock: 
 def test_every_rule_has_a_check() -> None:
     core, lifecycle = range(1, 10), [10, 11, 12, 13, 14, 15, 16, 17, 18, 19]
     expected = {f"K-{number}" for number in [*core, *lifecycle, *range(21, 27), *range(30, 38), 50, 60]}
-    expected |= {f"F-{number}" for number in range(1, 5)}
+    expected |= {f"F-{number}" for number in range(1, 6)}
     assert {rule for check in CHECKS for rule in check.rules} == expected | {f"L-{number}" for number in range(1, 10)}
     assert all(check.description for check in CHECKS)
 

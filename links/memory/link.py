@@ -15,7 +15,7 @@ from links.abc import Link, Lost, Received, Settlement, SettlementMode, Verdict
 from links.errors import LeaseLost, LinkError, NotApplied, OperationFailed, SettlementUnknown
 from links.memory.log import Delivered, Settled, SettlementFailed
 from links.memory.store import MemoryMessage, MemoryStore
-from links.runtime import adapt_lost_callback
+from links.runtime import LINK, adapt_lost_callback
 from settlement.delivery import new_delivery
 from settlement.ledger import FinalStatus
 from settlement.memory import Accept, PutBack, Reject
@@ -34,11 +34,14 @@ class MemoryLink(Link[bytes]):
         self.store = store
         self.lost = adapt_lost_callback(lost)
         self.lease = lease
+        self.keeps_leases = lease is not None
         self.settles = settles
         self.unsettled: dict[Received[bytes], MemoryMessage] = {}
         self.stopped = False
         self._end_reason: tuple[type[LinkError], str] | None = None
         self._ended = trio.Event()
+        self._has_failed_call = False
+        """Whether a call has failed since `receive` last found the queue empty."""
         self.forgotten: set[Received[bytes]] = set()
         """Unsettled deliveries that the caller has abandoned. They do not count as in flight."""
         self._settling: set[Received[bytes]] = set()
@@ -72,6 +75,9 @@ class MemoryLink(Link[bytes]):
                 has_ready = store.fresh or store.returned
                 if has_ready or (store.lapsed and store.claimable(self)):
                     return self._deliver(store.take(limit, self))
+            if self._has_failed_call and self.keeps_leases:
+                self._has_failed_call = False
+                self.degraded(LINK, None)
             with trio.move_on_at(store.next_time()):
                 await store.changed.park()
 
@@ -160,8 +166,14 @@ class MemoryLink(Link[bytes]):
         return lost
 
     def forget(self, received: Received[bytes]) -> None:
-        """Abandon a delivery. It is requeued when its lease expires or the link closes."""
-        if received in self.unsettled:
+        """Abandon a delivery. It is requeued when its lease expires or the link closes.
+
+        If the runtime has marked it as `Received.lapsed`, it is requeued now, without using an attempt.
+        """
+        if received in self.unsettled and received.lapsed:
+            self.store.return_unsettled(self.release(received), "lease not renewed", counted=False)
+            self.store.wake()
+        elif received in self.unsettled:
             self.forgotten.add(received)
             if self.is_lapsed(received):
                 self.store.lapse(received, self)
@@ -233,6 +245,7 @@ class MemoryLink(Link[bytes]):
         faults = self.store.faults
         if faults.broken_calls:
             faults.broken_calls -= 1
+            self._has_failed_call = True
             raise OperationFailed(
                 f"{self.store.name!r} on {self.store.broker.name}: operation failed (injected by break_calls)"
             )

@@ -91,7 +91,7 @@ class Returned:
         queue: The queue name.
         id: The message id.
         why: The reason, as text.
-        counted: Whether the delivery counts as an attempt. False if it was released cleanly before its handler started.
+        counted: Whether the delivery counts as an attempt. False if its handler never started, or was cut short.
     """
 
     queue: str

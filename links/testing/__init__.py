@@ -23,7 +23,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from links.testing import batches, context, deliveries, faults, lifecycle, link, outcomes, plans, runner
+from links.testing import batches, context, deliveries, faults, lifecycle, link, outages, outcomes, plans, runner
 from links.testing.harness import Capabilities as Capabilities
 from links.testing.harness import Harness as Harness
 from links.testing.harness import RetryLimitSupport as RetryLimitSupport
@@ -52,7 +52,7 @@ __all__ = [
 
 CHECKS: Sequence[Check] = tuple(
     each
-    for module in (deliveries, lifecycle, outcomes, link, batches, context, plans, faults)
+    for module in (deliveries, lifecycle, outcomes, link, batches, context, plans, faults, outages)
     for each in vars(module).values()
     if isinstance(each, Check)
 )

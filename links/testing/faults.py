@@ -14,14 +14,21 @@ from actors import Subscription, open_runtime
 from links.abc import Broker, Link, Received, Source, in_background
 from links.errors import LinkError, PublishNotAccepted
 from links.testing.harness import RetryLimitSupport
-from links.testing.runner import MARKER, TIMEOUT_FACTOR, CheckContext, NotRunError, Recorder, check, expect_return
+from links.testing.runner import (
+    MARKER,
+    POLL_INTERVAL,
+    TIMEOUT_FACTOR,
+    CheckContext,
+    NotRunError,
+    Recorder,
+    check,
+    expect_return,
+    until,
+)
 from settlement import Ack, DeadLetter, Drop, Policy
 from settlement.groups import leaves
 
 _Fault: TypeAlias = Callable[[], Awaitable[None]]
-
-_POLL_INTERVAL = 0.01
-"""Seconds between two tries while a check waits for something that cannot be awaited."""
 
 
 async def _inject(fault: _Fault) -> None:
@@ -30,14 +37,6 @@ async def _inject(fault: _Fault) -> None:
         await fault()
     except NotImplementedError as error:
         raise NotRunError(str(error) or "the harness cannot inject this fault") from error
-
-
-async def _until(context: CheckContext, condition: Callable[[], object], expected: str) -> None:
-    with trio.move_on_after(context.capabilities.patience):
-        while not condition():  # noqa: ASYNC110 -- ledgers and health cannot be awaited
-            await trio.sleep(_POLL_INTERVAL)
-        return
-    context.fail(f"{expected} within {context.capabilities.patience:g} s", "nothing")
 
 
 @check("F-1")
@@ -64,7 +63,7 @@ async def work_resumes_after_a_cut(context: CheckContext) -> None:
                     await context.publish(broker, name, b"resumed")
                     with trio.move_on_after(1.0):
                         await recorder.sees(b"resumed")
-                await trio.sleep(_POLL_INTERVAL)
+                await trio.sleep(POLL_INTERVAL)
         context.holds(bool(recorder.deliveries), f"a delivery within {context.capabilities.patience:g} s", "none")
 
 
@@ -192,7 +191,7 @@ async def a_refused_dead_letter_is_kept(context: CheckContext) -> None:
         await _inject(partial(context.harness.refuse, dead))
         await context.publish(broker, name, b"poison")
         await recorder.sees(b"poison")
-        await _until(
+        await until(
             context,
             lambda: runtime.health().degraded or not runtime.ledger("refused").in_flight,
             "a degraded subscription or a final status",
@@ -212,6 +211,6 @@ async def a_malformed_message_stops_nothing(context: CheckContext) -> None:
     async with open_runtime(subscription) as runtime:
         await _inject(partial(context.harness.put_malformed, name))
         await context.quiet(broker, name, recorder)
-        await _until(context, lambda: runtime.ledger("malformed").dropped, "a dropped delivery")
+        await until(context, lambda: runtime.ledger("malformed").dropped, "a dropped delivery")
     context.equal(recorder.bodies, [MARKER], "handled messages")
     await context.remains(name)

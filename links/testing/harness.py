@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from contextlib import AbstractAsyncContextManager
 from enum import Enum
 from typing import Any
 
@@ -117,9 +118,9 @@ class Harness(ABC):
 
     Every check creates fresh queues through `prepare`, so one harness can serve all checks.
 
-    `cut`, `freeze`, `refuse` and `put_malformed` inject faults, and are optional. If one raises `NotImplementedError`,
-    as it does by default, the checks that need it report that they could not run. No fault has to be undone. Do not run
-    checks concurrently if the harness implements `cut` or `freeze`.
+    `cut`, `freeze`, `cut_off`, `refuse` and `put_malformed` inject faults, and are optional. If one raises
+    `NotImplementedError`, as it does by default, the checks that need it report that they could not run. Only `cut_off`
+    has to undo its fault. Do not run checks concurrently if the harness implements `cut`, `freeze` or `cut_off`.
 
     Attributes:
         capabilities: The behavior that the checks should expect.
@@ -184,6 +185,17 @@ class Harness(ABC):
             Some connections may be silent.
         """
         raise NotImplementedError(f"{type(self).__name__} does not implement freeze()")
+
+    def cut_off(self) -> AbstractAsyncContextManager[None]:
+        """Make the server unreachable for the brokers that are open, for the duration of an `async with` block.
+
+        Their connections break, and they cannot reconnect. The server keeps its leases, and a broker that is created
+        inside the block can reach it. This is used only if the transport's links set `Link.keeps_leases`.
+
+        Returns:
+            An async context manager. Leaving it ends the outage, also after a cancellation.
+        """
+        raise NotImplementedError(f"{type(self).__name__} does not implement cut_off()")
 
     async def refuse(self, name: str) -> None:
         """Make the server refuse every further message for a queue, whether it is published or moved there.

@@ -36,6 +36,8 @@ MARKER = b"marker"
 """The body of a message that a check publishes last. Its arrival shows that no earlier message is still to come."""
 CLOCK_SKEW = 0.01
 """The seconds by which the broker's clock and trio's may disagree about a delay."""
+POLL_INTERVAL = 0.01
+"""Seconds between two tries while a check waits for something that cannot be awaited."""
 TIMEOUT_FACTOR = 6
 """The timeout of a whole check, as a multiple of `Capabilities.patience`."""
 
@@ -483,6 +485,19 @@ async def expect_return(context: CheckContext, name: str, *bodies: bytes) -> Non
         await recorder.sees(*bodies, within=context.capabilities.lease or 0.0)
         await context.quiet(broker, name, recorder)
     context.equal(sorted(recorder.bodies), sorted([*bodies, MARKER]), "messages left in the queue, and the marker")
+
+
+async def until(context: CheckContext, condition: Callable[[], object], expected: str) -> None:
+    """Wait until `condition` is true, or fail the check with the text `expected`.
+
+    Cancellation:
+        Has no effect.
+    """
+    with trio.move_on_after(context.capabilities.patience):
+        while not condition():  # noqa: ASYNC110 -- ledgers and health cannot be awaited
+            await trio.sleep(POLL_INTERVAL)
+        return
+    context.fail(f"{expected} within {context.capabilities.patience:g} s", "nothing")
 
 
 def numbered(number: int, prefix: str = "m") -> list[bytes]:
