@@ -102,6 +102,10 @@ class MemoryHistory(History):
                 self.check(
                     verb in (record.expected and record.expected.verb, PutBack()), f"unexpected {verb}: {record}"
                 )
+            case Returned(_, id, "lease not renewed", counted):  # Its handler may have run, but it is not to blame.
+                self.check(not counted, f"a lapsed delivery was counted: {self.present[id]}")
+                self.on_returned(id, entry.why)
+                self.present[id].spent = False
             case Returned(_, id, why, counted):
                 self.on_returned(id, why, spent=counted)
             case SettlementFailed(_, id, "refused"):

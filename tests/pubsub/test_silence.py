@@ -177,7 +177,7 @@ async def test_streams_that_fail_slowly_are_reported(fast_clock, embedded, addre
 
 async def test_acks_that_keep_failing_are_reported(fast_clock, embedded, address):
     async with open_runtime(orders(address)) as runtime:
-        embedded.faults.fail("Acknowledge", times=9)
+        embedded.faults.fail("Acknowledge", times=25)
         await publish(address, b"x")
         await within_bound(lambda: runtime.health().degraded)
         await until(lambda: runtime.ledger("orders").acked and not runtime.health().degraded)

@@ -20,7 +20,19 @@ from actors.admin import DeadLetters, depth
 from links.errors import LinkError
 from settlement import OutgoingMessage
 from tests.simulation.server import Client
-from tests.simulation.world import DEAD, HAS_STATES, QUEUES, Consumer, Fault, Message, Worker, World, now
+from tests.simulation.world import (
+    DEAD,
+    HAS_STATES,
+    QUEUES,
+    RECONNECTING,
+    Consumer,
+    Fault,
+    Message,
+    Outage,
+    Worker,
+    World,
+    now,
+)
 
 WORKERS = (0, 1, 2)
 PROCESSES = (0, 0, 1, 2)
@@ -42,6 +54,7 @@ ONLY_WITHOUT_INBOX = {"size", "wait", "isolate"}
 ONLY_WITHOUT_KEYS = {*ONLY_WITHOUT_INBOX, "alone"}
 """So does `serial_by`, which also refuses a connection per delivery."""
 ONLY_WITH_JOBS = {"job", "schedule"}
+ONLY_WITH_OUTAGES = {"cut_off", "of_app"}
 
 
 def action(weight: float, **choices: Sequence[Any]) -> Callable[[Any], Any]:
@@ -153,6 +166,7 @@ async def job(world: World, step: Any) -> None:
     within=(None, None, 8, 50),
     keys=(0, 1, 2, 2, 5),
     schedule=(False, True, True),
+    of_app=(False, True),
 )
 async def start(world: World, step: Any) -> None:
     await world.start(step)
@@ -304,6 +318,19 @@ async def break_connection(world: World, step: Any) -> None:
         _inject(world, fault, step.seconds, begin, end)
     world.faults.append(Fault(None, process, costly=True, ended=now()))
     broker.sever_connection()
+
+
+@action(8, process=PROCESSES, seconds=(5, 0.5, 30, 30, 100, 300, 900), disconnects=(False, True))
+async def cut_off(world: World, step: Any) -> None:
+    """Make the server unusable for a process, while it keeps the leases. Outages that would merge are left out."""
+    process = await world.process(step.process)
+    if any(each.process is process and each.ended + RECONNECTING >= now() for each in world.cut_offs):
+        return
+    world.cut_offs.append(Outage(process, now(), now() + step.seconds))
+    if step.disconnects:
+        world.faults.append(Fault(None, process, costly=True, ended=now(), spares_leases=True))
+    begin = partial(process.broker.cut_off, disconnects=step.disconnects)
+    _inject(world, Fault(None, process, costly=False), step.seconds, begin, process.broker.restore)
 
 
 @action(

@@ -31,11 +31,13 @@ from tests.simulation.world import (
     DEAD,
     HAS_STATES,
     MAX_WAIT,
+    RECONNECTING,
     TICK,
     TICK_QUEUE,
     Call,
     Consumer,
     Message,
+    Outage,
     Visit,
     Worker,
     World,
@@ -101,13 +103,34 @@ def awaits_its_database(consumer: Consumer) -> bool:
     return health.state == "starting" and any(database and each.name == database.name for each in health.problems)
 
 
-def was_hit(world: World, visit: Visit) -> bool:
-    """Whether a crash or a fault that can use up attempts happened while this delivery was held."""
+def outages_of(world: World, visit: Visit) -> list[Outage]:
+    """Return the outages of its process during which this delivery was held under a lease."""
+    if visit.consumer is None or visit.consumer.worker.options.lease is None:
+        return []
+    ours = (each for each in world.cut_offs if each.process is visit.consumer.worker.process)
+    return [each for each in ours if each.began <= visit.ended and each.ended + RECONNECTING >= visit.received]
+
+
+def was_broken(world: World, visit: Visit) -> bool:
+    """Whether a crash or a fault that ends leases too happened while this delivery was held.
+
+    That includes a drain that ended during an outage, since nothing could be settled then.
+    """
     if visit.consumer is None:
         return any(each.began <= visit.ended and each.ended >= visit.received for each in world.faults)
     worker = visit.consumer.worker
-    gave_up = worker.error is not None and visit.ended >= worker.ended - 2 * CLOSE_TIMEOUT
-    return gave_up or world.troubled(visit.queue, worker.process, visit.received, visit.ended, costly=True)
+    if worker.error is not None and visit.ended >= worker.ended - 2 * CLOSE_TIMEOUT:
+        return True
+    if any(worker.drained <= visit.ended <= each.ended + RECONNECTING for each in outages_of(world, visit)):
+        return True
+    leased = worker.options.lease is not None
+    return world.troubled(visit.queue, worker.process, visit.received, visit.ended, costly=True, leased=leased)
+
+
+def was_hit(world: World, visit: Visit) -> bool:
+    """Whether a crash or a fault that can use up attempts happened while this delivery was held."""
+    long = (not each.is_short_for(visit.consumer.worker.options.lease) for each in outages_of(world, visit))
+    return was_broken(world, visit) or any(long)
 
 
 # --- Nothing lost
@@ -358,7 +381,7 @@ def every_wait_ends(world: World) -> None:
 
 @check("exit")
 def a_runtime_stops_only_for_a_reason(world: World, worker: Worker) -> None:
-    assert worker.error or worker.drained < math.inf, f"{worker.name} stopped by itself"
+    assert worker.error or (worker.drained < math.inf and not worker.gave_up), f"{worker.name} stopped by itself"
     for error in leaves(worker.error) if worker.error else ():
         named = [each for each in worker.consumers if each.name in str(error)]
         if isinstance(error, LinkGaveUp):
@@ -376,6 +399,16 @@ def a_runtime_stops_only_for_a_reason(world: World, worker: Worker) -> None:
             if str(error).startswith("schedule ") and world.troubled(TICK_QUEUE, worker.process, now() - RECOVERY):
                 continue  # the worker need not consume that queue
         assert any(troubled(world, each) for each in worker.consumers), f"without a fault, it raised {error!r}"
+
+
+@check("exit")
+def one_broken_job_does_not_stop_an_app(world: World, worker: Worker) -> None:
+    """A running app gives up only if none of its jobs works, and it drains first."""
+    if worker.options.of_app and worker.error and any(each.visits for each in worker.consumers):
+        assert worker.drained < math.inf, f"{worker.name} raised {worker.error!r} without a drain"
+        for consumer in worker.consumers:
+            is_broken = world.troubled(consumer.queue, worker.process, worker.drained - RECOVERY)
+            assert is_broken, f"{worker.name} raised {worker.error!r}, although {consumer} worked"
 
 
 @check("call")
@@ -446,6 +479,38 @@ def only_failures_use_up_attempts(world: World) -> None:
             )
 
 
+def was_settled_unless_drained(visit: Visit) -> bool:
+    """Whether a handler that had started got to its end and had its outcome settled, unless a drain ended first."""
+    return visit.started is None or isinstance(visit.end, Settled) or visit.ended >= visit.consumer.worker.drained
+
+
+@check("end")
+def a_short_outage_costs_nothing(world: World) -> None:
+    """A fault that is shorter than the lease's margin repeats no job and uses no attempt."""
+    for visit in (visit for message in world.messages.values() for visit in message.visits):
+        if outages_of(world, visit) and not was_hit(world, visit) and not lost_its_batch(world, visit):
+            assert not visit.superseded, f"{visit} lost its lease in a short outage"
+            if visit.result in (None, "ack", "drop"):
+                assert was_settled_unless_drained(visit), f"{visit} was given up at {visit.ended:g} s: {visit.end.why}"
+
+
+def has_a_rival(world: World, visit: Visit) -> bool:
+    """Whether another subscription was consuming this delivery's queue when the delivery ended."""
+    others = (each for each in world.consumers.values() if each is not visit.consumer and each.queue == visit.queue)
+    return any(each.worker.began <= visit.ended <= each.worker.ended for each in others)
+
+
+@check("end")
+def a_long_outage_costs_only_what_others_take(world: World) -> None:
+    """If no other consumer takes its message, a finished outcome is settled, and a cancelled handler is not counted."""
+    for visit in (visit for message in world.messages.values() for visit in message.visits):
+        if outages_of(world, visit) and not was_broken(world, visit) and isinstance(visit.end, Returned):
+            taken = visit.end.why == "lease expired" and has_a_rival(world, visit)
+            if not taken and visit.ended < visit.consumer.worker.drained:
+                assert visit.result not in ("ack", "drop"), f"the outcome of {visit} was dropped: {visit.end.why}"
+                assert visit.result or not visit.end.counted, f"{visit} was counted: {visit.end.why}"
+
+
 @check("end")
 def an_uncounted_delay_uses_no_attempt(world: World) -> None:
     for message in world.messages.values():
@@ -505,6 +570,15 @@ def only_a_fault_repeats_work(world: World, _consumer: Consumer, batch: list[Vis
         done = [each for each in others if each.result in ("ack", "drop", "skipped") or each.end is None]
         if done and not any(was_hit(world, each) or was_interrupted(each) for each in visit.message.visits):
             raise AssertionError(f"{visit} repeats {done[0]}")
+
+
+@check("start")
+def a_worker_that_is_cut_off_stops_first(world: World, _consumer: Consumer, batch: list[Visit]) -> None:
+    for visit in batch:
+        for other in visit.message.visits:
+            if other is not visit and other.id == visit.id and outages_of(world, other):
+                overlaps = is_running(other.consumer, other) and not was_broken(world, other)
+                assert not overlaps, f"{visit} started beside {other}"
 
 
 def was_interrupted(visit: Visit) -> bool:
@@ -599,7 +673,9 @@ def states_agree_with_the_server(world: World) -> None:
         assert paused == consumer.paused, f"{consumer} reports paused={paused}"
         assert consumer.watched in (None, seen), f"wait_until saw {consumer.watched}, but {consumer} is {seen}"
         assert state == consumer.announced, f"{consumer} is {state}, but the last event said {consumer.announced}"
-        if state != "isolating":
+        # A link with leases stays at the server while it cannot receive.
+        is_kept = state == "attaching" and consumer.worker.options.lease and troubled(world, consumer)
+        if state != "isolating" and not is_kept:
             assert attached == linked, f"{consumer} is {state} with attached={attached}, and the server disagrees"
         assert state != "consuming" or linked, f"{consumer} is consuming without a link"
 

@@ -17,6 +17,7 @@ from tests.simulation.actions import (
     ACTIONS,
     ONLY_WITH_INBOX,
     ONLY_WITH_JOBS,
+    ONLY_WITH_OUTAGES,
     ONLY_WITHOUT_INBOX,
     ONLY_WITHOUT_KEYS,
     wind_up,
@@ -57,14 +58,14 @@ class Failure:
         return f"{self.check} failed at {self.time:g} s: {self.text}"
 
 
-def draw(seed: int, *, inbox: bool = False, keys: bool = False, jobs: bool = False) -> History:
+def draw(seed: int, *, inbox: bool = False, keys: bool = False, jobs: bool = False, outages: bool = False) -> History:
     """Draw a history. Each leaves out some actions and options, so that the others meet more often."""
     rng = seeded_rng(seed)
     unused = (ONLY_WITHOUT_INBOX if inbox else ONLY_WITH_INBOX) | (ONLY_WITHOUT_KEYS if keys else {"keys"})
     unused |= set() if jobs else ONLY_WITH_JOBS
-    names = [
-        name for name in ACTIONS if name not in unused and (name in ("start", "publish", "job") or rng.random() < 0.55)
-    ]
+    unused |= set() if outages else ONLY_WITH_OUTAGES
+    always = ("start", "publish", "job", "cut_off")
+    names = [name for name in ACTIONS if name not in unused and (name in always or rng.random() < 0.55)]
     weights = [ACTIONS[name].weight for name in names]
     options = ("size", "rate", "limit", "lease", "alone", "copies", "process", "breaker")
     plain = {key for key in options if rng.random() < 0.3} | unused
@@ -75,6 +76,8 @@ def draw(seed: int, *, inbox: bool = False, keys: bool = False, jobs: bool = Fal
     for name in chosen:
         choices = ACTIONS[name].choices
         drawn = {key: rng.choice(values) for key, values in choices.items() if key not in plain}
+        if outages and name == "start":
+            drawn["lease"] = drawn.get("lease") or rng.choice((None, 60, 60, 60, 600))
         steps.append((name, {key: value for key, value in drawn.items() if value != choices[key][0]}))
     return History(seed, rng.choice([1, 1, 2, 3]), steps, inbox)
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Iterable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable
+from contextlib import asynccontextmanager, contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -13,6 +13,7 @@ from links.errors import ConnectionBroken
 from links.memory import Entry, MemoryBroker, MemoryLink, MemoryQueue
 from links.memory.store import MemoryStore
 from settlement import OutgoingMessage
+from tests.support.memory_outages import UNREACHABLE, Route
 
 EPOCH = datetime(2030, 1, 1, tzinfo=UTC)
 """The date at which every history starts."""
@@ -68,6 +69,46 @@ class Client(MemoryBroker):
         self.server = server
         self.links: list[MemoryLink] = []
         self.crashed = False
+        self._routes: dict[MemoryLink, Route] = {}
+        """The route of each link that keeps its leases."""
+        self._is_cut_off = False
+        self._can_connect = True
+
+    def cut_off(self, *, disconnects: bool) -> None:
+        """Begin an outage under which leases survive. If it `disconnects`, the links without leases end."""
+        self._is_cut_off = True
+        for route in self._routes.values():
+            route.cut()
+        if disconnects:
+            self._can_connect = False
+            self._disconnect(UNREACHABLE)
+
+    def restore(self) -> None:
+        """End the outage. The links work again once there is a connection."""
+        self._is_cut_off, self._can_connect = False, True
+        if not self.severed.is_set():
+            self._restore_routes()
+
+    def _restore_routes(self) -> None:
+        for route in self._routes.values():
+            route.restore()
+
+    async def run(self, *arguments: Any, **options: Any) -> None:
+        if not self._can_connect:
+            await trio.lowlevel.checkpoint()
+            raise ConnectionBroken(f"{self.name}: {UNREACHABLE}")
+        await super().run(*arguments, **options)
+
+    @contextmanager
+    def up(self) -> Generator[None, None, None]:
+        if not self._is_cut_off:
+            self._restore_routes()
+        with super().up():
+            yield
+
+    def sever_connection(self) -> None:
+        self._routes.clear()
+        super().sever_connection()
 
     def crash(self) -> None:
         """Drop the connection, which counts an attempt for all that it held. Later calls reach only empty queues."""
@@ -89,10 +130,15 @@ class Client(MemoryBroker):
             async with attach(subscription, *arguments, **keywords) as link:
                 self.links.append(link)
                 self.server.links[link] = subscription
+                if getattr(link, "keeps_leases", False):
+                    self._routes[link] = Route(link)
+                    if self._is_cut_off:
+                        self._routes[link].cut()
                 try:
                     yield link
                 finally:
                     self.links.remove(link)
+                    self._routes.pop(link, None)
                     del self.server.links[link]
 
         source.attach = tracked
@@ -101,4 +147,5 @@ class Client(MemoryBroker):
     def _disconnect(self, reason: str) -> None:
         super()._disconnect(reason)
         for link in self.links:
-            link.end(ConnectionBroken, reason)
+            if not (link in self._routes and self._routes[link].is_cut):
+                link.end(ConnectionBroken, reason)

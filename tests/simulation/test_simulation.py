@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import trio
 
+from actors.session.traits import Traits
 from links.abc import Depth
 from links.errors import LinkRefused
 from links.sql.connections.transactions import Transaction
@@ -39,6 +40,8 @@ SEEDS_WITH_KEYS = chosen("SETTLEMENT_SEED", range(3, 3 + sized(fast=3, full=FULL
 """Seed 2 passes too, but its breaker probes for hours of virtual time, which is slow."""
 FULL_WITH_JOBS = 10
 SEEDS_WITH_JOBS = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_JOBS, long=2000)))
+FULL_WITH_OUTAGES = 15
+SEEDS_WITH_OUTAGES = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_OUTAGES, long=2000)))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -70,8 +73,51 @@ def test_the_promises_hold_with_unique_keys_and_schedules(seed: int) -> None:
         pytest.fail(explain(history, failure), pytrace=False)
 
 
-async def do_nothing(_scheduler: object) -> None:
+@pytest.mark.parametrize("seed", SEEDS_WITH_OUTAGES)
+def test_the_promises_hold_in_outages_that_leases_survive(seed: int) -> None:
+    history = draw(seed, keys=seed % 4 == 3, outages=True)
+    if failure := play(history):
+        pytest.fail(explain(history, failure), pytrace=False)
+
+
+async def do_nothing(*_arguments: object) -> None:
     await trio.sleep_forever()
+
+
+def end_with_the_outage(traits: Traits, *arguments: Any, initialize: Any = Traits.__init__) -> None:
+    initialize(traits, *arguments)
+    traits.keeps_leases = False
+
+
+PLANTED_IN_CUT_OFF = {
+    "a_short_outage_costs_nothing": (30, "actors.session.traits.Traits.__init__", end_with_the_outage),
+    "a_long_outage_costs_only_what_others_take": (100, "actors.session.traits.Traits.__init__", end_with_the_outage),
+    "a_worker_that_is_cut_off_stops_first": (100, "actors.session.lease_keeper.LeaseKeeper.run", do_nothing),
+}
+
+
+@pytest.mark.parametrize("check", PLANTED_IN_CUT_OFF)
+def test_a_planted_bug_is_found_in_a_worker_that_is_cut_off(check: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    seconds, *bug = PLANTED_IN_CUT_OFF[check]
+    steps = [
+        ("publish", {"seconds": 1}),
+        ("publish", {"seconds": 1000}),
+        ("start", {"lease": 60, "concurrency": 2, "then": 0.5}),
+        *([("start", {"worker": 1, "process": 1, "concurrency": 2})] if "stops_first" in check else []),
+        ("cut_off", {"seconds": seconds, "then": 700}),
+    ]
+    assert play(History(0, 3, steps)) is None
+    monkeypatch.setattr(*bug)
+    assert play(History(0, 3, steps), [check]).check == check
+
+
+def test_an_app_that_one_job_stops_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    check = "one_broken_job_does_not_stop_an_app"
+    start = ("start", {"queues": "ab", "of_app": True, "then": 2})
+    history = History(0, 3, [("publish", {}), start, ("refuse_link", {"seconds": 900, "then": 4000})])
+    assert play(history) is None
+    monkeypatch.setattr("actors.running_subscription.RunningSubscription.is_exhausted", True)
+    assert play(history, [check]).check == check
 
 
 PLANTED_IN_JOBS = {
@@ -238,6 +284,7 @@ def test_a_full_run_makes_every_choice_of_every_action() -> None:
     steps += [step for seed in FULL_WITH_INBOX for step in draw(seed, inbox=True).steps]
     steps += [step for seed in range(3, 3 + FULL_WITH_KEYS) for step in draw(seed, keys=True).steps]
     steps += [step for seed in range(FULL_WITH_JOBS) for step in draw(seed, keys=seed % 3 == 2, jobs=True).steps]
+    steps += [step for seed in range(FULL_WITH_OUTAGES) for step in draw(seed, keys=seed % 4 == 3, outages=True).steps]
     for name, action in ACTIONS.items():
         for key in action.choices.keys() - {"then", "ticks"}:
             values = action.choices[key]

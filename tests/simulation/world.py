@@ -6,7 +6,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 import attrs
@@ -35,6 +35,8 @@ if HAS_STATES:
     OUTCOMES["throttled"] = RetryAfter(10, counted=False)
 MAX_WAIT = 50.0
 """The longest wait of a breaker."""
+RECONNECTING = 3.0
+"""Seconds after an outage within which a worker has reconnected and renewed its leases."""
 IN_TRANSACTION = 30.0
 """Seconds for which a handler without a time limit may lock an inbox's file. It spends the rest of its time before."""
 
@@ -168,6 +170,8 @@ class Worker:
     consumers: list[Consumer] = attrs.Factory(list)
     began: float = attrs.Factory(now)
     drained: float = math.inf
+    gave_up: bool = False
+    """Whether it has begun a drain that nobody asked for, as an app does before it raises `LinkGaveUp`."""
     ended: float = math.inf
     error: BaseException | None = None
     health: Health = attrs.field(init=False)
@@ -202,6 +206,21 @@ class Fault:
     costly: bool
     began: float = attrs.Factory(now)
     ended: float = math.inf
+    spares_leases: bool = False
+    """Whether it is costly only for deliveries without a lease."""
+
+
+@attrs.define(eq=False)
+class Outage:
+    """A time in which a process cannot use its links with leases, although the server keeps those leases."""
+
+    process: Process
+    began: float
+    ended: float
+
+    def is_short_for(self, lease: float) -> bool:
+        """Whether it is within the margin of a lease that is renewed after a third, and given up a tenth early."""
+        return self.ended - self.began <= lease - lease / 3 - lease / 10 - RECONNECTING
 
 
 class World:
@@ -229,6 +248,7 @@ class World:
         self.consumers: dict[str, Consumer] = {}
         self.calls: list[Call] = []
         self.faults: list[Fault] = []
+        self.cut_offs: list[Outage] = []
         self.outages = 0
         """The number of current outages of the handlers' service."""
         self.since: defaultdict[object, dict[object, float]] = defaultdict(dict)
@@ -268,7 +288,16 @@ class World:
     def is_suspect(self, visit: Visit) -> bool:
         return visit.attempt == self.max_attempts + 1
 
-    def troubled(self, queue: str, process: Process, since: float, until: float = math.inf, *, costly: bool = False):
+    def troubled(
+        self,
+        queue: str,
+        process: Process,
+        since: float,
+        until: float = math.inf,
+        *,
+        costly: bool = False,
+        leased: bool = False,
+    ) -> bool:
         """Return whether a fault affected this process's use of the queue, or of its dead letters, in this period."""
         return any(
             each.began <= until
@@ -276,6 +305,7 @@ class World:
             and each.queue in (None, queue.removeprefix("dead-"))
             and each.process in (None, process)
             and (each.costly or not costly)
+            and not (each.spares_leases and leased)
             for each in self.faults
         )
 
@@ -350,7 +380,7 @@ class World:
             *map(self._subscription, worker.consumers),
             grace=options.grace,
             close_timeout=CLOSE_TIMEOUT,
-            observers=[self._observe],
+            observers=[partial(self._observe, worker)],
             **limits,
         )
         process.nursery.start_soon(self._run, worker)
@@ -371,9 +401,11 @@ class World:
         if not worker.process.broker.crashed:
             self.notify("exit", worker)
 
-    def _observe(self, event: Any) -> None:
+    def _observe(self, worker: Worker, event: Any) -> None:
         self.eventful |= not isinstance(event, Disconnected)
-        if type(event).__name__ == "StateChanged":
+        if type(event).__name__ == "DrainStarted" and worker.drained == math.inf:
+            worker.drained, worker.gave_up = now(), True
+        elif type(event).__name__ == "StateChanged":
             self.consumers[event.subscription].announced = event.state
         elif type(event).__name__ == "Recorded":
             consumer, status = self.consumers[event.subscription], getattr(event.entry, "line", None)
@@ -414,11 +446,14 @@ class World:
         async def one(delivery: Delivery[bytes]) -> Any:
             return (await self._handle(consumer, [delivery]))[0]
 
+        kind = BatchSubscription if options.size > 1 else Subscription
+        if options.of_app:
+            kind = type("Job", (kind, actors.subscription.OfJob), {})
         if options.size > 1:
-            return BatchSubscription(source, many, size=options.size, wait=options.wait, **common)
+            return kind(source, many, size=options.size, wait=options.wait, **common)
         if self.database is not None:
-            return Subscription(source, self._behind_inbox(consumer), within=options.within, **common)
-        return Subscription(source, one, **common)
+            return kind(source, self._behind_inbox(consumer), within=options.within, **common)
+        return kind(source, one, **common)
 
     def _behind_inbox(self, consumer: Consumer) -> Any:
         """Return a handler that writes a row. Its recorded calls include the inbox's work."""

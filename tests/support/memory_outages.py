@@ -3,7 +3,6 @@
 import trio
 
 from links.errors import NotApplied, OperationFailed
-from links.runtime import LINK
 
 UNREACHABLE = "the server cannot be reached"
 
@@ -37,7 +36,7 @@ class Route:
         if not self.is_cut:
             if self._was_reported:
                 self._was_reported = False
-                self._link.degraded(LINK, None)
+                self._link.degraded("the link", None)
             with trio.CancelScope() as scope:
                 self._receiving.add(scope)
                 try:
