@@ -53,6 +53,11 @@ _RECEIPT_RETRY_DELAY: Final = 0.5
 """Seconds to wait before retrying a message's first lease extension."""
 _STREAM_CLOSE_TIMEOUT: Final = 1.0
 """Maximum seconds that `close` waits for messages still in transit on the stream."""
+_REDELIVERY_WAIT: Final = 2.0
+"""Seconds for which a message stays outstanding after a late ack, because its redelivery may already be on the way.
+
+After an outage, the ack and the next stream reach Pub/Sub at the same moment.
+"""
 _OVERDUE_KEY: Final = (
     "an ordering key is waiting for a redelivery that is overdue; its later messages stay leased, and are nacked if it "
     "does not arrive within a minute"
@@ -262,6 +267,10 @@ class PubSubLink(Link[bytes]):
         for received in batch:
             received.token.acking = True
         verdicts = await self._batcher.acknowledge(batch)
+        now = trio.current_time()
+        was_late = any((received.expires or 0.0) <= now for received in batch)
+        if was_late and not self._stopped and not all(isinstance(each, NotApplied) for each in verdicts):
+            await trio.sleep(_REDELIVERY_WAIT)
 
         while redelivered := [index for index, received in enumerate(batch) if received.token.redelivery is not None]:
             for index in redelivered:  # already handled, so acknowledge the redelivery too
