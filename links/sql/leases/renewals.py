@@ -61,10 +61,6 @@ class LeaseRenewals:
         if waiting:
             self._start_repeating()
             held = [each for each in held if each.token.id not in waiting]
-        if self._store.queue.table.fifo:
-            # An expired lease cannot be renewed there. It would be reported as lost, but can still be settled.
-            now = trio.current_time()
-            held = [each for each in held if (each.expires or 0.0) > now]
         return await self._extend(held)
 
     def reconnected(self) -> None:
@@ -89,7 +85,7 @@ class LeaseRenewals:
                 await self._extend(self._blocked())
         self._repeating = False
 
-    async def _extend(self, held: Deliveries) -> Deliveries:
+    async def _extend(self, held: Sequence[Received[Any]]) -> Deliveries:
         """Renew the leases that are not being settled or renewed, and return the deliveries whose leases are lost."""
         executor = self._submissions.executor
         doing = f"lease extension for {self._store.queue.spec.subscription!r}"
