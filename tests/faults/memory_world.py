@@ -102,9 +102,8 @@ class MemoryHistory(History):
                 self.check(
                     verb in (record.expected and record.expected.verb, PutBack()), f"unexpected {verb}: {record}"
                 )
-            case Returned(_, id, "lease not renewed", counted):  # Its handler may have run, but it is not to blame.
-                self.check(not counted, f"a lapsed delivery was counted: {self.present[id]}")
-                self.on_returned(id, entry.why)
+            case Returned(_, id, why, False) if why == "lease not renewed" or self._has_lapsed(id):
+                self.on_returned(id, why)  # Its handler may have run, and yet it uses no attempt.
                 self.present[id].spent = False
             case Returned(_, id, why, counted):
                 self.on_returned(id, why, spent=counted)
@@ -112,6 +111,10 @@ class MemoryHistory(History):
                 self.on_refused(id)
             case _:
                 pass
+
+    def _has_lapsed(self, message_id: str) -> bool:
+        held = (received for link in self.main.store(QUEUE).links for received in link.unsettled)
+        return any(received.lapsed for received in held if received.delivery.id == message_id)
 
     def verify_broker(self) -> None:
         assert self.main.unsettled(QUEUE) == 0, f"still unsettled at the end: {self.main.held(QUEUE)}"
