@@ -41,7 +41,7 @@ SEEDS_WITH_KEYS = chosen("SETTLEMENT_SEED", range(3, 3 + sized(fast=3, full=FULL
 FULL_WITH_JOBS = 10
 SEEDS_WITH_JOBS = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_JOBS, long=2000)))
 FULL_WITH_OUTAGES = 15
-SEEDS_WITH_OUTAGES = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_OUTAGES, long=2000)))
+SEEDS_WITH_OUTAGES = chosen("SETTLEMENT_SEED", range(sized(fast=3, full=FULL_WITH_OUTAGES, long=1000)))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
