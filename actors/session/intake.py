@@ -66,6 +66,8 @@ class Intake:
         self._capacity = session.in_flight.capacity
         self._changed = changed
         self._link_stopped = False
+        self._release_failed = False
+        """Whether the link may still hold deliveries that it was asked to release."""
         self._scope = trio.CancelScope()
         """The cancel scope of the code that fills the backlog. `stop` cancels it."""
         self._unstarted: Sequence[Received[Any]] = ()
@@ -162,6 +164,7 @@ class Intake:
                 with trio.move_on_after(self._services.drain.close_timeout):
                     await self._link.give_back(still_open)
         except OperationFailed as error:
+            self._release_failed = True
             name = self._subscription.name
             log.warning(
                 "%s: could not release %d unsettled message(s); they will be redelivered when the link closes or "

@@ -94,6 +94,8 @@ class SuspectIntake(Intake):
             self._changed()
             await self.release(others)
             await self._link.flush()
+            if self._release_failed:
+                return  # a crash would count against those deliveries too, so the next session handles the suspect
 
             isolation.found(suspect)
             self._suspects = ()

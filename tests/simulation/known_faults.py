@@ -88,6 +88,14 @@ UNRELEASED = {
         ("publish", {"seconds": 30, "result": "dead letter", "then": 2}),
         ("publish", {"result": "crash", "seconds": 1, "then": 100}),
     ])),
+    "a suspect runs although an outage keeps others leased": ("a_suspect_is_handled_alone", History(1010, 1, [
+        ("publish", {"count": 9, "seconds": 1000, "result": "crash"}),
+        ("start", {"concurrency": 4}),
+        ("start", {"then": 4000}),
+        ("start", {"worker": 1, "concurrency": 4, "lease": 600, "then": 0.5}),
+        ("cut_off", {"disconnects": True}),
+        ("start", {"then": 20}),
+    ])),
     "wait_until misses a pause during a drain": ("states_agree_with_the_server", History(38, 3, [
         ("start", {}),
         ("watch", {}),

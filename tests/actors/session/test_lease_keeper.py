@@ -296,11 +296,11 @@ async def test_rounding_errors_do_not_cause_a_busy_loop(lease: float, after: flo
             broker.fill("q", [b"x"])
             steps = StepLimit(10_000, spinning)
             trio.lowlevel.add_instrument(steps)
-            await trio.sleep(10 * lease - margin(lease) / 2)
+            await trio.sleep(10.5 * (lease - margin(lease)))
             trio.lowlevel.remove_instrument(steps)
     assert not spinning.cancelled_caught
-    assert cancelled[:10] == pytest.approx([after + n * lease - margin(lease) for n in range(1, 11)])
-    assert ledger_counts(runtime.ledger("q")) == {"received": 10, "superseded": 10}
+    assert cancelled[:10] == pytest.approx([after + n * (lease - margin(lease)) for n in range(1, 11)])
+    assert ledger_counts(runtime.ledger("q")) == {"received": 11, "superseded": 10, "unsettled": 1}
 
 
 async def test_renewal_has_a_deadline_even_if_all_leases_have_expired(autojump_clock: Clock) -> None:
