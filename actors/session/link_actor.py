@@ -64,6 +64,7 @@ from actors.session.pre_settlement import PreSettlement
 from actors.session.progress import watch_progress
 from actors.session.serial import SerialKeys
 from actors.session.services import Services
+from actors.session.settlement_retrier import SettlementRetrier
 from actors.session.settler import Settler
 from actors.session.suspect_intake import SuspectIntake
 from actors.session.traits import Traits, attach
@@ -89,6 +90,7 @@ _LOST_IN_THREAD: Final = (
     "%s: the lease of delivery %s was lost, but its handler runs on in a thread and can still have effects, until it "
     "returns or calls trio.from_thread.check_cancelled(). "
 )
+_LOST_WHILE_SETTLING: Final = "%s: the lease of delivery %s was lost before its outcome could be applied. "
 _OUTCOME_IGNORED: Final = "Its outcome will be ignored. "
 _OUTCOME_OFFERED: Final = "Its outcome counts only if no other consumer has taken the message by then. "
 _AFTER_LOSS: Final = (
@@ -455,6 +457,7 @@ class LinkActor:
         """Stop the work on deliveries whose leases are lost, unless a settlement will decide."""
         in_flight = self._session.in_flight
         name = self._subscription.name
+        finished = {each for each in message.deliveries if isinstance(in_flight.holder_of(each), SettlementRetrier)}
         if message.confirmed:
             lost = [each for each in message.deliveries if in_flight.lose(FinalStatus.SUPERSEDED, each)]
         else:
@@ -462,7 +465,7 @@ class LinkActor:
         message.done.set()
         in_threads = self._pool.deliveries_in_threads()
         for received in lost[:LOGGED_AT_ONCE]:
-            text = _LOST
+            text = _LOST_WHILE_SETTLING if received in finished else _LOST
             if (worker := in_threads.get(received)) is not None:
                 is_offered = received in in_flight.open and worker.thread_calls.running
                 text = _LOST_IN_THREAD + (_OUTCOME_OFFERED if is_offered else _OUTCOME_IGNORED)

@@ -3,7 +3,8 @@
 The delivery keeps its lease, and its handler is not called again. It also keeps its slot, unless the link sets
 `NotApplied.frees_slot`. The waits do not grow during an outage, and a drain shortens them.
 
-Cancellation: waiting deliveries are left unsettled, as they are when the grace period ends.
+Cancellation: waiting deliveries are left unsettled, as they are when the grace period ends. Those that wait for the end
+of an outage get the close timeout too.
 """
 
 from __future__ import annotations
@@ -130,14 +131,18 @@ class SettlementRetrier:
         """Give up the retries that are no longer wanted, and leave their deliveries unsettled.
 
         That applies to revoked deliveries, after `close` to those that were set aside, and after the grace period to
-        all.
+        all that do not wait for the end of an outage.
         """
         over = self._drain.grace_over.is_set()
         in_flight = self._in_flight
         if over and self._retries:
             in_flight.interrupt()  # the link actor may not have woken yet
         unwanted = self._capacity.aside if self._closed else ()
-        stale = [each for each in self._retries if over or each not in in_flight.open or each in unwanted]
+        stale = [
+            received
+            for received, retry in self._retries.items()
+            if (over and not retry.outage) or received not in in_flight.open or received in unwanted
+        ]
         for received in stale:
             del self._retries[received]
             self._in_flight.abandon(received)

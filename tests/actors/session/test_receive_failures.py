@@ -114,13 +114,16 @@ async def test_a_long_outage_is_tried_every_second_but_seldom_logged(autojump_cl
     assert len([each for each in events if isinstance(each, Disconnected)]) < 30
 
 
-async def test_a_drain_reconnects_to_settle_a_finished_job(autojump_clock):
+@pytest.mark.parametrize(("back_after", "status"), [(10, "acked"), (18, "acked"), (None, "unsettled")])
+async def test_a_drain_reconnects_to_settle_a_finished_job_until_its_close_timeout(autojump_clock, back_after, status):
     server = Server()
     async with open_runtime(subscription(server, answers(taking=5.0))) as runtime:
         await trio.sleep(1)
         server.is_away = True
         await trio.sleep(10)
         runtime.drain()
-        await trio.sleep(10)
-        server.is_away = False
-    assert ledger_counts(runtime.ledger("q")) == {"received": 1, "acked": 1}
+        if back_after is not None:
+            await trio.sleep(back_after)
+            server.is_away = False
+    assert ledger_counts(runtime.ledger("q")) == {"received": 1, status: 1}
+    assert trio.current_time() <= 11 + 15 + 2 * 5
