@@ -12,10 +12,10 @@ from pathlib import Path
 
 import attrs
 
-from tests.chaos import checker, page, results, soak
+from tests.chaos import checker, outages, page, results, soak
 from tests.chaos.backends.base import NOT_RUN
 from tests.chaos.backends.choose import open_backend
-from tests.chaos.configurations import SERVERS, of_server
+from tests.chaos.configurations import JOBS, SERVERS, SQL_SERVERS, of_server
 from tests.chaos.faults import FAULTS
 from tests.chaos.lab import open_lab
 from tests.servers.folders import new_folder
@@ -41,6 +41,11 @@ def parse_arguments():
         "--soak", nargs="?", type=int, const=600, metavar="SECONDS", help="look for leaks instead, for at most 600 s"
     )
     parser.add_argument(
+        "--outages",
+        action="store_true",
+        help=f"run an app with default settings under these faults instead: {', '.join(outages.OUTAGES)}",
+    )
+    parser.add_argument(
         "--json", type=Path, metavar="FILE", help="merge the results into FILE, such as tests/chaos/results.json"
     )
     parser.add_argument("--small-disk", action="store_true", help=argparse.SUPPRESS)
@@ -54,10 +59,12 @@ def parse_arguments():
 
     if arguments.soak is not None and (arguments.faults or not 0 < arguments.soak <= 600):
         parser.error("--soak takes 1 to 600 seconds, and excludes --faults")
-    arguments.faults = choose(
-        arguments.faults, {n: each for n, each in FAULTS.items() if arguments.server in each.servers}
-    )
-    arguments.configurations = choose(arguments.configurations, of_server(arguments.server))
+    if arguments.outages and (arguments.soak or arguments.json or arguments.server not in SQL_SERVERS):
+        parser.error(f"--outages needs one of {', '.join(SQL_SERVERS)}, and excludes --soak and --json")
+    faults = outages.OUTAGES if arguments.outages else FAULTS
+    configurations = {each.name: each for each in JOBS} if arguments.outages else of_server(arguments.server)
+    arguments.faults = choose(arguments.faults, {n: e for n, e in faults.items() if arguments.server in e.servers})
+    arguments.configurations = choose(arguments.configurations, configurations)
     return arguments
 
 
@@ -97,6 +104,21 @@ def run(arguments, folder):
     return [{"server": arguments.server, **row, **run_fields} for row in rows]
 
 
+def run_outages(arguments, folder):
+    """Play each outage on a server of its own, print its figures, and return whether a check has missed."""
+    print(f"Commit {results.provenance()['commit']}\n\n{outages.HEADING}", flush=True)
+    misses = []
+    for name, outage in arguments.faults.items():
+        signal.alarm(TIME_LIMIT)
+        (folder / name).mkdir()
+        history = outage.play(arguments.server, arguments.configurations.values(), folder / name, arguments.seed)
+        cells = checker.check(history)
+        print(outages.line(history, cells), flush=True)
+        misses += [f"MISS {name}, {e.configuration}: {miss.reason} {miss.example}" for e in cells for miss in e.misses]
+    print("", *(misses or ["No check missed."]), sep="\n")
+    return bool(misses)
+
+
 def abort(number, _frame):
     sys.exit(f"tests/chaos/run: aborted by {'the time limit' if number == signal.SIGALRM else 'a signal'}")
 
@@ -110,6 +132,8 @@ def main():
     folder = new_folder(f"chaos_{arguments.server.replace('-', '_')}", ROOT / ".run")
     print(f"The journals and logs stay in {folder} until this server's next run.", flush=True)
     try:
+        if arguments.outages:
+            sys.exit(run_outages(arguments, folder))
         rows = run(arguments, folder)
     except Unavailable as error:
         sys.exit(f"tests/chaos/run: {arguments.server} is unavailable: {error}")

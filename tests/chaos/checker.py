@@ -13,11 +13,9 @@ from tests.chaos.configurations import (
     CONCURRENCY,
     Configuration,
 )
-from tests.chaos.history import CONCLUSIVE, FAILED, Episode, History
-from tests.chaos.messages import BAD, DELAY, UNHEALTHY, original
+from tests.chaos.history import CONCLUSIVE, FAILED, NOTICE, Episode, History
+from tests.chaos.messages import BAD, DELAY, LONG_KINDS, UNHEALTHY, original
 
-NOTICE = 30.0
-"""The seconds within which health must show that a worker cannot use its server."""
 SETTLING = 1.0
 """The seconds after a handler's return in which its settlement may still be on its way."""
 CLOCK_ERROR = 0.05
@@ -26,6 +24,8 @@ BACKLOG_WAIT = 18.0
 """The seconds within which slow handlers must get to another message while the broker refuses publishes."""
 RESUMING = 3.0
 """The seconds after a breaker's wait in which its link must attach, and a delivery must arrive and succeed."""
+CLEARING = 2.0
+"""The seconds for which health may still show an outage after the time by which work must have resumed."""
 
 
 @attrs.frozen
@@ -191,6 +191,50 @@ class Case:
         dead = set(self.leftovers.dead) - set(self.leftovers.damaged)
         return [each for each in self.publishes if each.kind not in UNHEALTHY and each.message in dead]
 
+    def successive_calls(self):
+        """Yield each call with the previous one for the same copy of its message, which is None for the first."""
+        for publish in self.direct_publishes:
+            previous = {}
+            for call in self.calls(publish):
+                yield previous.get(call.copy), call
+                previous[call.copy] = call
+
+    def lost_its_transaction(self, call):
+        """Return whether a call was inside its transaction while the fault could end that."""
+        episode = self.episode
+        entered = call.end if self.configuration.works_first else call.start
+        if not self.configuration.transaction or (self.configuration.works_first and call.outcome == "Cancelled"):
+            return False
+        return episode.injected - SETTLING <= call.end and entered <= episode.healed + (
+            episode.resumes_within or RESUMING
+        )
+
+    def repeated(self):
+        """Return the calls after which a message came again, although the handler had not asked for that."""
+        return [
+            earlier
+            for earlier, _ in self.successive_calls()
+            if earlier and earlier.outcome not in ("Retry", "RetryAfter", FAILED)
+            if not self.lost_its_transaction(earlier)
+        ]
+
+    def overcharged(self):
+        """Return the calls whose attempt is higher than the handlers' own failures explain."""
+
+        def highest_after(call):
+            if call is None:
+                return 1
+            failed_alone = call.outcome == FAILED and call.size == 1
+            return call.attempt + (failed_alone or (call.outcome in ("Retry", "RetryAfter") and call.counted))
+
+        return [call for earlier, call in self.successive_calls() if call.attempt > highest_after(earlier)]
+
+    def seconds_to_resume(self):
+        """Return the time from the end of the fault until the first call for a further message, or infinity."""
+        firsts = (self.calls(each)[:1] for each in self.publishes if each.kind not in LONG_KINDS)
+        starts = (call.start - self.episode.healed for calls in firsts for call in calls)
+        return min((start for start in starts if start > -CLOCK_ERROR), default=math.inf)
+
     def seconds_to_recover(self):
         """Return the time from the end of the fault until publishing worked and all messages were dealt with."""
         episode = self.episode
@@ -272,6 +316,42 @@ def attempts_are_for_failures(case):
             if len([outcome for outcome in outcomes if outcome not in ("Retry", "RetryAfter", FAILED)]) > 1:
                 reason = "A message was handled again, although no process or connection had failed."
                 yield Miss("attempts", reason, f"{publish.message}: {outcomes}")
+
+
+def leases_outlast_an_outage(case):
+    """A fault that is shorter than the lease's margin repeats no job and uses no attempt.
+
+    After a longer one, a worker that has its queue to itself repeats only the calls that it had to cancel. A handler
+    that was inside its transaction may be called again in either case, but without an attempt.
+    """
+    configuration, episode = case.configuration, case.episode
+    if not (episode.outage and configuration.lease):
+        return
+    if (episode.planned or episode.healed - episode.injected) <= configuration.margin:
+        fault = "A fault that was shorter than the lease's margin"
+        repeated = case.repeated()
+    elif len(configuration.workers) == 1:
+        fault = "An outage of the only worker"
+        repeated = [call for call in case.repeated() if call.outcome != "Cancelled"]
+    else:
+        return
+    for call in repeated:
+        yield Miss("repeats", f"{fault} repeated a job.", f"{call.message} after {call.outcome} in {call.process}")
+    for call in case.overcharged() if configuration.refunds else ():  # otherwise Pub/Sub counts, by its own rules
+        yield Miss("attempts", f"{fault} used an attempt.", f"{call.message} on attempt {call.attempt}")
+
+
+def work_resumes_with_the_server(case):
+    episode = case.episode
+    if episode.resumes_within is None:
+        return
+    if (seconds := case.seconds_to_resume()) > episode.resumes_within:
+        reason = f"Work did not resume within {episode.resumes_within:.0f} s of the server's return."
+        yield Miss("time to recover", reason, f"{seconds:.1f} s")
+    for each in reversed(case.samples(episode.healed + episode.resumes_within + CLEARING)):
+        if not each.clean:
+            example = f"{each.process} after {each.time - episode.healed:.1f} s"
+            yield Miss("reports", "Health still showed an outage that was over.", example)
 
 
 def free_returns_use_no_attempt(case):
@@ -408,13 +488,15 @@ def reports_are_true(case):
     episode = case.episode
     # A worker can reach a starting server before the lab sees that it is up.
     isolated_until = min(episode.server_starting, episode.healed)
+    noticed = episode.injected + episode.notice
     for worker in episode.isolates:
-        overdue = [each for each in case.samples(episode.injected + NOTICE, isolated_until) if each.worker == worker]
+        overdue = [each for each in case.samples(noticed, isolated_until) if each.worker == worker]
         if any(each.clean for each in overdue):
-            reason = f"Health was clean after {NOTICE:.0f} s without a server."
+            reason = f"Health was clean after {episode.notice:.0f} s without a server."
             yield Miss("reports", reason, f"worker {worker}")
         elif episode.server_down and not case.configuration.queue_is_aside and any(each.ready for each in overdue):
-            yield Miss("reports", f"A worker was ready after {NOTICE:.0f} s without a server.", f"worker {worker}")
+            reason = f"A worker was ready after {episode.notice:.0f} s without a server."
+            yield Miss("reports", reason, f"worker {worker}")
     for each in case.samples(episode.healed + case.configuration.recovery_limit):
         if not each.clean and case.seconds_to_recover() is not None:
             yield Miss("reports", "Health still showed a problem after the time allowed for recovery.", each.process)
@@ -464,10 +546,11 @@ def order(case):
         for earlier, later in pairwise(group):
             if case.calls(later)[0].start < case.history.conclusions(earlier.message)[0].end:
                 yield Miss("order", "A message started before an earlier one was concluded.", later.message)
-    place = {each.message: number for number, each in enumerate(ordered)}
-    for earlier, later in pairwise(message for message in case.leftovers.effects if message in place):
-        if place[later] < place[earlier]:
-            yield Miss("order", "Effects were committed out of order.", later)
+    for group in by_key(case, ordered):
+        place = {each.message: number for number, each in enumerate(group)}
+        for earlier, later in pairwise(message for message in case.leftovers.effects if message in place):
+            if place[later] < place[earlier]:
+                yield Miss("order", "Effects were committed out of order.", later)
 
 
 def one_holder(case):
@@ -491,6 +574,16 @@ def one_holder(case):
                     example = f"{call.message} in {call.process}, {holder.message} in {holder.process}"
                     yield Miss("one holder", "Two handlers held a message at once under a valid claim.", example)
             running.append(call)
+
+
+def a_cut_off_worker_gives_up_first(case):
+    """It cancels a handler before the row's lease ends, and so before another worker starts, unless it is a thread."""
+    if case.configuration.claim != "lease" or case.configuration.style == "def":
+        return
+    for earlier, later in case.successive_calls():
+        if earlier and earlier.worker in case.episode.isolates and later.start < earlier.end:
+            example = f"{later.message} in {later.process}, {earlier.end - later.start:.1f} s too soon"
+            yield Miss("one holder", "A worker that was cut off still ran a handler when its row was claimed.", example)
 
 
 def no_early_retry(case):
@@ -521,6 +614,8 @@ RULES = (
     consuming_needs_no_publishing,
     processes_end_properly,
     attempts_are_for_failures,
+    leases_outlast_an_outage,
+    work_resumes_with_the_server,
     free_returns_use_no_attempt,
     bad_messages_reach_their_limit,
     an_inbox_waits,
@@ -532,5 +627,6 @@ RULES = (
     serial_keys,
     ticks_once,
     one_holder,
+    a_cut_off_worker_gives_up_first,
     no_early_retry,
 )

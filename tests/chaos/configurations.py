@@ -15,6 +15,8 @@ APP_MAX_ATTEMPTS = 5
 CONCURRENCY = 4
 LEASE = 10.0
 """The length of a SQL lease and of a Pub/Sub lease, in seconds."""
+DEFAULT_LEASE = 30.0
+"""The length of a SQL lease that an app has not chosen."""
 SQL_RECOVERY = 30.0
 """How long a queue table may take to recover, beyond its lease."""
 BROKER_RECOVERY = 75.0
@@ -30,12 +32,13 @@ SQL = (*SQL_SERVERS, "sqlite")
 AMQP = ("rabbitmq", "artemis")
 PUBSUB = ("pubsub", "pubsub-emulator")
 SERVERS = (*SQL, *AMQP, *PUBSUB)
+STYLES = ("trio", "def", "asyncio")
 
 
 @attrs.frozen
 class Configuration:
     name: str
-    servers: tuple
+    servers: tuple = attrs.field(converter=tuple)
     claim: str = ""
     """On SQL: `lease`, `row lock` or `advisory lock`."""
     delays: str = ""
@@ -62,7 +65,12 @@ class Configuration:
     """The number of jobs, if it is an `App`. Its messages are divided among them."""
     forwarding_jobs: int = 0
     """How many of them publish each of their messages to another job. They would rightly fail at a full queue."""
-    workers: tuple = ("a", "b")
+    style: str = ""
+    """`trio`, `def` or `asyncio`, if it is one job of an app with default settings; see `JOBS`."""
+    works_first: bool = False
+    """Whether the handler opens its transaction only after its work."""
+    lease_length: float = LEASE
+    workers: tuple = attrs.field(default=("a", "b"), converter=tuple)
 
     @property
     def queue(self):
@@ -88,7 +96,7 @@ class Configuration:
 
     @property
     def max_attempts(self):
-        return APP_MAX_ATTEMPTS if self.app_jobs else MAX_ATTEMPTS
+        return APP_MAX_ATTEMPTS if self.app_jobs or self.style else MAX_ATTEMPTS
 
     @property
     def burst(self):
@@ -121,7 +129,17 @@ class Configuration:
     @property
     def lease(self):
         """How long a message stays with a worker that has stopped. It is 0 if the connection holds the message."""
-        return LEASE if self.claim == "lease" or not (self.claim or self.delays) else 0.0
+        return self.lease_length if self.claim == "lease" or not (self.claim or self.delays) else 0.0
+
+    @property
+    def margin(self):
+        """The longest outage that its leases must outlast, which is negative if it has none.
+
+        A lease is renewed after a third of its length on SQL, and after at most 60% on Pub/Sub. It is given up a tenth
+        before its end. The worker gets two seconds to reconnect and to renew it.
+        """
+        renewed_after = self.lease / 3 if self.claim else self.lease * 0.6
+        return self.lease - renewed_after - self.lease / 10 - 2
 
     @property
     def recovery_limit(self):
@@ -196,6 +214,21 @@ CONFIGURATIONS = (
     Configuration("breaker-batch", PUBSUB, batch=True, breaker="shared"),
     Configuration("app", ("pubsub",), app_jobs=3),
 )
+
+
+def _job(name, style, **fields):
+    return Configuration(name, SQL_SERVERS, claim="lease", style=style, lease_length=DEFAULT_LEASE, **fields)
+
+
+JOBS = (
+    *(_job(f"job-{style}", style) for style in STYLES),
+    *(_job(f"job-{style}-batch", style, batch=True) for style in STYLES),
+    *(_job(f"job-{style}-ordered", style, ordered=True, keys=8) for style in STYLES),
+    _job("job-tx", "trio", transaction=True),
+    _job("job-tx-ordered", "trio", transaction=True, ordered=True, keys=8),
+    _job("job-tx-last", "trio", transaction=True, works_first=True),
+)
+"""The jobs that meet the outages. In each worker, those on asyncio are one app, and the others are another."""
 
 
 def of_server(server):

@@ -9,8 +9,9 @@ from functools import partial
 
 import attrs
 
-from tests.chaos.checker import BACKLOG_WAIT, NOTICE, SETTLING
+from tests.chaos.checker import BACKLOG_WAIT, SETTLING
 from tests.chaos.configurations import AMQP, LEASE, SERVERS
+from tests.chaos.history import NOTICE
 from tests.chaos.lab import EVERYONE, START_TIMEOUT, WORKERS
 from tests.chaos.messages import MIX, PLAIN, POISON, RETRY, THROTTLED
 from tests.chaos.network import Proxy
@@ -37,6 +38,8 @@ class Fault:
     """Whether it must spare even a message on its last attempt. Some are then brought there first."""
     servers: tuple = SERVERS
     """The servers for which it has a meaning."""
+    lead_in: bool = True
+    """Whether messages flow before it is applied. Otherwise it chooses their kinds itself."""
 
 
 def nothing(lab):
@@ -288,14 +291,14 @@ FAULTS = dict(
         _fault("freeze", freeze, interrupts=A),
         _fault("rolling-update", rolling_update, gentle=True, interrupts=WORKERS),
         _fault("machine-lost", lose_machine, "network", interrupts=A, invisible=True, unanswered=A),
-        _fault("reset", reset, "network", interrupts=WORKERS),
-        _fault("reset-after-commit", reset_after_commit, "network", interrupts=A),
+        _fault("reset", reset, "network", interrupts=WORKERS, outage=True),
+        _fault("reset-after-commit", reset_after_commit, "network", interrupts=A, outage=True),
         _fault("delay", delay, "network", gentle=True),
         _fault("black-hole-to-server", partial(black_hole, "server"), "network", interrupts=A, isolates=A),
         _fault("black-hole-to-client", partial(black_hole, "client"), "network", interrupts=A, isolates=A),
         _fault("failover", failover, "network", interrupts=WORKERS),
         _fault("server-kill", kill_server, "restart", interrupts=WORKERS, isolates=WORKERS, server_down=True),
-        _fault("server-restart", restart_server, "restart", interrupts=WORKERS),
+        _fault("server-restart", restart_server, "restart", interrupts=WORKERS, outage=True),
         _fault("read-only", read_only, "read-only", interrupts=WORKERS),
         _fault("full-disk", full_disk, "disk", interrupts=WORKERS),
         _fault("full-queue", partial(refuse_publishes, "limit_queues"), servers=AMQP, interrupts=WORKERS),

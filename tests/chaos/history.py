@@ -7,6 +7,8 @@ import attrs
 
 from tests.chaos.messages import DELAY, ServiceError
 
+NOTICE = 30.0
+"""The seconds within which health must show that a worker cannot use its server."""
 CONCLUSIVE = ("Ack", "DeadLetter")
 FAILED = ServiceError.__name__
 """The outcome of a call that met a bad message, or an outage of the downstream service."""
@@ -100,6 +102,16 @@ class Episode:
     """The workers that cannot use the server at all between `injected` and `healed`."""
     unanswered: tuple = ()
     """The workers that get no reply from the server between `injected` and their death."""
+    outage: bool = False
+    """Whether the fault only keeps workers from their server, so that no process stops and no lease is taken."""
+    planned: float | None = None
+    """The seconds that it is meant to last. The lab's own lateness then excuses nothing."""
+    notice: float = NOTICE
+    """The seconds within which health must show it in the workers that it `isolates`."""
+    resumes_within: float | None = None
+    """The seconds after `healed` within which each configuration must start a message that was waiting."""
+    lease_left: float | None = None
+    """The seconds that the oldest lease had left at `injected`."""
     server_down: bool = False
     server_starting: float = math.inf
     """When the lab began to start a killed server again."""

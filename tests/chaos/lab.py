@@ -6,11 +6,13 @@ import time
 from collections import Counter
 from contextlib import ExitStack, contextmanager
 
+import attrs
+
 from tests.chaos.children import GAVE_UP, STOP_TIMEOUT, Child
 from tests.chaos.configurations import LEASE
 from tests.chaos.history import Episode, Exit, History
 from tests.chaos.journal import Reader
-from tests.chaos.messages import BAD, DELAY, LAST, MIX, crowded_file, outage_file
+from tests.chaos.messages import BAD, DELAY, LAST, MIX, crowded_file, outage_file, release_file
 from tests.chaos.network import NoNetwork, Proxy, proxied
 
 WORKERS = ("a", "b")
@@ -35,6 +37,7 @@ class Lab:
     def __init__(self, backend, network, folder, seed):
         self.backend, self.network, self.children = backend, network, {}
         self.history = History(backend.configurations)
+        self.workers = [role for role in WORKERS if any(role in e.workers for e in backend.configurations.values())]
         self.episode = None
         self.deadline = math.inf
         """The time at which all waiting ends."""
@@ -58,6 +61,7 @@ class Lab:
             if role in (*each.workers, "publisher")
         }
         arguments = {"name": f"{role}-{self._starts[role]}", "seed": self._seed, "addresses": addresses}
+        arguments["configurations"] = [attrs.asdict(self.history.configurations[name]) for name in addresses]
         arguments |= {"server": self.backend.name, "transport": self.backend.transport}
         self.children[role] = Child("worker" if role in WORKERS else "publisher", self._folder, arguments)
         if role == "publisher":
@@ -86,7 +90,7 @@ class Lab:
 
     def have_started(self):
         connected = self._connected[self.children["publisher"].name] == len(self.history.configurations)
-        return connected and all(self.children[role].name in self.latest for role in WORKERS)
+        return connected and all(self.children[role].name in self.latest for role in self.workers)
 
     def wait(self, seconds, condition=lambda: False):
         """Wait until the condition holds, or for this long, and return whether it does."""
@@ -154,6 +158,10 @@ class Lab:
         file = crowded_file(self._folder)
         file.touch() if on else file.unlink()
 
+    def end_long_calls(self, kind):
+        """Let the handlers of one of the `LONG_KINDS` return, from now on."""
+        release_file(self._folder, kind).touch()
+
     def inject(self):
         """Note that the fault begins now."""
         self.episode.injected = time.monotonic()
@@ -168,14 +176,14 @@ class Lab:
         if time.monotonic() >= self.deadline:
             return False
         self.episode = episode = Episode(fault.name, time.monotonic(), **fault.effects)
-        self.publish("begin", fault=fault.name)
+        self.publish("begin", fault=fault.name, kinds=MIX if fault.lead_in else ())
         if fault.gentle:
             self.publish("use", kinds=[LAST])
             self.wait(ONE_EACH)
             self.publish("use", kinds=MIX)
         self.wait(LEAD_IN)
         fault.apply(self)
-        episode.healed = time.monotonic()
+        episode.healed = min(episode.healed, time.monotonic())  # a fault may go on to watch what follows its end
         self.publish("finish")
         patience = max(each.recovery_limit for each in self.history.configurations.values()) + OVERTIME
         recovered = self._wait_for_recovery(patience, episode.emptied)
@@ -208,7 +216,7 @@ class Lab:
     def _feed_probes(self):
         """Go on publishing while a breaker is open, because only a message that succeeds can close it."""
         for name in {
-            name for role in WORKERS for name in self.latest.get(self.children[role].name, {}).get("tripped", ())
+            name for role in self.workers for name in self.latest.get(self.children[role].name, {}).get("tripped", ())
         }:
             if (self.episode.fault, name) in self._finished:
                 self._finished.remove((self.episode.fault, name))
@@ -234,11 +242,12 @@ class Lab:
 
     def _restore(self):
         """Replace all processes and connections, so that the next fault does not inherit a stall."""
-        for role in EVERYONE:
+        roles = list(self.children)
+        for role in roles:
             self.kill(role)
         self.network.apply(EVERYONE, Proxy.cut)
         self._finished.clear()
-        for role in EVERYONE:
+        for role in roles:
             self.start(role)
         self._wait_for_recovery(RESTORE_TIMEOUT, {})
 
@@ -246,7 +255,7 @@ class Lab:
         """Stop the processes, read what the server holds, and return the history."""
         self.deadline = math.inf
         self.kill("publisher")
-        for role in WORKERS:
+        for role in self.workers:
             self.drain(role)
         for name, configuration in self.history.configurations.items():
             self.history.leftovers[name] = self.backend.leftovers(configuration)
@@ -260,7 +269,7 @@ def open_lab(backend, folder, seed):
         network = stack.enter_context(proxied(backend.url, EVERYONE)) if backend.url else NoNetwork()
         lab = Lab(backend, network, folder, seed)
         stack.callback(lambda: [child.kill() for child in lab.children.values()])
-        for role in EVERYONE:
+        for role in (*lab.workers, "publisher"):
             lab.start(role)
         lab.wait(START_TIMEOUT, lambda: lab.have_started() or lab.history.exits)
         assert lab.have_started(), f"the processes did not start; see {folder}"

@@ -17,7 +17,14 @@ POISON = "poison"
 """Dead-lettered by its handler."""
 BAD = "bad"
 """Makes every call that has it raise `ServiceError`, so the policy dead-letters it."""
+ENDS_DURING = "ends-during"
+"""Keeps its handler busy until an outage has begun, and is then acknowledged."""
+OUTLASTS = "outlasts"
+"""The same until the outage is over, and the lease that it had before would have ended."""
+COMES_DUE = "comes-due"
+"""Published with a delay that ends during an outage, so that there is work when the server returns."""
 
+LONG_KINDS = (ENDS_DURING, OUTLASTS)
 UNHEALTHY = (POISON, BAD)
 MIX = (PLAIN,) * 13 + (RETRY, THROTTLED, POISON) * 2 + (BAD,)
 DELAY = 4.0
@@ -47,6 +54,11 @@ def outage_file(folder):
 def crowded_file(folder):
     """Return the file that exists while handlers are slow, and new workers take few messages at a time."""
     return folder / "crowded"
+
+
+def release_file(folder, kind):
+    """Return the file that exists once the handlers of one of the `LONG_KINDS` may return."""
+    return folder / f"release-{kind}"
 
 
 def encode(message, kind, padding=0):

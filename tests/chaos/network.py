@@ -53,11 +53,16 @@ class Proxy(FaultyNetwork):
         for sock in self._deaf:
             _deafen(sock)
 
+    def lead_to(self, url):
+        """Forward new connections to another server. The open ones stay where they are."""
+        self.server = (urlsplit(url).hostname, urlsplit(url).port)
+
     def heal(self):
         while self._deaf:
             with suppress(OSError):  # closed meanwhile
                 self._deaf.pop().setsockopt(socket.SOL_SOCKET, _SO_DETACH_FILTER, 0)
         self.delay(0.0)
+        self.admit()
         self.thaw()
 
     def abandon(self, side):

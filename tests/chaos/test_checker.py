@@ -5,11 +5,13 @@ import pytest
 
 from tests.chaos import soak
 from tests.chaos.checker import check
-from tests.chaos.configurations import BREAKER_MAX_WAIT, MAX_ATTEMPTS, of_server
+from tests.chaos.configurations import BREAKER_MAX_WAIT, JOBS, MAX_ATTEMPTS, of_server
 from tests.chaos.history import FAILED, Call, Episode, Exit, History, Leftovers, Publish, Sample
 from tests.chaos.messages import BAD, DELAY, PLAIN, POISON, RETRY, THROTTLED, TWIN
 
 CONFIGURATIONS = of_server("pubsub") | of_server("rabbitmq") | of_server("postgres")
+CONFIGURATIONS |= {each.name: each for each in JOBS}
+CONFIGURATIONS["alone"] = attrs.evolve(CONFIGURATIONS["job-trio"], name="alone", workers=("a",))
 INJECTED, HEALED, ENDED = 10.0, 50.0, 200.0
 
 
@@ -595,4 +597,121 @@ def test_an_app_dead_letters_a_bad_message_at_its_default_limit(attempt, missed)
     story.publish("m", kind=BAD)
     story.call("m", 2, FAILED, attempt=attempt)
     story.server.dead.append("m")
+    assert story.missed() == missed
+
+
+def outage(name, seconds, **effects):
+    """Return a story in which both workers lose their server for this long, with the message `m` in its queue."""
+    story = Story(name, outage=True, interrupts=("a", "b"), **effects)
+    story.episode.injected = HEALED - seconds
+    story.publish("m")
+    if CONFIGURATIONS[name].transaction:
+        story.server.effects.append("m")
+    return story
+
+
+@pytest.mark.parametrize("first", ["Ack", "Cancelled"])
+@pytest.mark.parametrize(
+    ("name", "seconds", "missed"),
+    [
+        ("job-trio", 15, ["repeats", "attempts"]),
+        ("job-def-batch", 15, ["repeats", "attempts"]),
+        ("job-trio", 16, []),
+        ("lease", 3, ["repeats", "attempts"]),
+        ("lease", 4, []),
+        ("plain", 0, ["repeats"]),
+        ("row-lock", 0, []),
+        ("hold", 0, []),
+    ],
+)
+def test_a_planted_repeat_within_the_margin_of_a_lease_is_found(name, seconds, first, missed):
+    story = outage(name, seconds)
+    story.call("m", 2, first, seconds=HEALED - 2)
+    story.call("m", HEALED + 9, attempt=2, process="b-1")
+    assert story.missed() == missed
+
+
+def test_a_planned_outage_is_judged_even_if_the_lab_ends_it_late():
+    story = outage("job-trio", 16, planned=15)
+    story.call("m", 2, "Cancelled")
+    story.call("m", HEALED)
+    assert story.missed() == ["repeats"]
+
+
+@pytest.mark.parametrize(
+    ("first", "fields", "attempt"),
+    [("Retry", {}, 2), ("RetryAfter", {}, 2), ("RetryAfter", {"counted": False}, 1), (FAILED, {}, 2)],
+)
+@pytest.mark.parametrize("extra", [0, 1])
+def test_only_a_failure_uses_an_attempt_in_a_short_outage(first, fields, attempt, extra):
+    story = outage("job-trio", 15)
+    story.call("m", 2, first, **fields)
+    story.call("m", HEALED, attempt=attempt + extra)
+    assert story.missed() == ["attempts"] * extra
+
+
+def test_an_attempt_that_no_handler_saw_is_found():
+    story = outage("job-trio", 15)
+    story.call("m", HEALED, attempt=2)
+    assert story.missed() == ["attempts"]
+
+
+@pytest.mark.parametrize(
+    ("name", "first", "ended", "attempt", "missed"),
+    [
+        ("job-tx", "OperationalError", HEALED + 8, 1, []),
+        ("job-tx", "Ack", HEALED - 5, 1, []),
+        ("job-tx", "OperationalError", HEALED + 8, 2, ["attempts"]),
+        ("job-tx", "Ack", 3, 1, ["repeats"]),
+        ("job-tx-last", "OperationFailed", HEALED - 5, 1, []),
+        ("job-tx-last", "Cancelled", HEALED - 5, 1, ["repeats"]),
+        ("job-tx-last", "Ack", HEALED + 8, 1, ["repeats"]),
+    ],
+)
+def test_only_a_handler_inside_its_transaction_is_called_again(name, first, ended, attempt, missed):
+    story = outage(name, 15)
+    story.call("m", 2, first, seconds=ended - 2)
+    story.call("m", HEALED + 9, attempt=attempt)
+    assert story.missed() == missed
+
+
+@pytest.mark.parametrize(
+    ("first", "attempt", "missed"), [("Cancelled", 1, []), ("Cancelled", 2, ["attempts"]), ("Ack", 1, ["repeats"])]
+)
+def test_the_only_worker_repeats_no_finished_job_after_a_long_outage(first, attempt, missed):
+    story = outage("alone", 40)
+    story.call("m", 2, first, seconds=30)
+    story.call("m", HEALED, attempt=attempt)
+    assert story.missed() == missed
+
+
+@pytest.mark.parametrize(
+    ("called", "clean", "missed"), [(2.9, 5, []), (3.1, 5, ["time to recover"]), (2.9, 7, ["reports"])]
+)
+def test_a_late_return_to_work_is_found(called, clean, missed):
+    story = outage("job-trio", 15, resumes_within=3)
+    story.call("m", HEALED + called)
+    story.health(HEALED - 10, HEALED + clean, degraded=True)
+    (cell,) = check(story.history)  # without the probe, which would be work
+    assert [miss.check for miss in cell.misses if not miss.reason.startswith("Recovery")] == missed
+
+
+@pytest.mark.parametrize(
+    ("name", "ended", "missed"), [("job-asyncio", 39, []), ("job-asyncio", 41, ["one holder"]), ("job-def", 41, [])]
+)
+def test_a_worker_that_is_cut_off_must_give_up_first(name, ended, missed):
+    story = Story(name, interrupts=("a",), isolates=("a",))
+    story.publish("m")
+    story.call("m", 2, "Cancelled", seconds=ended - 2)
+    story.call("m", 40, attempt=2, process="b-1")
+    assert story.missed() == missed
+
+
+@pytest.mark.parametrize(("same_key", "missed"), [(True, ["order"]), (False, [])])
+def test_the_effects_of_each_key_keep_their_order(same_key, missed):
+    story = Story("job-tx-ordered")
+    key_of = CONFIGURATIONS["job-tx-ordered"].key_of
+    story.handled("m", 1)
+    story.handled(next(each for each in map(str, range(100)) if (key_of(each) == key_of("m")) == same_key), 2)
+    story.server.effects.reverse()
     assert story.missed() == missed

@@ -9,6 +9,7 @@ from functools import cache
 from hashlib import sha256
 from pathlib import Path
 from typing import Literal
+from urllib.parse import urlsplit
 
 import pymysql
 
@@ -105,6 +106,34 @@ class Server:
         process, self._process = self._process, None
         if process is not None:
             processes.stop(process, signal.SIGKILL if crash else signal.SIGTERM)
+
+    def _run(self, statement, *parameters):
+        login = {"user": "tests", "password": "secret", "host": "127.0.0.1", "port": self._port}
+        with pymysql.connect(**login, autocommit=True, read_timeout=90) as connection, connection.cursor() as cursor:
+            cursor.execute(statement, parameters or None)
+            return cursor.fetchall()
+
+    def binlog_position(self):
+        """Return the file and the offset at which the binary log ends. The server needs the setting `log_bin`."""
+        return self._run("SHOW BINARY LOGS")[-1][:2]
+
+    def follow(self, primary):
+        """Become a read-only replica of what another server writes from now on. Each needs its own `server_id`."""
+        word = "MASTER" if self.kind == "mariadb" else "SOURCE"
+        file, offset = primary.binlog_position()
+        options = {"HOST": "127.0.0.1", "PORT": urlsplit(primary.url).port, "USER": "tests", "PASSWORD": "secret"}
+        options |= {"LOG_FILE": file, "LOG_POS": offset, "SSL": int(self.kind == "mysql")}
+        settings = ", ".join(f"{word}_{name} = {value!r}" for name, value in options.items())
+        self._run(f"CHANGE {word.replace('SOURCE', 'REPLICATION SOURCE')} TO {settings}")
+        self._run("START REPLICA")
+        self._run("SET GLOBAL read_only = ON")
+
+    def take_over_from(self, primary):
+        """Wait for all that the primary has committed, stop following it, and accept writes."""
+        ((events,),) = self._run("SELECT MASTER_POS_WAIT(%s, %s, 60)", *primary.binlog_position())
+        assert events >= 0
+        self._run("STOP REPLICA")
+        self._run("SET GLOBAL read_only = OFF")
 
     @property
     def process(self):

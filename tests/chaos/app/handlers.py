@@ -1,5 +1,6 @@
 """The handlers. Each call is written to the journal when it starts and when it ends."""
 
+import asyncio
 import time
 from contextlib import contextmanager
 from functools import wraps
@@ -12,12 +13,29 @@ from links.sql import transaction
 from settlement import Ack, DeadLetter, Retry, RetryAfter
 from settlement.outcomes import SKIPPED
 from tests.chaos.app.sql import effects_table
-from tests.chaos.messages import BAD, DELAY, HEADER, LAST, POISON, RETRY, STAMP, THROTTLED, ServiceError, original
+from tests.chaos.messages import (
+    BAD,
+    DELAY,
+    HEADER,
+    LAST,
+    LONG_KINDS,
+    POISON,
+    RETRY,
+    STAMP,
+    THROTTLED,
+    ServiceError,
+    crowded_file,
+    original,
+    outage_file,
+    release_file,
+)
 
 WORK = 0.02
 """The seconds that a call takes."""
 SLOW_WORK = 1.5
 """The same while the queues are to fill up."""
+LONG_STEP = 0.2
+"""The seconds between two looks of a long call at whether it may return."""
 PADDING = "x" * 1900
 """Makes the table of effects grow, so that handlers meet a full disk."""
 
@@ -31,12 +49,10 @@ class Handlers:
     journal: object
     gate: object
     placeholder: str
-    outage: object
-    """The file that exists while the downstream service is down."""
-    crowded: object
-    """The file that exists while handlers are slow."""
+    folder: object
+    """The folder of the files with which the lab steers all handlers."""
     _seen: set = attrs.field(factory=set)
-    """The messages that have had a call since then."""
+    """The messages that have had a call since the handlers became slow."""
 
     async def one(self, delivery):
         (outcome,) = await self.batch([delivery])
@@ -48,6 +64,30 @@ class Handlers:
             outcomes.extend(await self._handle(deliveries))
             await self._reach("committed", deliveries)  # without an inbox, this is the same as `done`
         return outcomes
+
+    def blocking_batch(self, deliveries):
+        """Do in a thread what `batch` does, without the gate."""
+        with self._recorded(deliveries) as outcomes:
+            outcomes.extend(map(self._outcome, deliveries))
+            for seconds in self._steps(deliveries):
+                time.sleep(seconds)
+        return outcomes
+
+    def blocking_one(self, delivery):
+        (outcome,) = self.blocking_batch([delivery])
+        return outcome
+
+    async def asyncio_batch(self, deliveries):
+        """Do on asyncio what `batch` does, without the gate."""
+        with self._recorded(deliveries) as outcomes:
+            outcomes.extend(map(self._outcome, deliveries))
+            for seconds in self._steps(deliveries):
+                await asyncio.sleep(seconds)
+        return outcomes
+
+    async def asyncio_one(self, delivery):
+        (outcome,) = await self.asyncio_batch([delivery])
+        return outcome
 
     def behind(self, inbox):
         """Return a handler that uses the inbox. Its calls include the inbox's work, and the messages that it skips."""
@@ -80,8 +120,16 @@ class Handlers:
 
     async def _work(self, deliveries):
         await self._reach("running", deliveries)
-        await trio.sleep(SLOW_WORK if self.crowded.exists() else WORK)
-        if self.configuration.breaker and self.outage.exists():
+        for seconds in self._steps(deliveries):
+            await trio.sleep(seconds)
+
+    def _steps(self, deliveries):
+        """Yield the seconds for which a call is to sleep, one after another. Then raise its failure, if it has one."""
+        yield SLOW_WORK if crowded_file(self.folder).exists() else WORK
+        for kind in {each.message["kind"] for each in deliveries}.intersection(LONG_KINDS):
+            while not release_file(self.folder, kind).exists():
+                yield LONG_STEP
+        if self.configuration.breaker and outage_file(self.folder).exists():
             raise ServiceError("down")
         if any(each.message["kind"] == BAD for each in deliveries):
             raise ServiceError("bad message")
@@ -89,9 +137,12 @@ class Handlers:
     async def _work_in_transaction(self, delivery):
         table, mark = effects_table(self.configuration), self.placeholder
         insert = f"INSERT INTO {table} (message, padding) VALUES ({mark}, {mark})"  # noqa: S608
+        if self.configuration.works_first:
+            await self._work([delivery])
         async with transaction(delivery) as connection:
             await connection.execute(insert, [original(delivery.message["message"]), PADDING])
-            await self._work([delivery])
+            if not self.configuration.works_first:
+                await self._work([delivery])
             await connection.execute("SELECT 1")  # meets a fault that began while the handler was held
 
     async def _reach(self, point, deliveries):
@@ -104,7 +155,7 @@ class Handlers:
             return DeadLetter("poison")
         # A message that a fault has already held up is not delayed, because that would count as time to recover.
         fresh = time.monotonic() < delivery.message["sent"] + DELAY
-        if self.crowded.exists():  # every message is held up, and is to be delayed once nonetheless
+        if crowded_file(self.folder).exists():  # every message is held up, and is to be delayed once nonetheless
             fresh = delivery.message["message"] not in self._seen
             self._seen.add(delivery.message["message"])
         if kind == RETRY and delivery.attempt == 1 and fresh:
@@ -135,6 +186,6 @@ class Handlers:
         finally:
             for call, each, outcome in zip(calls, deliveries, outcomes, strict=True):
                 delay = {"delay": outcome.delay, "counted": outcome.counted} if type(outcome) is RetryAfter else {}
-                name, skipped = type(outcome).__name__, outcome is SKIPPED
-                self.journal.write("returned", call=call, outcome=name, skipped=skipped, **delay)
+                name = "Cancelled" if isinstance(outcome, asyncio.CancelledError) else type(outcome).__name__
+                self.journal.write("returned", call=call, outcome=name, skipped=outcome is SKIPPED, **delay)
                 self.gate.returned(each)

@@ -1,12 +1,17 @@
-"""A configuration that is an `App`. Its jobs share a broker, and therefore its connections and round trips."""
+"""The lab's apps. The jobs of an `App` share a broker, and therefore its connections and round trips."""
 
 import json
 from typing import TypedDict
 
 from actors import App, Job
+from links.sql import Lease, SqlBroker, Table
 from settlement import Retry
 from tests.chaos.children import GRACE
+from tests.chaos.configurations import DEFAULT_LEASE
 from tests.chaos.messages import HEADER, ServiceError
+
+SLOTS = 8
+"""The concurrency of a job that meets outages, which leaves room for further messages beside the long ones."""
 
 
 class Message(TypedDict):
@@ -61,3 +66,26 @@ class Jobs:
             # The default backoff of a bad message would count as time to recover.
             app.handle(job, failures={ServiceError: Retry()})(handler)
         return app
+
+
+def app_with_defaults(url, loop, handlers_of_jobs):
+    """Return an app with a job for each of these `Handlers`. Its connections, leases and limits have their defaults."""
+    app = App(SqlBroker(url), loop=loop)
+    for handlers in handlers_of_jobs:
+        configuration = handlers.configuration
+        one, batch = {
+            "trio": (handlers.one, handlers.batch),
+            "def": (handlers.blocking_one, handlers.blocking_batch),
+            "asyncio": (handlers.asyncio_one, handlers.asyncio_batch),
+        }[configuration.style]
+        # The default backoff of a bad message would count as time to recover.
+        options = {"concurrency": SLOTS, "failures": {ServiceError: Retry()}}
+        job = Job(configuration.queue, Message, ordered=configuration.ordered)
+        if configuration.lease != DEFAULT_LEASE:
+            table = Table.standard(configuration.queue, ordered=configuration.ordered)
+            job = Job(configuration.queue, Message, source=app.broker.queue(table, claim=Lease(configuration.lease)))
+        if configuration.batch:
+            app.handle(job, size=2, wait=0.2, **options)(batch)
+        else:
+            app.handle(job, **options)(one)
+    return app

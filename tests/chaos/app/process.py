@@ -15,7 +15,7 @@ import trio
 
 from actors import LinkGaveUp
 from tests.chaos.children import GAVE_UP
-from tests.chaos.configurations import of_server
+from tests.chaos.configurations import Configuration
 from tests.chaos.journal import Journal
 
 LOG_BYTES = 10_000_000
@@ -42,11 +42,10 @@ class Process:
         arguments = json.loads(sys.argv[1])
         self.name, self.seed, self.folder = arguments["name"], arguments["seed"], Path(arguments["folder"])
         self.server, self.journal = arguments["server"], Journal(self.folder, self.name)
-        transport, known = import_module(f"tests.chaos.app.{arguments['transport']}"), of_server(self.server)
-        self.routes = {
-            known[name]: transport.route(known[name], address, self.folder)
-            for name, address in arguments["addresses"].items()
-        }
+        self.addresses = arguments["addresses"]
+        transport = import_module(f"tests.chaos.app.{arguments['transport']}")
+        configurations = [Configuration(**fields) for fields in arguments["configurations"]]
+        self.routes = {each: transport.route(each, self.addresses[each.name], self.folder) for each in configurations}
         handler = RotatingFileHandler(self.folder / f"{self.name}.log", maxBytes=LOG_BYTES, backupCount=1)
         handler.addFilter(_stamp)
         logging.basicConfig(level=logging.INFO, format="%(clock).3f %(levelname)s %(message)s", handlers=[handler])

@@ -18,15 +18,16 @@ TWINS = 0.5
 
 
 class Streams:
-    def __init__(self, process):
+    def __init__(self, process, nursery):
+        self._nursery = nursery
         self._process, self._numbers = process, count(1)
         self._fault, self._kinds, self._padding = None, (), 0
         self._flowing, self._finishing = set(), False
         self._interval = INTERVAL
 
-    def begin(self, fault):
+    def begin(self, fault, kinds):
         self._fault, self._flowing, self._finishing = fault, set(self._process.routes), False
-        self.use(messages.MIX)
+        self.use(kinds)
 
     def use(self, kinds, padding=0):
         """Choose from these kinds, and pad half of the messages. Without kinds, publish nothing."""
@@ -35,6 +36,24 @@ class Streams:
     def slow_down(self, factor):
         """Wait this many times as long as usual between two bursts."""
         self._interval = INTERVAL * factor
+
+    def surge(self, kinds, delay):
+        """Publish a message of each of these kinds to every configuration now. `COMES_DUE` gets the delay."""
+        for configuration, route in self._process.routes.items():
+            self._nursery.start_soon(self._surge, configuration, route, kinds, delay)
+
+    async def _surge(self, configuration, route, kinds, delay):
+        keys = set()
+        for kind in kinds:
+            message = self._new_id(configuration)
+            while configuration.keys and configuration.key_of(message) in keys:  # it would wait for the other
+                message = self._new_id(configuration)
+            keys.add(configuration.key_of(message))
+            options = {"delay": delay} if kind == messages.COMES_DUE else {}
+            await self._publish(configuration, route, message, kind, 0, **options)
+
+    def _new_id(self, configuration):
+        return f"{configuration.name}/{self._process.name}/{next(self._numbers)}"
 
     def finish(self):
         """End each stream once a further plain message is confirmed."""
@@ -73,11 +92,10 @@ class Streams:
             for _ in range(configuration.burst):
                 kind = configuration.kind_for(chance.choice(self._kinds))
                 padding = chance.choice([0, self._padding])
-                message = f"{configuration.name}/{self._process.name}/{next(self._numbers)}"
-                nursery.start_soon(publish, message, kind, padding)
+                nursery.start_soon(publish, self._new_id(configuration), kind, padding)
         return all(confirmations)
 
-    async def _publish(self, configuration, route, message, kind, padding):
+    async def _publish(self, configuration, route, message, kind, padding, **options):
         """Publish a message once, so that a duplicate of its id is never the lab's own doing."""
         journal = self._process.journal
         body, result, error = messages.encode(message, kind, padding), "confirmed", None
@@ -88,7 +106,7 @@ class Streams:
             publish = partial(getattr(route.publisher, configuration.jobs), message, **priority)
         try:
             with trio.fail_after(TIMEOUT):
-                await publish(body, {messages.HEADER: message.encode()}, key=key)
+                await publish(body, {messages.HEADER: message.encode()}, key=key, **options)
         except (LinkError, trio.TooSlowError) as failure:
             result, error = "refused" if isinstance(failure, PublishNotAccepted) else "unknown", repr(failure)[:300]
         journal.write("published", message=message, result=result, error=error)
@@ -96,8 +114,8 @@ class Streams:
 
 
 async def main(process):
-    streams = Streams(process)
     async with trio.open_nursery() as nursery:
+        streams = Streams(process, nursery)
         nursery.start_soon(process.obey, streams)
         for configuration, route in process.routes.items():
             nursery.start_soon(streams.flow, configuration, route)

@@ -11,6 +11,8 @@ GROUP = "main"
 
 
 def queue_table(configuration):
+    if configuration.style:
+        return Table.standard(configuration.queue, ordered=configuration.ordered)
     return Table(
         configuration.queue,
         id="id",

@@ -1,5 +1,9 @@
-"""A worker process. Each configuration has its own broker and runtime, so that its health speaks only for it."""
+"""A worker process. Each configuration has its own broker and runtime, so that its health speaks only for it.
 
+The exceptions are those with a `style`, which are the jobs of one app for each event loop.
+"""
+
+import asyncio
 import json
 import signal
 from functools import cache, partial
@@ -11,6 +15,7 @@ from links.sql import Inbox, Lease, SqlBroker
 from settlement import Backoff, Breaker, FailFast, Policy, Retry, RetryAfter
 from tests.chaos.app.gate import Gate
 from tests.chaos.app.handlers import Handlers
+from tests.chaos.app.jobs import app_with_defaults
 from tests.chaos.app.process import Process
 from tests.chaos.app.sql import inbox_table, side_file, ticks_table
 from tests.chaos.children import GRACE
@@ -24,7 +29,7 @@ from tests.chaos.configurations import (
     SERVICE_RETRY,
     TICK,
 )
-from tests.chaos.messages import ServiceError, crowded_file, outage_file
+from tests.chaos.messages import ServiceError
 
 BACKOFF = Backoff(maximum=20)
 """Has a limit, because a bad message may meet a full disk on a late attempt, and would then wait for minutes."""
@@ -40,8 +45,7 @@ def breaker_named(name):
 def make_handlers(process, gate, configuration, route):
     on_sqlite = process.server == "sqlite"
     placeholder = "?" if on_sqlite or not route.database else "%s"
-    files = outage_file(process.folder), crowded_file(process.folder)
-    return Handlers(configuration, route.key, process.journal, gate, placeholder, *files)
+    return Handlers(configuration, route.key, process.journal, gate, placeholder, process.folder)
 
 
 def make_runtime(process, gate, configuration, route):
@@ -96,18 +100,34 @@ async def consume(runtime, outbox):
                 republishing.cancel_scope.cancel()
 
 
-async def consume_app(app, name, runtimes, terminated):
-    """Run an app, and add its runtime to the others once it has one."""
+async def consume_app(app, names, runtimes, terminated):
+    """Run an app, and add its runtime to the others under these names once it has one."""
     async with app.open() as runtime:
-        runtimes[name] = runtime
+        runtimes.update(dict.fromkeys(names, runtime))
         if terminated.is_set():
             runtime.drain()
         await runtime.finished()
 
 
+async def consume_jobs(process, gate, loop, runtimes, terminated):
+    """Run the app of the configurations that have a `style` and belong on this loop, if there are any."""
+    styles = ("asyncio",) if loop == "asyncio" else ("trio", "def")
+    jobs = {each: route for each, route in process.routes.items() if each.style in styles}
+    if not jobs:
+        return
+    names = [each.name for each in jobs]
+    handlers = [make_handlers(process, gate, each, route) for each, route in jobs.items()]
+    app = app_with_defaults(process.addresses[names[0]], loop, handlers)
+    consuming = consume_app(app, names, runtimes, terminated)
+    if loop == "asyncio":
+        await trio.to_thread.run_sync(asyncio.run, consuming, abandon_on_cancel=True)
+    else:
+        await consuming
+
+
 async def report(process, runtimes):
     while True:
-        health = {name: runtime.health() for name, runtime in runtimes.items()}
+        health = {name: runtime.health() for name, runtime in runtimes.copy().items()}  # a thread may add one
         running = sum(each.state == "running" for each in health.values())
         if running == len(process.routes):  # start-up and a drain are no faults
             process.journal.write(
@@ -153,12 +173,14 @@ async def main(process):
         background.start_soon(drain_on_sigterm, runtimes, terminated)
         background.start_soon(report, process, runtimes)
         async with trio.open_nursery() as nursery:
+            for loop in ("trio", "asyncio"):
+                nursery.start_soon(consume_jobs, process, gate, loop, runtimes, terminated)
             for configuration, route in process.routes.items():
                 if configuration.app_jobs:
                     handlers = make_handlers(process, gate, configuration, route)
                     app = route.publisher.worker(handlers.one, gate.observe)
-                    nursery.start_soon(consume_app, app, configuration.name, runtimes, terminated)
-                else:
+                    nursery.start_soon(consume_app, app, [configuration.name], runtimes, terminated)
+                elif not configuration.style:
                     runtimes[configuration.name] = make_runtime(process, gate, configuration, route)
                     nursery.start_soon(consume, runtimes[configuration.name], route.outbox)
         background.cancel_scope.cancel()

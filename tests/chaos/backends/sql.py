@@ -140,7 +140,7 @@ class Postgres(Sql):
 
     def connect(self, _configuration=None):
         options = f"-c default_transaction_read_only=off -c statement_timeout={TIMEOUT}s"
-        return psycopg.connect(self.url, autocommit=True, connect_timeout=TIMEOUT, options=options)
+        return psycopg.connect(self.server.url, autocommit=True, connect_timeout=TIMEOUT, options=options)
 
     def kill(self):
         self.server.kill()
@@ -161,14 +161,18 @@ class MySql(Sql):
     def running(self):
         self.dialect = self.name
         with mysql.running_server(self.name) as self.server:
-            # `read_only` does not apply to a user with every privilege.
-            self.url = f"{self.name}://lab:lab@127.0.0.1:{urlsplit(self.server.url).port}/lab"
-            with closing(self._connect(None)) as connection, connection.cursor() as cursor:
-                cursor.execute("CREATE DATABASE lab")
-            self.execute("CREATE USER lab IDENTIFIED BY 'lab'", "GRANT ALL ON lab.* TO lab")
+            self.create_database()
+            self.execute("GRANT ALL ON lab.* TO lab")
             self.version = self.execute("SELECT version()")[0][0].partition("-")[0]
             self.create_tables()
             yield
+
+    def create_database(self):
+        """Create the database and a user, and set `url`. `read_only` does not apply to one with every privilege."""
+        self.url = f"{self.name}://lab:lab@127.0.0.1:{urlsplit(self.server.url).port}/lab"
+        with closing(self._connect(None)) as connection, connection.cursor() as cursor:
+            cursor.execute("CREATE DATABASE lab")
+        self.execute("CREATE USER lab IDENTIFIED BY 'lab'")
 
     def connect(self, _configuration=None):
         return self._connect("lab")
