@@ -600,7 +600,7 @@ def test_an_app_dead_letters_a_bad_message_at_its_default_limit(attempt, missed)
     assert story.missed() == missed
 
 
-def outage(name, seconds, **effects):
+def without_server(name, seconds, **effects):
     """Return a story in which both workers lose their server for this long, with the message `m` in its queue."""
     story = Story(name, outage=True, interrupts=("a", "b"), **effects)
     story.episode.injected = HEALED - seconds
@@ -625,14 +625,14 @@ def outage(name, seconds, **effects):
     ],
 )
 def test_a_planted_repeat_within_the_margin_of_a_lease_is_found(name, seconds, first, missed):
-    story = outage(name, seconds)
+    story = without_server(name, seconds)
     story.call("m", 2, first, seconds=HEALED - 2)
     story.call("m", HEALED + 9, attempt=2, process="b-1")
     assert story.missed() == missed
 
 
 def test_a_planned_outage_is_judged_even_if_the_lab_ends_it_late():
-    story = outage("job-trio", 16, planned=15)
+    story = without_server("job-trio", 16, planned=15)
     story.call("m", 2, "Cancelled")
     story.call("m", HEALED)
     assert story.missed() == ["repeats"]
@@ -644,14 +644,14 @@ def test_a_planned_outage_is_judged_even_if_the_lab_ends_it_late():
 )
 @pytest.mark.parametrize("extra", [0, 1])
 def test_only_a_failure_uses_an_attempt_in_a_short_outage(first, fields, attempt, extra):
-    story = outage("job-trio", 15)
+    story = without_server("job-trio", 15)
     story.call("m", 2, first, **fields)
     story.call("m", HEALED, attempt=attempt + extra)
     assert story.missed() == ["attempts"] * extra
 
 
 def test_an_attempt_that_no_handler_saw_is_found():
-    story = outage("job-trio", 15)
+    story = without_server("job-trio", 15)
     story.call("m", HEALED, attempt=2)
     assert story.missed() == ["attempts"]
 
@@ -669,7 +669,7 @@ def test_an_attempt_that_no_handler_saw_is_found():
     ],
 )
 def test_only_a_handler_inside_its_transaction_is_called_again(name, first, ended, attempt, missed):
-    story = outage(name, 15)
+    story = without_server(name, 15)
     story.call("m", 2, first, seconds=ended - 2)
     story.call("m", HEALED + 9, attempt=attempt)
     assert story.missed() == missed
@@ -679,7 +679,7 @@ def test_only_a_handler_inside_its_transaction_is_called_again(name, first, ende
     ("first", "attempt", "missed"), [("Cancelled", 1, []), ("Cancelled", 2, ["attempts"]), ("Ack", 1, ["repeats"])]
 )
 def test_the_only_worker_repeats_no_finished_job_after_a_long_outage(first, attempt, missed):
-    story = outage("alone", 40)
+    story = without_server("alone", 40)
     story.call("m", 2, first, seconds=30)
     story.call("m", HEALED, attempt=attempt)
     assert story.missed() == missed
@@ -689,7 +689,7 @@ def test_the_only_worker_repeats_no_finished_job_after_a_long_outage(first, atte
     ("called", "clean", "missed"), [(2.9, 5, []), (3.1, 5, ["time to recover"]), (2.9, 7, ["reports"])]
 )
 def test_a_late_return_to_work_is_found(called, clean, missed):
-    story = outage("job-trio", 15, resumes_within=3)
+    story = without_server("job-trio", 15, resumes_within=3)
     story.call("m", HEALED + called)
     story.health(HEALED - 10, HEALED + clean, degraded=True)
     (cell,) = check(story.history)  # without the probe, which would be work
