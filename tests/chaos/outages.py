@@ -202,6 +202,8 @@ def line(history, cells):
     """Return an outage's line in the table under `HEADING`. Handlers that lost their transaction are no repeats."""
     (episode,) = history.episodes
     cases = [Case(history, episode, each) for each in history.configurations.values()]
+    repeated = [call for case in cases for call in case.repeated()]
+    cancelled = sum(call.outcome == "Cancelled" for call in repeated)
     missed = sum(bool(cell.misses) for cell in cells)
     figures = [
         f"`{episode.fault}`",
@@ -209,7 +211,7 @@ def line(history, cells):
         f"{episode.lease_left:.1f}",
         sum(cell.messages for cell in cells),
         sum(cell.lost for cell in cells),
-        sum(len(case.repeated()) for case in cases),
+        f"{len(repeated)} ({cancelled} cancelled)" if cancelled else len(repeated),
         sum(len(case.overcharged()) for case in cases),
         f"{max(case.seconds_to_resume() for case in cases):.1f}" if episode.resumes_within else "–",
         "**false**" if any(miss.check == "reports" for cell in cells for miss in cell.misses) else "true",
