@@ -58,10 +58,8 @@ def restart_behind_pooler(lab):
 
 @contextmanager
 def switchover(lab):
-    lab.backend.set_read_only(on=True)
-    _until(lab, lab.episode.injected + lab.episode.planned - 1)
-    lab.backend.promote()
-    yield
+    with lab.backend.switching_over():
+        yield
     lab.network.apply(EVERYONE, Proxy.lead_to, lab.backend.server.url)
 
 

@@ -85,7 +85,7 @@ def app_with_defaults(url, loop, handlers_of_jobs):
             table = Table.standard(configuration.queue, ordered=configuration.ordered)
             job = Job(configuration.queue, Message, source=app.broker.queue(table, claim=Lease(configuration.lease)))
         if configuration.batch:
-            app.handle(job, size=2, wait=0.2, **options)(batch)
+            app.handle(job, size=2, wait=0.2, isolate_failures=True, **options)(batch)
         else:
             app.handle(job, **options)(one)
     return app

@@ -89,6 +89,13 @@ class ProductionPostgres(Production, Postgres):
         self.server = self.replica
         assert self.execute("SELECT pg_promote()") == [(True,)]
 
+    @contextmanager
+    def switching_over(self):
+        """Keep the server read-only during the block, and then promote the replica."""
+        self.set_read_only(on=True)
+        yield
+        self.promote()
+
 
 class ProductionMySql(Production, MySql):
     seconds_until = "timestampdiff(MICROSECOND, utc_timestamp(6), {}) / 1e6"
@@ -120,6 +127,13 @@ class ProductionMySql(Production, MySql):
         """Make the replica the server, once it has all commits. The old one keeps its connections."""
         self.replica.take_over_from(self.server)
         self.server = self.replica
+
+    @contextmanager
+    def switching_over(self):
+        """Make the server read-only, and promote the replica before the block, because that can take seconds."""
+        self.set_read_only(on=True)
+        self.promote()
+        yield
 
 
 def backend_for(server, configurations, folder, extra):
