@@ -70,6 +70,22 @@ class Database(Server):
     def dead_letters(self, job):
         return self.count(f"dead_{job.name}")
 
+    def effects(self):
+        """Return the messages that handlers have committed to the table `effects`."""
+        return [message for (message,) in self._backend.run("SELECT message FROM effects")]
+
+    async def alter(self, statement):
+        await self._backend.alter(statement)
+
+    @asynccontextmanager
+    async def refusing(self, jobs):
+        """Take the jobs' tables away during the block."""
+        for job in jobs:
+            await self.alter(f"ALTER TABLE {job.name} RENAME TO away_{job.name}")
+        yield
+        for job in jobs:
+            await self.alter(f"ALTER TABLE away_{job.name} RENAME TO {job.name}")
+
     async def expire_leases(self, jobs):
         past = "1000000000"
         if not self._backend.sqlite:
@@ -131,6 +147,14 @@ class PubSub(Server):
 
     def count(self, queue):
         return self._embedded.size(f"projects/{PUBSUB_PROJECT}/subscriptions/{queue}")
+
+    @asynccontextmanager
+    async def refusing(self, _jobs):
+        """Deny every call of a consumer during the block."""
+        self._embedded.faults.denied = {"StreamingPull", "Pull", "ModifyAckDeadline", "Acknowledge"}
+        self._embedded.end_streams()
+        yield
+        self._embedded.faults.denied = set()
 
     async def expire_leases(self, _jobs):
         await until(lambda: not self._embedded.service._ending)  # an open stream would take the messages again
