@@ -16,6 +16,7 @@ from actors.app.choice import Choice
 from actors.app.job_log import with_job_log
 from actors.app.service import Service
 from actors.cli.application import Application, runtime_of, with_application
+from actors.cli.refusals import how_to_start_the_others
 from actors.cli.signals import escalating
 from actors.cli.terminal import Terminal
 from actors.monitoring.counts import copy_counts, delivery_counts
@@ -23,7 +24,7 @@ from actors.monitoring.sampler import INTERVAL
 from actors.monitoring.status import StatusApp, name_application
 from actors.portal.asyncio_portal import run_asyncio
 from actors.reporting.job_output import JobOutput
-from actors.runtime import Instrument, Runtime, add_instrument, unconsumed, uses_asyncio
+from actors.runtime import Instrument, Runtime, add_instrument, leave_out, uses_asyncio
 from actors.schedule import Schedule
 from actors.subscription import AnySubscription
 
@@ -86,7 +87,8 @@ def run(
         if metrics not in instruments:
             options["instruments"] = [metrics, *instruments]
     job_output = JobOutput(terminal, terminal.as_json) if log_jobs else None
-    service = _service(application, Choice(only, excepted), options, job_output)
+    choice = Choice(only, excepted)
+    service = _service(application, choice, options, job_output)
     runtime = cast("Runtime", service.runtime)
     if port is not None:
         status = StatusApp(metrics=metrics, depth_interval=depth_interval or None)
@@ -94,7 +96,12 @@ def run(
     name_application(runtime, click.get_current_context().params["reference"])
 
     terminal.serving = True
-    code = trio.run(_serve, terminal, service, status, host, port or 0)
+    try:
+        code = trio.run(_serve, terminal, service, status, host, port or 0)
+    except Exception as failure:
+        if not isinstance(application, Runtime):
+            terminal.advice = how_to_start_the_others(failure, runtime, choice)
+        raise
     _print_ledgers(terminal, runtime)
     return code
 
@@ -112,7 +119,7 @@ def _service(
         chosen, left_out = choice.split([each for each in application if not isinstance(each, Schedule)])
         application = [*chosen, *(each for each in application if isinstance(each, Schedule))]
     runtime = runtime_of(application, **options)
-    unconsumed(runtime).extend(left_out)
+    leave_out(runtime, left_out)
     service = Service("asyncio" if uses_asyncio(runtime) else "trio")
     service.runtime = runtime
     service.brokers = [*dict.fromkeys(each.source.broker for each in left_out)]  # Handlers may publish to them.
