@@ -4,7 +4,7 @@ import json
 from typing import TypedDict
 
 from actors import App, Job
-from links.sql import Lease, SqlBroker, Table
+from links.sql import SqlBroker
 from settlement import Retry
 from tests.chaos.children import GRACE
 from tests.chaos.configurations import DEFAULT_LEASE
@@ -82,8 +82,7 @@ def app_with_defaults(url, loop, handlers_of_jobs):
         options = {"concurrency": SLOTS, "failures": {ServiceError: Retry()}}
         job = Job(configuration.queue, Message, ordered=configuration.ordered)
         if configuration.lease != DEFAULT_LEASE:
-            table = Table.standard(configuration.queue, ordered=configuration.ordered)
-            job = Job(configuration.queue, Message, source=app.broker.queue(table, claim=Lease(configuration.lease)))
+            options["lease"] = configuration.lease
         if configuration.batch:
             app.handle(job, size=2, wait=0.2, isolate_failures=True, **options)(batch)
         else:
