@@ -70,10 +70,13 @@ class Scene:
         """Make the server refuse every job's queue until the block has ended and health has reported that."""
         async with self.server.refusing(self.worker.jobs.values()):
             yield
-            await until(self._every_job_is_degraded, explain=self.worker.describe)
+            await until(self._no_job_can_receive, explain=self.worker.describe)
 
     def _is_disconnected(self):
         return sum(each.cause == "not connected" for each in self.worker.problems()) == len(self.worker.runtimes)
+
+    def _no_job_can_receive(self):
+        return sum(each.operation == "the link" for each in self.worker.problems()) == len(self.worker.jobs)
 
     def _every_job_is_degraded(self):
         return {each.name for each in self.worker.problems()} >= {job.name for job in self.worker.jobs.values()}
