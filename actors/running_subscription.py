@@ -318,7 +318,7 @@ class RunningSubscription:
                 self._set_link(LinkState.FAILED)
             elif self.keeps_leases:
                 self.update_state()
-            self.recorder.degrade(LINK, error, self)
+            self.recorder.update_cause(LINK, error, self)
 
     def connection_restored(self) -> None:
         """End the report of a link that has stayed attached while its broker reconnected, unless it still fails."""

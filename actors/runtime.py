@@ -652,7 +652,7 @@ class Runtime:
             on_connected=on_connected,
             needed=needed,
             paused=paused,
-            eager=lambda: any(running.keeps_leases for running in consumers),
+            eager=any(running.source.lease is not None for running in consumers),
         )
 
 

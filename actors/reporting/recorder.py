@@ -216,6 +216,14 @@ class LedgerRecorder:
         else:
             self._log_changed_cause(operation, str(reason))
 
+    def update_cause(self, operation: str, reason: object, reporter: object) -> None:
+        """Do as `degrade` does, but do not log a changed cause, because someone else logs it."""
+        if operation in self.degraded:
+            self.degraded[operation] = str(reason)
+            self._reporters[operation].add(reporter)
+        else:
+            self.degrade(operation, reason, reporter)
+
     def _log_changed_cause(self, operation: str, cause: str) -> None:
         logged = self._logged_causes[operation]
         now = trio.current_time()

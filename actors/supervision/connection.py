@@ -33,8 +33,8 @@ class Connection:
 
     `dependents` names the subscriptions that consume from the broker. `on_failure` is called with each connection
     failure after start-up, and `on_connected` with each connection. During a drain, the broker is reconnected only
-    while `needed()` is true or others use it. While `paused()` is true, it does not give up. While `eager()` is true,
-    it tries to connect about once a second.
+    while `needed()` is true or others use it. While `paused()` is true, it does not give up. With `eager`, it
+    tries to connect about once a second.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class Connection:
         on_connected: Callable[[], None] = lambda: None,
         needed: Callable[[], bool] = lambda: True,
         paused: Callable[[], bool] = lambda: False,
-        eager: Callable[[], bool] = lambda: False,
+        eager: bool = False,
     ) -> None:
         self._broker = broker
         self._role = role
@@ -95,7 +95,7 @@ class Connection:
                 else:
                     await self._fail_start_up(startup, error)
                 excused = not self._shared.may_give_up(self) or (startup.gate.is_set() and self._paused())
-                await self._back_off(self._supervisor.failed(error, paused=excused, eager=self._eager()))
+                await self._back_off(self._supervisor.failed(error, paused=excused, eager=self._eager))
 
     async def _hold(self, startup: StartUp) -> NoReturn:
         """Connect, and raise the error that ends the connection. Cancellation: the connection stays as it is."""

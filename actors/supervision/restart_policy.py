@@ -20,7 +20,7 @@ __all__ = ["EAGER_BACKOFF", "MAX_BACKOFF", "Decision", "GiveUp", "Restart", "Res
 MAX_BACKOFF = 30.0
 """The longest wait between retries, in seconds."""
 EAGER_BACKOFF = 1.0
-"""The longest wait between retries while a link keeps its leases, which are running out meanwhile."""
+"""The longest wait between retries for a source with leases, which may be running out meanwhile."""
 SHORTEST_ATTEMPT = 30.0
 """The seconds that an attempt to connect gets, however short the outage timeout is."""
 _MAX_DOUBLINGS = 30

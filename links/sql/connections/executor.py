@@ -204,6 +204,11 @@ class Executor:
         """Whether an operation is ready, and waits only for a connection."""
         return bool(self._scheduler.ready)
 
+    @property
+    def is_reconnecting(self) -> bool:
+        """Whether operations wait because there is no connection at all. The executor stops if that lasts."""
+        return self._connecting and not self._pool
+
     def submit(self, submission: Submission[Any]) -> None:
         """Queue an operation."""
         if self.error is not None:

@@ -160,7 +160,8 @@ class SqlLink(Link[R]):
                 running = self._running()
                 stalled = previous & running
                 previous = running
-                if stalled and punctual:
+                # Without a connection, the broker is about to report the true cause, once for all of its queues.
+                if stalled and punctual and not connections.queues.is_reconnecting:
                     checks_to_recover = _CHECKS_TO_RECOVER
                     self._stalled = stalled
                     self.degraded(_WAITING, f"table {spec.table.name!r} {_STALLED}")
