@@ -200,29 +200,10 @@ async def test_an_account_whose_grants_cannot_be_read_counts_as_exempt(url, monk
             await app.publish(ORDERS, 1)
 
 
-def binlog_position(server):
-    """Return the file and the offset at which the server's binary log ends."""
-    return run(server.url, "SHOW BINARY LOGS")[-1][:2]
-
-
-def replicate(primary, replica):
-    word = "MASTER" if primary.kind == "mariadb" else "SOURCE"
-    file, offset = binlog_position(primary)
-    options = {"HOST": "127.0.0.1", "PORT": urlsplit(primary.url).port, "USER": "tests", "PASSWORD": "secret"}
-    options |= {"LOG_FILE": file, "LOG_POS": offset, "SSL": int(primary.kind == "mysql")}
-    settings = ", ".join(f"{word}_{name} = {value!r}" for name, value in options.items())
-    run(replica.url, f"CHANGE {word.replace('SOURCE', 'REPLICATION SOURCE')} TO {settings}")
-    run(replica.url, "START REPLICA")
-    demote(replica.url)
-
-
 def switch_over(primary, replica):
     """Promote the replica once it has all that the primary had committed when it was demoted."""
     demote(primary.url)
-    ((events,),) = run(replica.url, "SELECT MASTER_POS_WAIT(%s, %s, 60)", *binlog_position(primary))
-    assert events >= 0
-    run(replica.url, "STOP REPLICA")
-    run(replica.url, "SET GLOBAL read_only = OFF")
+    replica.take_over_from(primary)
 
 
 @pytest.mark.long
@@ -245,7 +226,7 @@ async def test_a_switchover_under_load_loses_no_confirmed_publish_and_doubles_no
         own_server(kind, server_id="1", log_bin="binlog", binlog_format="ROW") as old,
         own_server(kind, server_id="2") as new,
     ):
-        replicate(old, new)
+        new.follow(old)
         run(old.url, "CREATE DATABASE shop")
         run(old.url, "CREATE TABLE shop.shipped (number INT)")
         async with faulty_network("127.0.0.1", urlsplit(old.url).port) as network:
