@@ -160,9 +160,15 @@ class Executor:
                         first_attempt.cancel()
                     await trio.sleep_forever()
 
+        failure = None
         with trio.CancelScope() as first_attempt:
             async with in_background(try_again):
-                await self.open()
+                try:
+                    await self.open()
+                except (ConnectionBroken, LinkRefused) as error:
+                    failure = error  # Raised here, it could form a group with a cancellation of the other task.
+        if failure is not None and not first_attempt.cancel_called:
+            raise failure
 
     async def run(self) -> None:
         """Serve until `close` or a failure, which `error` then gives. Raises any unexpected exception of a submission.

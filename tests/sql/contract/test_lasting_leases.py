@@ -6,7 +6,10 @@ import pytest
 import trio
 
 from actors import App, Job
+from links.errors import LinkRefused
 from links.sql import Lease, SqlBroker, Table
+from links.sql.connections.executor import Executor
+from links.sql.connections.pool import Pool
 from links.sql.leases.claims import Claim
 from links.sql.leases.writes import Extend, Settle
 from links.sql.model.session import Failure, StatementFailed
@@ -147,6 +150,20 @@ async def test_an_attempt_to_reconnect_that_hangs_does_not_hold_up_the_next(site
             network.silence()
             network.thaw()
             await until(lambda: not is_disconnected(runtime))
+
+
+async def test_a_refusal_at_the_time_limit_of_a_reconnect_is_not_raised_as_a_group():
+    """The executor would take a group for a bug, and close the links of its broker."""
+
+    async def refuse_at_the_limit():
+        await trio.lowlevel.checkpoint()
+        limit.cancel()
+        raise LinkRefused("read-only")
+
+    executor = Executor("database", Pool(refuse_at_the_limit, keep=1), None, bool, reconnects=True)
+    with trio.CancelScope() as limit:
+        await executor.open(after_loss=True)
+    assert limit.cancelled_caught
 
 
 @backends("sqlite lease")
