@@ -15,7 +15,7 @@ from typing import Any, Final
 
 PACKAGES: Final = {
     "amqp": ("python-qpid-proton", "rabbitmq-amqp-python-client", "aio-pika"),
-    "app": ("psycopg", "PyMySQL", "asyncpg", "uvloop", "procrastinate", "pgqueuer", "huey"),
+    "app": ("psycopg", "PyMySQL", "asyncpg", "uvloop", "procrastinate", "pgqueuer", "huey", "Django"),
     "import": ("psycopg", "asyncpg", "pgqueuer"),
     "mysql": ("PyMySQL", "firm-queue", "SQLAlchemy"),
     "postgres": (

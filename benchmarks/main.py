@@ -76,6 +76,7 @@ MODULES = {
     "app-jobs-mysql": "app.mysql",
     "app-jobs-sqlite": "app.sqlite",
     "app-huey": "app.sqlite",
+    "app-django": "app.django",
     "app-start": "app.start",
     "app-idle": "app.idle",
     "jobs-delete": "app.waiting_jobs",

@@ -44,6 +44,7 @@ RATIOS: Final = {
     "app-(asyncio|threads)": 1.5,
     "app-trio-log-jobs(-logging)?": 0.85,
     "app-defaults": 2,
+    "app-django": 2,
     "app-start(-create)?": 1 / 3,  # at most 3 times as long
     "app-idle": 1 / 1.5,  # at most 1.5 times the CPU time
     "jobs-delete": 0.1,
@@ -87,7 +88,12 @@ RATIOS: Final = {
     "payload-memory-.*": 0.33,
 }
 """The lowest acceptable ratio, by a pattern for the whole case name."""
-LIMITS: Final = {"sqlite-pickup-idle": 1, "amqp-artemis-stop": 1_000, r"\w+-latency-start.*": 3}
+LIMITS: Final = {
+    "app-django-sessions": 21,
+    "sqlite-pickup-idle": 1,
+    "amqp-artemis-stop": 1_000,
+    r"\w+-latency-start.*": 3,
+}
 """What our own figure must stay under, in the case's unit."""
 
 

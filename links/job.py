@@ -53,6 +53,20 @@ class Job(Generic[T]):
 
     @overload
     def __init__(
+        self: Job[None],
+        name: str,
+        model: None,
+        *,
+        lax: bool = False,
+        unique_key: bool = False,
+        priority: bool = False,
+        ordered: bool = False,
+        table: object = None,
+        broker: Broker | None = None,
+        source: Source[Any] | None = None,
+    ) -> None: ...
+    @overload
+    def __init__(
         self,
         name: str,
         model: type[T],

@@ -1,40 +1,173 @@
-"""Closes Django's database connections after each call of an application's function, if the program uses Django.
+"""Does for each call of an application's function what Django does for a request, if the program uses Django.
 
 Django keeps a connection for each thread, and closes it only at the end of a request. Without requests, a connection
-that the server has closed would fail every later job. `CONN_MAX_AGE` cannot be honored here: idle threads end, and
-would leave their connections open until a full garbage collection.
+that the server has closed would fail every later job. A handler thread keeps its connections between calls as
+`CONN_MAX_AGE` says, and closes them when it ends. Any other thread closes them after each call.
+
+Only what a call has used is touched, and no error of this clean-up reaches the call's outcome.
 """
 
 from __future__ import annotations
 
+import math
 import os
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+import sys
+import threading
+import time
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
 from importlib import import_module
-from typing import TypeVar
+from typing import Any, Final, TypeVar
 
-from actors.session.django_guard import loaded_django_db, unless_held
+from actors.session.django_guard import has_begun, loaded_django_db, unless_held
+from actors.session.handler_threads import at_end_of_thread
+from links.abc import log
 
 R = TypeVar("R")
 
 
+@contextmanager
+def _cleaning_up() -> Generator[None]:
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 -- a job's outcome must not depend on this
+        log.debug("cleaning up one of Django's connections raised %s, which affects no job", type(error).__name__)
+
+
+class _ThreadCaches(threading.local):
+    """The clients of Django's caches that the current thread's calls have created.
+
+    Django stores them in a context variable, and each call has a context of its own.
+    """
+
+    def __init__(self) -> None:
+        self._clients: dict[str, Any] = {}
+        self._settings: object = None
+        self._close_at: float | None = None
+
+    def lend(self) -> list[Any]:
+        """Put the clients into the current context. Return those that it has inherited, which belong to others."""
+        caches = _loaded_caches()
+        if caches is None:
+            return []
+        if caches.settings is not self._settings:  # A test has overridden CACHES.
+            self.drop()
+        for alias, client in self._clients.items():
+            caches[alias] = client
+        return [each for each in caches.all(initialized_only=True) if each not in self._clients.values()]
+
+    def collect(self, inherited: list[Any], max_age: float | None) -> None:
+        """Keep the clients that a call has created. Like a request, close them once `max_age` seconds have passed."""
+        caches = _loaded_caches()
+        if caches is None:
+            return
+        self._settings = caches.settings
+        for client in caches.all(initialized_only=True):
+            if client not in inherited and client not in self._clients.values():
+                self._clients[_alias_of(client, caches)] = client
+        if self._close_at is None:
+            self._close_at = math.inf if max_age is None else time.monotonic() + max_age
+        if time.monotonic() >= self._close_at:
+            self._close()
+
+    def drop(self) -> None:
+        """Close the clients, and forget them."""
+        self._close()
+        self._clients.clear()
+
+    def _close(self) -> None:
+        self._close_at = None
+        for client in self._clients.values():
+            with _cleaning_up():
+                client.close()  # A client connects again when it is next used.
+
+
+_CACHES: Final = _ThreadCaches()
+
+
+def _loaded_caches() -> Any:
+    return getattr(sys.modules.get("django.core.cache"), "caches", None)
+
+
+def _alias_of(client: object, caches: Any) -> str:
+    """Return the alias of a cache that is in use. Django's public way to look one up would create the others."""
+    storage = caches._connections  # noqa: SLF001
+    alias: str = next(each for each in caches if getattr(storage, each, None) is client)
+    return alias
+
+
 def call_with_django(function: Callable[[], R]) -> R:
-    """Call a blocking function in the current worker thread, and then close the thread's connections."""
+    """Call a blocking function in the current worker thread, and then close what the thread must not keep."""
     django_db = loaded_django_db()
-    if django_db is None:
-        return function()
-    django_db.close_old_connections()  # Other users of trio's threads may have left one here.
+    inherited: list[Any] = []
+    if django_db is not None:
+        with _cleaning_up():
+            _prepare_connections(django_db)
+            inherited = _CACHES.lend()
     try:
         return function()
-    except (django_db.OperationalError, django_db.InterfaceError):
-        # A function that runs the async ORM with `asyncio.run` uses a thread that the whole process shares.
-        close = import_module("asgiref.sync").sync_to_async(django_db.close_old_connections)
-        import_module("asyncio").run(close())
+    except Exception as error:
+        if django_db is not None and _may_be_lost(django_db, error):
+            # A function that runs the async ORM with `asyncio.run` uses a thread that the whole process shares.
+            with _cleaning_up():
+                close = import_module("asgiref.sync").sync_to_async(django_db.close_old_connections)
+                import_module("asyncio").run(close())
         raise
     finally:
-        for connection in django_db.connections.all():
-            with suppress(django_db.Error):  # The job's outcome must not depend on this.
-                connection.close()
+        if django_db := django_db or loaded_django_db():  # The call itself may have set Django up.
+            with _cleaning_up():
+                _end_call(django_db, inherited)
+
+
+def _may_be_lost(django_db: Any, error: BaseException) -> bool:
+    return isinstance(error, (django_db.OperationalError, django_db.InterfaceError))
+
+
+def _prepare_connections(django_db: Any) -> None:
+    for connection in django_db.connections.all(initialized_only=True):
+        connection.queries_log.clear()
+        _close_unless_reusable(django_db, connection)  # Other users of trio's threads may have left one here.
+        # This is CONN_HEALTH_CHECKS. Without it, each connection that a restart has closed would cost an attempt.
+        connection.health_check_enabled = True
+        connection.health_check_done = False
+
+
+def _end_call(django_db: Any, inherited: list[Any]) -> None:
+    keeps = at_end_of_thread(_close_everything)
+    for connection in django_db.connections.all(initialized_only=True):
+        _close_unless_reusable(django_db, connection)
+    with _cleaning_up():
+        _CACHES.collect(inherited, django_db.connections.settings["default"]["CONN_MAX_AGE"])
+    if not keeps:
+        _close_everything()
+
+
+def _close_unless_reusable(django_db: Any, connection: Any) -> None:
+    """Close a connection that is too old or broken, or whose open transaction would take in the next job's writes."""
+    if connection.connection is None:
+        return
+    with _cleaning_up():
+        if connection.autocommit and not connection.in_atomic_block and not has_begun(connection, in_doubt=False):
+            connection.close_if_unusable_or_obsolete()
+            return
+    _close(django_db, connection)
+
+
+def _close(django_db: Any, connection: Any) -> None:
+    with _cleaning_up():
+        connection.close()
+    if connection.in_atomic_block:  # Django would refuse to connect again until that block has ended.
+        del django_db.connections[connection.alias]
+
+
+def _close_everything() -> None:
+    """Close the connections and clients of the current thread."""
+    with _cleaning_up():
+        _CACHES.drop()
+        django_db = loaded_django_db()
+        for connection in django_db.connections.all(initialized_only=True):
+            connection.queries_log.clear()
+            _close(django_db, connection)
 
 
 async def await_with_django(function: Callable[[], Awaitable[R]]) -> R:
@@ -47,10 +180,10 @@ async def await_with_django(function: Callable[[], Awaitable[R]]) -> R:
         return await function()
 
     def close_connections() -> None:
-        for connection in django_db.connections.all():
+        for connection in django_db.connections.all(initialized_only=True):
             # Django's TestCase runs the ORM in the test's own thread, inside a transaction that has to stay open.
             if not connection.in_atomic_block:
-                with suppress(django_db.Error):
+                with _cleaning_up():
                     connection.close()
 
     # This variable lets the ORM run on the loop, where a task inherits the connections of whoever has opened the app.
@@ -65,7 +198,7 @@ async def await_with_django(function: Callable[[], Awaitable[R]]) -> R:
             return await function()
         finally:
             if runs_on_loop:
-                with suppress(django_db.Error):
+                with _cleaning_up():
                     django_db.connections.close_all()
             await asgiref.sync_to_async(close_connections)()  # noqa: ASYNC102 -- asyncio cancels only once
 
@@ -78,9 +211,9 @@ def close_lost_connections(raised: BaseException) -> None:
     has to fail.
     """
     django_db = loaded_django_db()
-    if django_db is None or not isinstance(raised, (django_db.OperationalError, django_db.InterfaceError)):
+    if django_db is None or not _may_be_lost(django_db, raised):
         return
-    for connection in map(unless_held, django_db.connections.all()):
-        if connection is not None and connection.connection is not None and not connection.is_usable():
-            with suppress(django_db.Error):
+    for connection in map(unless_held, django_db.connections.all(initialized_only=True)):
+        with _cleaning_up():
+            if connection is not None and connection.connection is not None and not connection.is_usable():
                 connection.close()

@@ -128,9 +128,10 @@ def with_application(function: Callable[..., int]) -> Callable[..., None]:
     @click.option("--json", "as_json", is_flag=True, help="Write one JSON object per line.")
     @click.option("--debug", is_flag=True, help="Show the traceback of every error.")
     @wraps(function)
-    def command(reference: str, *, as_json: bool, debug: bool, log_level: str = "warning", **options: Any) -> None:
-        terminal = Terminal(as_json=as_json, debug=debug, log_level=log_level)
+    def command(reference: str, *, as_json: bool, debug: bool, log_level: str | None = None, **options: Any) -> None:
         consumes = function.__name__ == "run"
+        default_level = "info" if consumes else "warning"
+        terminal = Terminal(as_json=as_json, debug=debug, log_level=log_level or default_level)
         with terminal.reporting():
             try:
                 # What the application prints while it is imported must not get into a result that a program parses.
@@ -139,7 +140,7 @@ def with_application(function: Callable[..., int]) -> Callable[..., None]:
             except KeyboardInterrupt:
                 terminal.note("warning", "stopped while importing the application, before anything was changed")
                 raise
-            with terminal.showing_log(exclusive=not consumes):
+            with terminal.showing_log(exclusive=not consumes, for_all_loggers=log_level is not None):
                 sys.exit(function(terminal, application, **options))
 
     return command

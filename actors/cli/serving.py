@@ -51,7 +51,12 @@ _ESCALATION: Final = {
     help="How often to count each queue for --port; 0 for never.",
 )
 @click.option("--grace", type=float, metavar="SECONDS", help="How long a drain waits for handlers.  [default: 15]")
-@click.option("--log-level", type=click.Choice(["debug", "info", "warning", "error"]), default="info")
+@click.option(
+    "--log-level",
+    type=click.Choice(["debug", "info", "warning", "error"]),
+    help="The lowest level to log. It applies to the application's loggers too, unless that has configured the root "
+    "logger.  [default: info for this library, and warning for others]",
+)
 @click.option("--log-jobs", is_flag=True, help="Log each finished call: its job, id, keys, attempt, time and outcome.")
 def run(
     terminal: Terminal,

@@ -183,8 +183,11 @@ class Terminal(logging.Handler):
         return code
 
     @contextmanager
-    def showing_log(self, *, exclusive: bool) -> Generator[None, None, None]:
-        """Show the library's log. Unless `exclusive`, leave that to the application's handlers if it has any."""
+    def showing_log(self, *, exclusive: bool, for_all_loggers: bool = False) -> Generator[None, None, None]:
+        """Show the library's log. Unless `exclusive`, leave that to the application's handlers if it has any.
+
+        With `for_all_loggers`, the log level also applies to a root logger that the application has not configured.
+        """
         root = logging.getLogger()
         with ExitStack() as stack:
             stack.callback(log.setLevel, log.level)
@@ -195,6 +198,9 @@ class Terminal(logging.Handler):
             if not _has_handlers(root) and (exclusive or not _has_handlers(log)):
                 stack.callback(root.removeHandler, self)
                 root.addHandler(self)  # for the application's own records too
+                if for_all_loggers:
+                    stack.callback(root.setLevel, root.level)
+                    root.setLevel(self._threshold)
             if exclusive:
                 stack.callback(logging.disable, root.manager.disable)
                 logging.disable(logging.NOTSET)

@@ -20,6 +20,7 @@ import sys
 import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from typing import Any, Final, NoReturn
 
 import attrs
@@ -30,7 +31,7 @@ from actors.reporting.calls import CALL_REPORT
 from actors.session.task_context import AFTER_CALL
 from links.abc import log
 
-__all__ = ["guarding_django", "loaded_django_db", "unless_held"]
+__all__ = ["guarding_django", "has_begun", "loaded_django_db", "unless_held"]
 
 _REMEDY: Final = (
     "Make the handler a plain def, or use App(…, loop='asyncio') and run each transaction in one call of sync_to_async"
@@ -47,6 +48,8 @@ _LEFT_OPEN: Final = (
     "Django's transaction on database {!r} was rolled back, because its code ended without committing it, and all "
     f"async functions on trio share the connection. Use `with transaction.atomic()`. {_REMEDY}"
 )
+_HAS_LOGGED_QUERY: Final = ContextVar("trio_settlement.has_logged_query", default=False)
+"""Whether the current handler call has run a statement that Django logs."""
 
 
 def loaded_django_db() -> Any:
@@ -138,7 +141,7 @@ class _SharedConnection:
             return not connection.commit_on_exit
         if connection.connection is None or connection.autocommit:
             return False
-        return bool(connection.settings_dict["AUTOCOMMIT"]) or _has_begun(connection)
+        return bool(connection.settings_dict["AUTOCOMMIT"]) or has_begun(connection)
 
     def update(self, task: Task) -> None:
         """Attribute every change of the level since the last update to the task that has been running."""
@@ -183,7 +186,17 @@ class _SharedConnection:
         if self.admit() is not None:
             self.refuse()
         self._guard.note_statement(in_transaction=not self.connection.autocommit)
+        self._clear_log_once()
         return execute(*arguments)
+
+    def _clear_log_once(self) -> None:
+        """With `DEBUG`, clear Django's query log at a handler call's first statement, unless a test is reading it."""
+        connection = self.connection
+        if connection.force_debug_cursor or not connection.queries_logged:
+            return
+        if CALL_REPORT.get(None) is not None and not _HAS_LOGGED_QUERY.get():
+            _HAS_LOGGED_QUERY.set(True)
+            connection.queries_log.clear()
 
     def refuse(self) -> NoReturn:
         """Tell the current task that its transaction was rolled back."""
@@ -220,17 +233,17 @@ class _SharedConnection:
         if not any(each.owner is owner for each in self.held):
             return False
         # If the settings turn autocommit off, even a read begins a transaction, which nobody needs to end.
-        return bool(connection.in_atomic_block or (connection.settings_dict["AUTOCOMMIT"] and _has_begun(connection)))
+        return bool(connection.in_atomic_block or (connection.settings_dict["AUTOCOMMIT"] and has_begun(connection)))
 
 
-def _has_begun(connection: Any) -> bool:
-    """Return whether a statement has run since the last commit or rollback. If the driver cannot tell, assume so."""
+def has_begun(connection: Any, *, in_doubt: bool = True) -> bool:
+    """Return whether a transaction is open on the server, or `in_doubt` if the driver cannot tell."""
     driver = connection.connection
     if connection.vendor == "postgresql":
         return bool(driver.info.transaction_status)
     if connection.vendor == "mysql" and hasattr(driver, "server_status"):
         return bool(driver.server_status & 1)  # SERVER_STATUS_IN_TRANS
-    return bool(getattr(driver, "in_transaction", True))
+    return bool(getattr(driver, "in_transaction", in_doubt))
 
 
 class _StandIn:

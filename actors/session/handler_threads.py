@@ -24,12 +24,31 @@ from typing import Any, Final, TypeVar, cast
 
 import trio
 
-__all__ = ["HandlerThreads", "call_in_own_thread"]
+__all__ = ["HandlerThreads", "at_end_of_thread", "call_in_own_thread"]
 
 R = TypeVar("R")
 
 _IDLE_TIMEOUT: Final = 1.0
 """The seconds after which an unused thread returns to trio's thread cache, where other code can use it."""
+
+
+class _CurrentThread(threading.local):
+    clean_ups: set[Callable[[], None]] | None = None
+    """While the thread serves a `HandlerThreads`, the functions to call when it stops."""
+
+
+_THREAD: Final = _CurrentThread()
+
+
+def at_end_of_thread(clean_up: Callable[[], None]) -> bool:
+    """Have the current handler thread call a function once, when it stops serving. The function must not raise.
+
+    Return False, and do nothing, in any other thread.
+    """
+    if _THREAD.clean_ups is None:
+        return False
+    _THREAD.clean_ups.add(clean_up)
+    return True
 
 
 async def call_in_own_thread(function: Callable[[], R]) -> R:
@@ -158,10 +177,17 @@ class HandlerThreads:
     # --- in the handlers' threads
 
     def _serve(self, first: list[_Call], scope: trio.CancelScope) -> None:
-        goes_on = self._make_call(first.pop(), scope)
-        while goes_on:
-            goes_on = self._serve_next(scope)
-        self._report()  # A request in the queue may have counted on this thread.
+        clean_ups = set[Callable[[], None]]()
+        _THREAD.clean_ups = clean_ups
+        try:
+            goes_on = self._make_call(first.pop(), scope)
+            while goes_on:
+                goes_on = self._serve_next(scope)
+            self._report()  # A request in the queue may have counted on this thread.
+        finally:
+            _THREAD.clean_ups = None
+            for clean_up in clean_ups:
+                clean_up()
 
     def _serve_next(self, scope: trio.CancelScope) -> bool:
         """Serve one item of the queue, and return whether this thread goes on."""

@@ -44,7 +44,7 @@ NewDatabase: TypeAlias = Callable[[], AbstractContextManager[Database]]
 
 
 def _tables(program: Program, jobs: int) -> list[str]:
-    return job_names(jobs) if program is APP else [program.table]
+    return [program.table] if program.table else job_names(jobs)
 
 
 def _has_rows(database: Database, tables: list[str], condition: str = "true") -> bool:
@@ -80,7 +80,7 @@ def finished(database: Database, program: Program, worker: Worker, count: int, *
         time.sleep(POLL_INTERVAL)
         ended = time.time()
     assert worker.progress()["calls"] == count, "a message was handled twice"
-    if program is APP:
+    if not program.table:
         assert not _has_rows(database, [f"dead_{table}" for table in tables]), "a message became a dead letter"
     return ended
 

@@ -21,4 +21,8 @@ PGQUEUER: Final = attrs.evolve(
 PROCRASTINATE: Final = attrs.evolve(
     programs.PROCRASTINATE, command=python("app.procrastinate_program", "procrastinate", "uvloop")
 )
+APP_ON_DJANGO: Final = Program("ours", python("app.django_program", "django"))
+PROCRASTINATE_ON_DJANGO: Final = attrs.evolve(
+    programs.PROCRASTINATE, command=python("app.procrastinate_django_program", "django", "procrastinate")
+)
 HUEY: Final = Program("huey", python("app.huey_program", "huey"), "task")

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager
 from functools import partial
 from types import MappingProxyType
-from typing import Any, TypeVar, overload
+from typing import Any, Self, TypeVar, overload
 
 import trio
 
@@ -23,6 +23,9 @@ from links.sql.connections.credentials import fetch_password
 from links.sql.connections.shared import Connections
 from links.sql.consuming.polling import AUTOMATIC
 from links.sql.database import Database
+from links.sql.dialect import Dialect
+from links.sql.django_database import DjangoDatabase
+from links.sql.django_tests import is_configured, remember_names
 from links.sql.inbox_table import InboxTable
 from links.sql.jobs import choose_table, dead_letter_group
 from links.sql.pauses import Pauses
@@ -44,6 +47,30 @@ R = TypeVar("R")
 def _reached_by(broker: SqlBroker) -> SqlBroker:
     """Return the broker with which a test has replaced `broker`, or else `broker` itself."""
     return redirected(broker, SqlBroker)
+
+
+def _dialect(
+    url: Url,
+    password: Callable[[], str] | None,
+    *,
+    listen_notify: bool | None,
+    direct_url: Url | None,
+    end_sessions: bool,
+) -> Dialect:
+    """Return the dialect for these arguments of a broker. Raises `ValueError` and `ModuleNotFoundError`."""
+    dialect = dialect_for(checked_url_text("url", url))
+    dialect.end_sessions = end_sessions
+    direct_text = None if direct_url is None else checked_url_text("direct_url", direct_url)
+    dialect.configure(direct_text, listen_notify=listen_notify)
+    if password is not None:
+        _check_password(password)
+        dialect.use_password(partial(fetch_password, password, dialect.name))
+    return dialect
+
+
+def _check_password(password: object) -> None:
+    if not callable(password) or sync_call_problem(password):
+        raise ValueError("password must be a synchronous function that takes no arguments and returns a str")
 
 
 class SqlBroker(Broker):
@@ -120,19 +147,63 @@ class SqlBroker(Broker):
     ) -> None:
         if type(end_sessions) is not bool:
             raise ValueError(f"end_sessions must be True or False, not {end_sessions!r}")
-        dialect = dialect_for(checked_url_text("url", url))
-        dialect.end_sessions = end_sessions
-        direct_text = None if direct_url is None else checked_url_text("direct_url", direct_url)
-        dialect.configure(direct_text, listen_notify=listen_notify)
-        if password is not None:
-            if not callable(password) or sync_call_problem(password):
-                raise ValueError("password must be a synchronous function that takes no arguments and returns a str")
-            dialect.use_password(partial(fetch_password, password, dialect.name))
+        dialect = _dialect(url, password, listen_notify=listen_notify, direct_url=direct_url, end_sessions=end_sessions)
+        remember_names()
         super().__init__(dialect.name)
         self._database = Database(self, dialect, positive("pool_size", pool_size))
         self.poll_interval = AUTOMATIC if poll_interval is None else seconds("poll_interval", poll_interval, zero=False)
         self._routes: dict[str, list[tuple[Table[Any], str | None]]] = {}
         """For each name that `publisher` can look up, the tables and groups that were registered under it."""
+
+    @classmethod
+    def from_django(
+        cls,
+        alias: str = "default",
+        *,
+        poll_interval: Duration | None = None,
+        listen_notify: bool | None = None,
+        direct_url: Url | None = None,
+        password: Callable[[], str] | None = None,
+        pool_size: int = 10,
+        end_sessions: bool = True,
+    ) -> Self:
+        """Return a broker for a database of Django's settings. This can be called before `django.setup()`.
+
+        The broker reads the settings whenever it opens, so it follows Django's runner and pytest-django to the test
+        database. It has connections of its own, and needs the `postgres` or `mysql` extra whatever driver Django uses.
+
+        * On PostgreSQL, all of libpq's parameters in `OPTIONS` apply, and so does `assume_role`.
+        * On MySQL and MariaDB, the socket, `read_default_file` and the TLS options that a URL can express apply. An
+          `init_command` may only set variables, and is not run.
+        * On SQLite, the database must be a file. For tests, set `"TEST": {"NAME": …}` in `DATABASES`.
+
+        Options that concern only Django's own connections, such as `pool` and `isolation_level`, are ignored. With any
+        other option, opening the broker raises `LinkRefused`. So it does in a test that may not use the database.
+
+        Args:
+            alias: The key in `DATABASES`.
+            poll_interval: As for `SqlBroker`.
+            listen_notify: As for `SqlBroker`.
+            direct_url: As for `SqlBroker`. Django's tests do not use it, because it names the real database.
+            password: As for `SqlBroker`. By default, Django's backend is asked for each new connection.
+            pool_size: As for `SqlBroker`.
+            end_sessions: As for `SqlBroker`.
+
+        Raises:
+            ValueError: An argument is invalid.
+        """
+        if not isinstance(alias, str) or "://" in alias:  # it could be a URL with a password
+            raise ValueError("alias must be a key of Django's DATABASES, such as 'default'; pass a URL to SqlBroker(…)")
+        if password is not None:
+            _check_password(password)
+        options = {"listen_notify": listen_notify, "direct_url": direct_url, "end_sessions": end_sessions}
+
+        def build(url: str, djangos_password: Callable[[], str] | None, **overrides: Any) -> Dialect:
+            return _dialect(url, password or djangos_password, **(options | overrides))
+
+        broker = cls("sqlite:///unused", poll_interval=poll_interval, pool_size=pool_size, end_sessions=end_sessions)
+        broker.database.follow(DjangoDatabase(alias, build))
+        return broker
 
     def __repr__(self) -> str:
         return f"<SqlBroker {self.name}>"
@@ -162,10 +233,11 @@ class SqlBroker(Broker):
             table, _ = table_and_group(table)
         broker = _reached_by(self)
         check_not_replaced(broker)
+        dialect = broker.database.known_dialect(to_connect=True)
         if isinstance(table, Pauses):
-            await create_pauses(broker.database.dialect, table.name)
+            await create_pauses(dialect, table.name)
         else:
-            await create_tables(broker.database.dialect, table)
+            await create_tables(dialect, table)
 
     def pauses(self, name: str = "paused_jobs") -> Pauses:
         """Return the table through which operators pause jobs in every worker, for `App(…, pauses=…)`. Does no I/O.
@@ -215,7 +287,7 @@ class SqlBroker(Broker):
             The transaction is rolled back. A commit that has begun may still take effect.
         """
         database = _reached_by(self).database
-        check_isolation(database.dialect, isolation)
+        check_isolation(database.known_dialect(), isolation)
         return own_transaction(database, isolation)
 
     @overload
@@ -290,6 +362,10 @@ class SqlBroker(Broker):
         if isinstance(table, Job) and table.source is not None:  # a second source could claim its rows in another way
             raise ValueError(f"job {table.name!r} already has a source; use job.source")
         table, group = table_and_group(table, group)
+        if table.locked_until is None or custom:  # What such a queue can do depends on the kind of database.
+            self._database.known_dialect()
+        elif is_configured():
+            self._database.read_settings()
         interval = self.poll_interval if poll_interval is None else seconds("poll_interval", poll_interval, zero=False)
         queue = SqlQueue(self._database, table, group, claim=claim, limit=limit, poll_interval=interval, custom=custom)
         self._route(queue.name, table, group)
@@ -398,10 +474,10 @@ class SqlBroker(Broker):
         if (broker := _reached_by(self)) is not self:
             return await broker.purge(table, older_than=older_than, group=group, dead_since=dead_since)
 
+        catalog = self._database.known_dialect().catalog
         if isinstance(table, Job) and dead_since is not None:
             table, group = self._dead_letters_of(table, group, dead_since)
         table = table.queue_table if isinstance(table, OutboxTable) else table
-        catalog = self._database.dialect.catalog
         age = seconds("older_than", older_than)
         purge: Purge | InboxPurge
         if isinstance(table, InboxTable):
@@ -468,6 +544,13 @@ class SqlBroker(Broker):
     connection = ShadowableAlias[Connections]("life")
     """For the runtime: the broker's current connections. Available only after it has connected."""
 
+    @contextmanager
+    def opened(self) -> Generator[None, None, None]:
+        """For the runtime: mark the broker as open during a block; see `links.abc.Broker.opened`."""
+        self._database.read_settings(to_connect=True)
+        with super().opened():
+            yield
+
     async def run(  # noqa: ASYNC128 -- `Connections.run` calls started
         self, close_timeout: Duration = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
@@ -501,6 +584,7 @@ class SqlBroker(Broker):
         """For the runtime: return the hooks that `actors.admin` uses; see `links.abc.Broker.admin`."""
         if not isinstance(queue, SqlQueue | SqlPublisher):
             return super().admin(queue)
+        self._database.read_settings()
         publisher = SqlPublisher(self._database, queue.table, queue.group)
         return TableAdmin(queue, publisher, queue.custom_events if isinstance(queue, SqlQueue) else ())
 
@@ -533,7 +617,11 @@ class SqlBroker(Broker):
         return JobQueue(queue, SqlPublisher(self._database, table, queue.group), dead_letter, has_headers)
 
     def _has_same_queues(self, other: Broker) -> bool:
-        return isinstance(other, SqlBroker) and self._database.dialect.names_same_tables(other.database.dialect)
+        if not isinstance(other, SqlBroker):
+            return False
+        self._database.read_settings()
+        other.database.read_settings()
+        return self._database.dialect.names_same_tables(other.database.dialect)
 
     def _adopt(self, queue: object) -> Any:
         if isinstance(queue, Pauses):
@@ -552,6 +640,7 @@ class SqlBroker(Broker):
 
         See `links.abc.Broker.creations`.
         """
+        self._database.known_dialect(to_connect=True)
         if isinstance(queue, Pauses):
             return [pauses_creation(self._database, queue.name)]
         known = [table for routes in self._routes.values() for table, _ in routes]

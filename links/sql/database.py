@@ -21,6 +21,7 @@ from links.sql.consuming.merged_poll import MergedPoll
 from links.sql.consuming.polling import PollSchedule
 from links.sql.consuming.store import QueueStore
 from links.sql.dialect import Dialect
+from links.sql.django_database import DjangoDatabase
 from links.sql.model.lock_waits import LockWaits
 from links.sql.model.operation import Lane, Operation
 from links.sql.model.session import Disconnected, Session, SessionError, is_contention, is_transient
@@ -64,16 +65,14 @@ class Database:
 
     def __init__(self, broker: Broker, dialect: Dialect, pool_size: int) -> None:
         self.broker = broker
-        self.dialect = dialect
-        self.pool = TransactionPool(dialect, 1 if dialect.single_writer else pool_size, durable=True)
-        """The connections for inboxes and `SqlBroker.transaction`."""
-        self._canonical = lru_cache(maxsize=1024)(dialect.canonical)
-        """Returns the canonical spelling of a table's name. It is cached, because every publish needs it."""
+        self._pool_size = pool_size
+        self.django: DjangoDatabase | None = None
+        """The entry of Django's settings that the broker follows. It can replace `dialect` while that is closed."""
+        self._use(dialect)
         self._attached: _Attached = {}
         self._problems: dict[tuple[str, PollSchedule], Problems | None] = {}
         """Where to report problems to the subscription of each attached link, by the link's table and poll schedule."""
         self._consumers: dict[Consumer, None] = {}
-        self._long_waits = LongWaits(dialect.name)
         self._probe: Submission[Any] | None = None
         self._writers: dict[Table[Any], TableWriter] = {}
         self._next_polls: dict[float, float] = {}
@@ -84,6 +83,37 @@ class Database:
         """For each destination of dead letters, the queues whose subscriptions name it, and their names."""
         self.moved_to: set[Identity] = set()
         """The tables to which a subscription moves dead letters."""
+
+    def _use(self, dialect: Dialect) -> None:
+        self.dialect = dialect
+        self.broker.name = dialect.name
+        self.pool = TransactionPool(dialect, 1 if dialect.single_writer else self._pool_size, durable=True)
+        """The connections for inboxes and `SqlBroker.transaction`."""
+        self._canonical = lru_cache(maxsize=1024)(dialect.canonical)
+        """Returns the canonical spelling of a table's name. It is cached, because every publish needs it."""
+        self._long_waits = LongWaits(dialect.name)
+
+    def follow(self, django: DjangoDatabase) -> None:
+        """Take the dialect from Django's settings from now on. They are not read yet."""
+        self.django = django
+        self._use(django.unread())
+
+    def read_settings(self, *, to_connect: bool = False) -> None:
+        """If the broker follows Django's settings and is closed, read them again. This raises nothing.
+
+        An open broker stays where it is, or it would move to the real database when the tests' one is destroyed.
+        """
+        if self.django is not None and not self.broker.is_open:
+            dialect = self.django.dialect(to_connect=to_connect)
+            if dialect is not self.dialect:
+                self._use(dialect)
+
+    def known_dialect(self, *, to_connect: bool = False) -> Dialect:
+        """Return the dialect after `read_settings`. Raises `LinkRefused` if the settings cannot be used."""
+        self.read_settings(to_connect=to_connect)
+        if self.dialect.refusal is not None:
+            raise LinkRefused(self.dialect.refusal)
+        return self.dialect
 
     def identify(self, table: str, group: str | None) -> Identity:
         """Return a value that is equal for all spellings of a queue."""
@@ -121,6 +151,7 @@ class Database:
         while True:  # until the broker's restart policy gives up
             await self.broker.until_up()
             await trio.lowlevel.checkpoint_if_cancelled()
+            self.dialect.check_allowed()  # The broker may have been open before Django's tests began.
             submission = Submission(operation, lane, on_done)
             if error := self_deadlock(self.dialect):
                 submission.finish(error)

@@ -6,9 +6,11 @@ from abc import abstractmethod
 from collections.abc import Callable, Collection
 from typing import Any, ClassVar, TypeAlias
 
+from links.errors import LinkRefused
 from links.sql.connections.connector import Connector
 from links.sql.connections.mutexes import OutboxMutex
 from links.sql.connections.runner import HandlerConnection, Runner
+from links.sql.django_tests import Address, refuse_original
 from links.sql.leases.store import LeaseStore
 from links.sql.locks.advisory_locks import AdvisoryStore
 from links.sql.locks.row_locks import RowLockStore
@@ -36,6 +38,14 @@ class Dialect(Connector):
 
     catalog: Catalog[Any, Any]
     inserter: Inserter
+    address: Address
+    """Where the database is, in the terms of Django's settings."""
+
+    def check_allowed(self) -> None:
+        """Raise `LinkRefused` if the database must not be used. Everything that connects or publishes calls this."""
+        if self.refusal is not None:
+            raise LinkRefused(self.refusal)
+        refuse_original(self.name, self.address)
 
     def configure(self, direct_url: str | None, *, listen_notify: bool | None) -> None:
         """Apply the broker's options. Raises `ValueError` if they are not supported."""
@@ -49,6 +59,10 @@ class Dialect(Connector):
     def use_password(self, fetch: Callable[[], str]) -> None:
         """Get each connection's password from `fetch`, which blocks and raises `LinkRefused` or `ConnectionBroken`."""
         raise ValueError(f"password must be None for {self.title}")
+
+    def require_role(self, role: str) -> None:
+        """Refuse any session that does not have the role for which the URL asks."""
+        raise ValueError(f"{self.title} cannot assume the role {role!r}")
 
     def create_database(self) -> None:
         """Create the database if it is a missing file. Blocks. Raises `LinkRefused`."""

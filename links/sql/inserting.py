@@ -19,7 +19,7 @@ from links.sql.connection_types import Awaited, Blocking
 from links.sql.frameworks import ApplicationCall, Target, commits_at_once
 from links.sql.model.codec import dump_headers, load_row, name_of
 from links.sql.schemas.job_or_table import table_and_group
-from links.sql.table import InboxColumns, Table, dialect_module, only_payloads_differ
+from links.sql.table import InboxColumns, Table, inserting_module, only_payloads_differ
 from links.sql.transaction import SqlConnection
 from links.sql.writing.explicit_ids import review_insert
 from links.sql.writing.inbox_ids import MessageId, Unstorable, as_text, text_problem
@@ -123,7 +123,7 @@ def insert_row(connection: Any, row: ApplicationRow, required: Inserter | None =
     """
 
     def work(target: Target) -> Any:
-        inserter: Inserter = dialect_module(target.dialect, "inserting").INSERTER
+        inserter: Inserter = inserting_module(target.dialect).INSERTER
         table = row.table if target.table == row.table.name else row.table.renamed(target.table)
         return inserter.apply(target.connection, row._replace(table=table))
 
@@ -146,7 +146,7 @@ def insert_record(connection: Any, table: InboxColumns, consumer: str, message_i
         raise ValueError(not_recorded(table, f"the id cannot be stored: {error}; {advice}")) from None
 
     def work(target: Target) -> Any:
-        recorder: type[Recorder] = dialect_module(target.dialect, "inserting").RECORDER
+        recorder: type[Recorder] = inserting_module(target.dialect).RECORDER
         if commits_at_once(target.connection, recorder):
             problem = (
                 "the connection is in autocommit mode and outside a transaction, so a failure after the record would "
@@ -512,7 +512,7 @@ def insert_many(
             raise
 
     def work(target: Target) -> Any:
-        inserter: Inserter = dialect_module(target.dialect, "inserting").INSERTER
+        inserter: Inserter = inserting_module(target.dialect).INSERTER
         moved = rows
         if target.table != to.table.name:
             found = to.table.renamed(target.table)
@@ -737,7 +737,7 @@ def insert_statement(
         ValueError: The dialect or style is unknown, or other arguments are invalid or conflict.
         PublishNotAccepted: The table has no column for a given value.
     """
-    inserter: Inserter = dialect_module(dialect, "inserting").INSERTER
+    inserter: Inserter = inserting_module(dialect).INSERTER
     check_style(style)
     to = _destination(table, group, unique_key=unique_key is not None, priority=priority is not None)
     row = application_row(

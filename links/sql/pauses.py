@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from datetime import datetime
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final, TypeVar
 
 import trio
@@ -47,7 +47,10 @@ class Pauses:
         self._database = database
         self._reached = reached
         """Returns the database that a call reaches, which is a test's if that has replaced the broker."""
-        self._store = PauseStore(database.dialect.catalog, name)
+
+    @cached_property
+    def _store(self) -> PauseStore:
+        return PauseStore(self._database.known_dialect().catalog, self.name)
 
     def __repr__(self) -> str:
         return f"<Pauses in {self.name!r} on {self.broker.name}>"
@@ -100,9 +103,7 @@ class Pauses:
         database = self._reached()
         broker = database.broker
         check_not_replaced(broker)
-        store = self._store
-        if database is not self._database:
-            store = PauseStore(database.dialect.catalog, self.name)
+        store = self._store if database is self._database else PauseStore(database.known_dialect().catalog, self.name)
 
         async def call() -> T:
             # The database's own limit for a locked table must pass first, because its error says more.

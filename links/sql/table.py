@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import sys
 from collections.abc import Callable, Collection, Iterable, Mapping
 from importlib import import_module
 from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, get_args, overload
 
 import attrs
 
+from links.extras import missing_extra
 from links.sql.ids import new_text_id
 from links.sql.sqlalchemy_tables import DIALECTS, declare
 from links.sql.times import NOW, TimeFormat, parse_format
@@ -44,6 +46,20 @@ def dialect_module(dialect: str, module: str) -> Any:
     if dialect not in _PACKAGES:
         raise ValueError(f"dialect must be one of {', '.join(_PACKAGES)}, not {dialect!r}")
     return import_module(f"links.sql.{_PACKAGES[dialect]}.{module}")
+
+
+def inserting_module(dialect: str) -> Any:
+    """Import the module that writes on the application's connections. If its driver is missing, say what to install."""
+    try:
+        return dialect_module(dialect, "inserting")
+    except ModuleNotFoundError as error:
+        if error.name not in ("psycopg", "pymysql"):
+            raise
+        missing = missing_extra(_PACKAGES[dialect], f"writing to {dialect}, through any driver,", error)
+        effect = ""
+        if error.name == "psycopg" and "django" in sys.modules:
+            effect = ". Django prefers psycopg 3 to psycopg2, so that changes the driver of the whole project"
+        raise ModuleNotFoundError(f"nothing was written: {missing}{effect}", name=error.name) from error
 
 
 def script(statements: Iterable[str]) -> str:

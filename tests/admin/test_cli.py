@@ -298,6 +298,17 @@ app = Subscription(broker.queue("orders"), ship, policy=Policy(dead_letter="dead
 
 
 @pytest.mark.servers
+@pytest.mark.parametrize("options", [[], ["--log-level", "info"]])
+def test_a_chosen_log_level_applies_to_the_applications_own_records(options, tmp_path):
+    program = FAILING.format(configure="").replace(
+        "    raise C", "    logging.getLogger('shop').info('packing')\n    raise C"
+    )
+    (tmp_path / "shop.py").write_text(program)
+    result = python(tmp_path, "-m", "actors.cli", "run", "shop:app", *options)
+    assert ("Info: packing" in result.stderr) is bool(options)
+
+
+@pytest.mark.servers
 @pytest.mark.parametrize("setup", LOGGING)
 @pytest.mark.costly
 def test_run_logs_failures_under_any_logging_configuration(setup, tmp_path):

@@ -72,3 +72,37 @@ def test_a_lost_connection_costs_only_the_job_that_met_it_and_none_is_left_open(
     done = python(tmp_path, "-c", PROGRAM, database)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout) == {"def": [2], "async": [2], "decorated": [2], "trio": [2]}
+
+
+def test_a_handler_thread_keeps_only_what_is_safe_for_the_next_job(database, tmp_path):
+    done = python(tmp_path, "-m", "tests.app.django_threads_program", database)
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout) == {
+        "kept": {"one session for each job": False, "one client for each job": False, "open clients": 0},
+        "no_max_age": {"one session for each job": True, "one client for each job": False, "open clients": 0},
+        "all_connections_are_lost_between_jobs": [],
+        "a_job_leaves_a_transaction_open": {"dead": [], "rows": [1, 3, 5]},
+        "closing_fails": [],
+        "logged_queries": [2] * 6,
+    }
+
+
+ON_PSYCOPG2 = """
+import sys, types
+import django.db
+sys.modules["psycopg"] = None
+from actors import Job
+from links.sql import insert
+
+class Connection(django.db.utils.ConnectionHandler):
+    vendor = "postgresql"
+    ops = types.SimpleNamespace(connection=None)
+
+insert(Connection(), Job("ship", int), 1)
+"""
+
+
+def test_insert_without_psycopg_3_names_the_extra_and_its_effect_on_django(tmp_path):
+    error = python(tmp_path, "-c", ON_PSYCOPG2).stderr.splitlines()[-1]
+    assert "needs the 'postgres' extra" in error
+    assert "changes the driver of the whole project" in error

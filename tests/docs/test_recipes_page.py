@@ -1,14 +1,18 @@
 """The Django and FastAPI programs of docs/recipes.md, as real processes on PostgreSQL."""
 
+import re
+import shutil
 import signal
 import sys
 
 import psycopg
 import pytest
 
+from actors import Job
+from links.sql import Table, insert_many
 from tests.docs.processes import running, succeed
 from tests.support.manual_pages import Page
-from tests.support.programs import ROOT
+from tests.support.programs import ROOT, python
 from tests.support.recipes import COMBINED, Store, carrier, count, save_files
 from tests.support.waiting import block_until
 
@@ -17,7 +21,7 @@ pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 SETTINGS = """
 import os, psycopg
 url = psycopg.conninfo.conninfo_to_dict(os.environ["DATABASE_URL"])
-database = {"ENGINE": "django.db.backends.postgresql", "NAME": url.pop("dbname"), "OPTIONS": url}
+database = {"ENGINE": "django.db.backends.postgresql", "NAME": url.pop("dbname"), "OPTIONS": url, "CONN_MAX_AGE": 60}
 DATABASES, INSTALLED_APPS = {"default": database}, ["shop"]
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 """
@@ -37,6 +41,9 @@ django.setup()
 recipe = pathlib.Path("shop/migrations/0002_jobs.py").rename("later")
 call_command("makemigrations", "shop")
 recipe.rename("shop/migrations/0002_jobs.py")
+call_command("migrate")
+call_command("migrate", "shop", "0001")
+assert not {"ship", "dead_ship"} & {*django.db.connection.introspection.table_names()}
 call_command("migrate")
 
 from shop.jobs import place_order
@@ -108,33 +115,48 @@ def test_django_jobs_go_on_after_the_server_closes_a_connection(connection, tmp_
     assert (shipped, dead) == (12, 0), log
 
 
-DJANGO_TEST = """
-import trio
-from django.test import TransactionTestCase
-from shop.jobs import place_order
-from shop.models import Order
-from worker import app
+RUNNERS = {
+    "django": ["django", "test", "--noinput"],
+    "pytest": ["pytest", "-ppytest_django.plugin", "-Werror"],
+}
+PARALLEL_RUNNERS = {
+    "django": [*RUNNERS["django"], "--parallel=2"],
+    "pytest": [*RUNNERS["pytest"], "-pxdist.plugin", "-n2"],
+}
 
-async def work():
-    async with app.open() as runtime:
-        await runtime.wait_for("ship", acked=1, within=60)
 
-class Shipping(TransactionTestCase):
-    def test_an_order_is_shipped(self):
-        place_order("lamp")
-        trio.run(work)
-        print(Order.objects.get().shipped)
+@pytest.mark.parametrize("runners", [RUNNERS, pytest.param(PARALLEL_RUNNERS, marks=pytest.mark.long)])
+def test_the_recipes_test_passes_and_leaves_the_development_jobs_alone(runners, connection, tmp_path, monkeypatch):
+    place_twelve_orders(tmp_path, connection, monkeypatch)
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.setenv("PYTEST_ADDOPTS", "")
+    shutil.copy(tmp_path / "shop" / "test_shipping.py", tmp_path / "shop" / "test_again.py")
+    for runner in runners.values():
+        done = python(tmp_path, "-m", *runner)
+        assert done.returncode == 0, done.stdout + done.stderr
+        assert re.search(r"Ran 2 tests|2 passed", done.stdout + done.stderr)
+    assert count(connection, "ship WHERE attempt = 1") == 12
+
+
+RESTARTING = """
+import itertools, restarting
+from actors import App, Job
+from links.sql import SqlBroker
+
+restarting.calls = itertools.count(995)
+app = App(SqlBroker({url!r}))
+app.handle(Job("ship", int), middleware=[restarting.restart])(lambda delivery: None)
 """
 
 
-def test_the_testing_guides_django_runner_leaves_the_development_jobs_alone(connection, tmp_path, monkeypatch):
-    place_twelve_orders(tmp_path, connection, monkeypatch)
-    _, runner = Page("testing").blocks("py")
-    (tmp_path / "shop" / "runner.py").write_text(runner)
-    (tmp_path / "shop" / "tests.py").write_text(DJANGO_TEST)
-    (tmp_path / "settings.py").write_text(SETTINGS + 'TEST_RUNNER = "shop.runner.Runner"')
-    assert "True" in succeed(tmp_path, "-m", "django", "test", "--noinput")
-    assert count(connection, "ship WHERE attempt = 1") == 12
+def test_a_worker_that_restarts_itself_uses_no_attempts(connection, database, tmp_path):
+    save_files(tmp_path)
+    (tmp_path / "leaky.py").write_text(RESTARTING.format(url=database))
+    connection.execute(Table.standard("ship").ddl("postgresql"))
+    insert_many(connection, Job("ship", int), range(500))
+    succeed(tmp_path, "-m", "actors.cli", "run", "leaky:app")
+    assert 0 < count(connection, "ship") <= 494
+    assert count(connection, "ship WHERE attempt > 1") == 0
 
 
 @pytest.fixture

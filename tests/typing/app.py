@@ -28,6 +28,8 @@ async def lifespan() -> AsyncGenerator[int]:
 
 
 EMAILS, LISTS = Job("emails", Email), Job("lists", list[Email])
+CLEAN_UP = Job("clean_up", None)
+assert_type(CLEAN_UP, Job[None])
 EITHER: Job[Email | int] = Job("either", Email | int)
 app = App(MemoryBroker(), lifespan=httpx.AsyncClient, grace=5)
 assert_type(App(MemoryBroker(), lifespan=lifespan), App[int])

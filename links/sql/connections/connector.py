@@ -33,6 +33,8 @@ class Connector(ABC):
     """The URL without credentials."""
     location: Hashable
     """A value that is equal for two URLs that obviously name the same database."""
+    refusal: str | None = None
+    """Why it must not connect, if it only stands in for a database whose settings could not be read."""
     end_sessions = True
     """Whether to end the server sessions of lost connections. This is the broker's option of the same name."""
 

@@ -124,7 +124,7 @@ def reserve_block(current: Transaction, delivery: Delivery[Any]) -> None:
 
 def check_one_call(dialect: Connector, limit: int, size: int) -> None:
     """Raise `ValueError` if a transaction for `size` deliveries would keep a link's others from being settled."""
-    if dialect.single_writer and limit > size:
+    if dialect.single_writer and limit > size and dialect.refusal is None:
         raise ValueError(
             f"transaction(…) locks the whole {dialect.title} database, so only one delivery, or one batch that shares "
             f"transaction(batch), may be in flight, but this subscription allows {limit}; use concurrency=1 and a "

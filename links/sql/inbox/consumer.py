@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
+from functools import cached_property, partial
 from itertools import count
 from typing import Any, Final, cast
 
@@ -134,13 +134,17 @@ class Consumer:
         self._consumer = consumer
         self._id_of = id_of
         self._database = broker.database
-        self._store = InboxStore(self._database.dialect.catalog, table, consumer)
         self._name = f"inbox {table.name!r}"
         self._records = table.queue_table
         self._running: dict[str, trio.Event] = {}
         """For each id that is being handled, an event that is set when that ends."""
         self._may_not_write = True
         """Whether to warn if the handler acknowledges without using its transaction. False after a use or a warning."""
+
+    @cached_property
+    def _store(self) -> InboxStore:
+        # A broker that follows Django's settings may learn its kind of database only when it opens.
+        return InboxStore(self._database.dialect.catalog, self.table, self._consumer)
 
     def review(self, source: Source[Any], limit: int, size: int) -> None:
         """Raise `ValueError` if the inbox's transaction would lock out other deliveries from the same SQLite file."""

@@ -13,6 +13,7 @@ from links.errors import LinkError
 from links.sql.connections.mutexes import SessionMutex
 from links.sql.connections.runner import run_blocking
 from links.sql.dialect import Dialect, Store
+from links.sql.django_tests import Address
 from links.sql.model.session import Result, SessionError
 from links.sql.model.statements import QueueSpec
 from links.sql.mysql.catalog import MysqlCatalog
@@ -42,11 +43,13 @@ class MysqlDialect(Dialect):
             check_unix_socket_support()
         self.name = parsed.name
         self.location = (parsed.unix_socket or (parsed.host, parsed.port), parsed.database)
+        self.address = Address("mysql", parsed.database, parsed.unix_socket or parsed.host, str(parsed.port))
 
     def use_password(self, fetch: Callable[[], str]) -> None:
         self.url = attrs.evolve(self.url, fetch_password=fetch)
 
     def session(self, *, durable: bool = False, exclusive: bool = False) -> MysqlSession:
+        self.check_allowed()
         return MysqlSession(self.url, end_sessions=self.end_sessions)
 
     def store(self, spec: QueueSpec) -> Store:

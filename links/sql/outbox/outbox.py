@@ -97,7 +97,7 @@ class Outbox:
         if longest < self.min_age:
             raise ValueError(f"max_interval must be at least min_age ({self.min_age:g} s), not {longest:g} s")
         self._backoff = RepublishBackoff(self.min_age, longest)
-        self._dialect = broker.database.dialect
+        self._dialect = broker.database.known_dialect()
         self._store = OutboxStore(self._dialect.catalog, table)
         self._call = partial(broker.database.call, table=table.table)
         self._publishers: dict[str, OutboxPublisher] = {}
@@ -448,7 +448,7 @@ class Outbox:
     @asynccontextmanager
     async def _locked(self, where: str) -> AsyncGenerator[OutboxMutex, None]:
         """Hold the outbox mutex for the block. Cancellation: it is released."""
-        mutex = self._dialect.outbox_mutex(self.table.table)
+        mutex = self.broker.database.dialect.outbox_mutex(self.table.table)
         try:
             while not await mutex.try_acquire():  # noqa: ASYNC110 -- another process has no event
                 await trio.sleep(_PAUSE)

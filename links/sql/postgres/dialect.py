@@ -16,6 +16,7 @@ from links.sql.connections.mutexes import SessionMutex
 from links.sql.connections.notifier import Consumers, Notifier
 from links.sql.connections.runner import Runner
 from links.sql.dialect import Dialect, Store
+from links.sql.django_tests import Address
 from links.sql.model.session import Result
 from links.sql.model.statements import QueueSpec
 from links.sql.model.timing import TIMING
@@ -62,6 +63,9 @@ class PostgresDialect(Dialect):
         self.name = self.url.name
         keys = ("host", "hostaddr", "port", "service", "dbname" if "dbname" in self.url.parameters else "user")
         self.location = tuple(map(self.url.parameters.get, keys))
+        given = self.url.parameters
+        host = given.get("host") or given.get("hostaddr", "")
+        self.address = Address("postgresql", given.get(keys[-1], ""), host, given.get("port", ""))
         self._direct: PostgresUrl | None = None
         self._listen_notify: bool | None = None
         self._listener: Listener | None = None
@@ -82,7 +86,11 @@ class PostgresDialect(Dialect):
         if self._direct:
             self._direct = attrs.evolve(self._direct, fetch_password=fetch)
 
+    def require_role(self, role: str) -> None:
+        self.url = attrs.evolve(self.url, role=role)
+
     def session(self, *, durable: bool = False, exclusive: bool = False) -> PostgresSession:
+        self.check_allowed()
         return PostgresSession(self._direct if exclusive and self._direct else self.url, exclusive=exclusive)
 
     def store(self, spec: QueueSpec) -> Store:

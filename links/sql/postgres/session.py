@@ -269,6 +269,12 @@ class PostgresSession(Session):
                 f"{name}: the server is read-only (a standby, or default_transaction_read_only is on); connect to the "
                 "primary, for example with target_session_attrs=read-write in the URL"
             )
+        role = self.url.role
+        if role is not None and (await self.execute("SELECT current_user::text")).value != role:
+            raise LinkRefused(
+                f"{name}: the session has not assumed the role {role!r}, probably because a connection pooler ignores "
+                "the options of a login; connect to the server directly, or run ALTER ROLE … SET role = … for the login"
+            )
         for setting, value, source in sources.rows:
             self._check_setting(name, setting, value, chosen=source == "client")
 

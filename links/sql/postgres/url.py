@@ -46,12 +46,14 @@ class PostgresUrl:
         ambiguous: The host, port or database may contain part of a password, so they must not be shown.
         parameters: libpq's connection parameters.
         fetch_password: Returns the password for each new connection; see `Dialect.use_password`.
+        role: The role that a session must have; see `Dialect.require_role`.
     """
 
     name: str
     ambiguous: bool
     parameters: Mapping[str, str] = attrs.field(repr=False)
     fetch_password: Callable[[], str] | None = attrs.field(default=None, repr=False)
+    role: str | None = None
 
     @property
     def conninfo(self) -> str:
@@ -89,6 +91,11 @@ def parse(url: str) -> PostgresUrl:
     return PostgresUrl(name, ambiguous, parameters)
 
 
+def is_parameter(name: str) -> bool:
+    """Return whether libpq has a connection parameter of this name."""
+    return name.isidentifier() and _parameters(f"{name}=''") is not None
+
+
 def _parameter_problem(start: str, query: str) -> str | None:
     """Name the first parameter that libpq refuses, with a remedy. `start` is the URL without its query.
 
@@ -109,7 +116,7 @@ def _parameter_problem(start: str, query: str) -> str | None:
             return None
         if not re.fullmatch(r"[\w.-]+", name):
             return None
-        if _parameters(f"{name}=''") is not None:
+        if is_parameter(name):
             return f"the value of {name!r} is malformed, so percent-encode it, and put '&' between parameters"
         return (
             f"{name!r} is not one, so correct its spelling or use libpq's equivalent, such as "

@@ -14,6 +14,7 @@ from links.errors import LinkRefused
 from links.sql.connections.executor import Executor
 from links.sql.connections.notifier import Consumers
 from links.sql.dialect import Dialect, Store
+from links.sql.django_tests import Address
 from links.sql.model.statements import QueueSpec
 from links.sql.schemas.prepared import PreparedQueue
 from links.sql.sqlite.catalog import SqliteCatalog, canonical_name
@@ -91,8 +92,10 @@ class SqliteDialect(Dialect):
         self.name = _without_stray_white_space(url)
         self._given_path = _path(self.name)
         self.path = self.location = Path(os.path.abspath(self._given_path))  # noqa: PTH100 -- Path.absolute keeps ".."
+        self.address = Address("sqlite", str(self.path))
 
     def create_database(self) -> None:
+        self.check_allowed()
         advice = _spelling_advice(self._given_path)
         is_new = not os.path.exists(self.path)  # noqa: PTH110 -- Path.exists can raise
         try:
@@ -104,6 +107,7 @@ class SqliteDialect(Dialect):
             log.warning("%s: created the file %r; %s", self.name, str(self.path), advice)
 
     def session(self, *, durable: bool = False, exclusive: bool = False) -> SqliteSession:
+        self.check_allowed()
         return SqliteSession(self.path, self.name, durable=durable)
 
     def store(self, spec: QueueSpec) -> Store:
