@@ -20,6 +20,7 @@ from actors.reporting.blocking import BlockingWatch
 from actors.reporting.handler_problems import HandlerProblems
 from actors.reporting.health import RunningCall, Statistics
 from actors.reporting.recorder import LedgerRecorder
+from actors.session.batch_worker import BatchWorker
 from actors.session.link_actor import LinkActor
 from actors.session.services import Services
 from actors.session.stragglers import Stragglers
@@ -384,6 +385,12 @@ class RunningSubscription:
                 raise AssertionError(f"a subscription cannot change from {self._cause} to {cause}; this is a bug")
             self._cause = cause
             self._dispatch(StateChanged(self.subscription.name, state, cause.value))
+
+    @property
+    def filling(self) -> int:
+        """The number of deliveries in a batch that only waits for more of them, or 0 if there is no such batch."""
+        workers = () if self._session is None else self._session.pool.workers
+        return next((each.collector.filling for each in workers if isinstance(each, BatchWorker)), 0)
 
     def skip_batch_wait(self) -> None:
         """Start the batch that is being filled, if there is one, without waiting for more deliveries."""

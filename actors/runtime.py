@@ -698,10 +698,9 @@ async def until_cancelled(runtime: Runtime) -> None:
     await runtime._cancelled.wait()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
 
-def skip_batch_waits(runtime: Runtime) -> None:
-    """Internal. Start every batch that is being filled, without waiting for more deliveries."""
-    for running in runtime._subscriptions.values():  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
-        running.skip_batch_wait()
+def running_subscriptions(runtime: Runtime) -> list[RunningSubscription]:
+    """Internal. Return what runs each subscription, for a test that waits until they are idle."""
+    return [*runtime._subscriptions.values()]  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
 
 def add_instrument(runtime: Runtime, instrument: Instrument) -> None:

@@ -1,16 +1,16 @@
-"""Helpers for testing a handler without a broker."""
+"""What `App.testing` yields, and helpers for testing a handler without a broker."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeVar
 
-from actors.app.in_memory import AppTest
+from actors.app.app_test import AppTest, BlockingAppTest
 from actors.subscription import check_handler
 from settlement.delivery import NO_HEADERS, Delivery
 from settlement.outcomes import Ack, Outcome, is_outcome, no_outcome
 
-__all__ = ["AppTest", "a_delivery", "make_delivery", "run_once"]
+__all__ = ["AppTest", "BlockingAppTest", "a_delivery", "make_delivery", "run_once"]
 
 T = TypeVar("T")
 

@@ -134,6 +134,44 @@ class Resource(Hashable, Protocol):
         """Wait for the broker, and raise `LinkRefused` if the table is unsuitable. Cancellation: no effect."""
 
 
+class TestedQueues(Protocol):
+    """What one run of `App.testing` needs from its broker, beyond the operator's tools.
+
+    The async methods need the broker to be open, except for `read`. Cancelling one that only reads has no effect.
+    """
+
+    def polled_often(self, source: Source[Any]) -> Source[Any]:
+        """Return a source like this one that soon notices messages which nothing announces. This does no I/O."""
+        ...
+
+    def received(self, source: Source[Any], deliveries: Sequence[Delivery[Any]]) -> None:
+        """Note that these messages have been delivered, so that they may get new delays."""
+
+    async def next_delay(self, sources: Sequence[Source[Any]]) -> float | None:
+        """Return the seconds of virtual time until the first delay in these queues ends, or None if there is none."""
+
+    async def skip_delay(self, sources: Sequence[Source[Any]]) -> None:
+        """Advance virtual time to the end of the delay that `next_delay` has found. Cancellation: it may have ended."""
+
+    async def has_work(self, source: Source[Any], held: int) -> bool:
+        """Return whether more than `held` messages of a queue are claimed, or could be claimed now."""
+        ...
+
+    async def read(self, source: Source[Any], dead_letters: Policy | None) -> list[bytes]:
+        """Return the bodies of a queue's ready and then its delayed messages, or with a policy its dead letters."""
+        ...
+
+    def read_blocking(self, source: Source[Any], dead_letters: Policy | None) -> list[bytes]:
+        """Do what `read` does, from any thread, even while that blocks the broker's event loop."""
+        ...
+
+
+def queues_for_test(broker: Broker) -> TestedQueues | None:
+    """Return a new view of a broker for one test, or None if the transport cannot skip delays."""
+    hook = getattr(broker, "_queues_for_test", None)
+    return None if hook is None else cast("TestedQueues", hook())
+
+
 def guarded(source: Source[Any], handler: F) -> F:
     """Let a source wrap a handler or middleware, so that its database writes are undone unless it acknowledges."""
     return source._guarded(handler)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Hashable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Hashable, Iterable, Mapping
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -19,6 +19,7 @@ from datetime import datetime, tzinfo
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar, Unpack, cast, overload
 
+from actors.app.app_test import AppTest
 from actors.app.building import (
     DeclaredHandler,
     DeclaredSchedule,
@@ -30,10 +31,10 @@ from actors.app.building import (
 from actors.app.calling import Loop
 from actors.app.choice import Choice
 from actors.app.handlers import check_annotation
-from actors.app.in_memory import AppTest
+from actors.app.harness import Harness
 from actors.app.inventory import Inventory, unhandled_jobs
 from actors.app.job_log import with_job_log
-from actors.app.placement import Placement, PlacementForTest
+from actors.app.placement import Placement, PlacementForTest, PlacementInHarness
 from actors.app.service import Service
 from actors.app.signatures import BatchDecorator, Decorator, HandlerOptions, RuntimeOptions
 from actors.app.unawaited import mark_as_async, must_be_awaited
@@ -490,8 +491,8 @@ class App(Generic[S]):
             )
         service, placement = self._open
         publisher = placement.queue(job).publisher
-        if placement.in_memory:
-            # A test in memory must refuse the options that the job's real broker would.
+        if placement.in_harness:
+            # A test must refuse the options that the job's real broker would.
             check_message_options(job, job.broker or self.broker, options)
         else:
             check_message_options(job, publisher.broker, options)
@@ -578,18 +579,47 @@ class App(Generic[S]):
         placement = Placement(self.broker)
         if broker is not None and broker is not self.broker:
             _check_broker(broker)
-            placement = PlacementForTest(broker, [self.broker], self._jobs.values(), in_memory=False)
+            placement = PlacementForTest(broker, [self.broker])
         return self._opened(placement, lifespan, consume=consume, create=create, log_jobs=log_jobs)
+
+    def testing(self, *, broker: Broker | None = None, lifespan: Lifespan[S] | None = None) -> Harness:
+        """Run the app's lifespan and handlers for a test, during an `async with` block or a plain `with` block.
+
+        Every job is on the test's broker, even one that has a broker of its own. `publish` still refuses what the job's
+        real broker would. Schedules, added subscriptions, pauses, `rate`, `breaker` and a handler's own `dead_letter`
+        are left out. Code that uses another broker of the app, its jobs or its pauses gets a `RuntimeError`, and so
+        does the test. Inboxes and `SqlBroker.transaction` move to the test's broker instead, if that is a SQL broker.
+
+        In memory, `lease` is left out too, the order of a key is not kept across retries, and `links.sql.insert`
+        refuses the app's jobs. On a database, missing tables are created. `insert` writes through your own connection,
+        which must reach that database, and must commit.
+
+        The queues of the app's jobs and their dead letters must be empty at first. What is left in them is deleted
+        once the app has stopped, even after a failure.
+
+        Args:
+            broker: A `SqlBroker` or a `MemoryBroker`. The default is a new `MemoryBroker`, and never the app's own.
+            lifespan: A lifespan to use in place of the app's, such as one that yields a test's client.
+
+        Returns:
+            A context manager. `async with` yields an `actors.testing.AppTest`. A plain `with`, for a synchronous test,
+            runs the app in a thread and yields an `actors.testing.BlockingAppTest`.
+
+        Raises:
+            ValueError: The broker is of another transport, or a table has custom statements.
+            RuntimeError: A queue is not empty, trio's clock is frozen, the test is inside Django's `atomic`, or a plain
+                `with` is used on an event loop. Nothing was consumed or deleted. See `open` for other errors.
+
+        Cancellation:
+            As for `open`. Emptying the queues then takes up to ten seconds.
+        """
+        if broker is not None:
+            _check_broker(broker)
+        return Harness(self, broker, lifespan)
 
     @asynccontextmanager
     async def in_memory(self, *, lifespan: Lifespan[S] | None = None) -> AsyncGenerator[AppTest, None]:
-        """Run the app's lifespan and handlers on a new `MemoryBroker` during an `async with` block, for a test.
-
-        `publish` then reaches that broker, but still refuses what the app's own would. Schedules, added subscriptions,
-        pauses, `lease`, `rate` and `breaker` are left out, and the order of a key is not kept across retries. Code that
-        uses the brokers of the app, its jobs or its pauses, or passes one of its jobs to `links.sql.insert`, gets a
-        `RuntimeError`, and so does the test. For a transaction, pass a SQL broker to `open` instead. `insert` writes
-        through your own connection, so point the whole application at a test database.
+        """Run the app on a new `MemoryBroker` during an `async with` block, as `testing` does without a broker.
 
         Args:
             lifespan: A lifespan to use in place of the app's, such as one that yields a test's client.
@@ -600,22 +630,19 @@ class App(Generic[S]):
         Cancellation:
             As for `open`.
         """
+        async with self.testing(lifespan=lifespan) as test:
+            yield test
+
+    def _placement_in_harness(self, broker: Broker | None) -> PlacementInHarness:
+        """Put every job on a test's broker, which is a new `MemoryBroker` by default. Raises `ValueError`."""
         from links.memory import MemoryBroker  # noqa: PLC0415 -- only tests need it
 
-        memory = MemoryBroker()
+        if broker is None:
+            broker = MemoryBroker()
         real = [self.broker]
         if self._pauses is not None:
             real.append(self._pauses.broker)
-        placement = PlacementForTest(memory, real, self._jobs.values(), in_memory=True)
-
-        async def wait(until_finished: Callable[[], Awaitable[None]]) -> None:
-            await service.call(until_finished)
-            placement.raise_refusal()
-
-        with placement.enforced():
-            service = self._service(placement, lifespan)
-            async with service.open():
-                yield AppTest(cast("Runtime", service.runtime), memory, wait)
+        return PlacementInHarness(broker, real, self._jobs.values(), in_memory=isinstance(broker, MemoryBroker))
 
     @asynccontextmanager
     async def _opened(
@@ -659,10 +686,14 @@ class App(Generic[S]):
         finally:
             self._open = None
 
-    def _parts(self, placement: Placement, service: Service | None) -> tuple[list[AnySubscription], list[Schedule]]:
-        """Build the app's subscriptions and schedules. A test in memory gets only the subscriptions of handlers."""
-        subscriptions = [self._built(each, placement, service) for each in self._handlers.values()]
-        if placement.in_memory:
+    def _parts(
+        self, placement: Placement, service: Service | None, handlers: Iterable[DeclaredHandler] | None = None
+    ) -> tuple[list[AnySubscription], list[Schedule]]:
+        """Build the app's subscriptions and schedules. `testing` gets only those of its versions of the `handlers`."""
+        if handlers is None:
+            handlers = self._handlers.values()
+        subscriptions = [self._built(each, placement, service) for each in handlers]
+        if placement.in_harness:
             return subscriptions, []
         subscriptions += [
             placed_subscription(each, placement) for each in self._added if not isinstance(each, Schedule)
@@ -684,6 +715,7 @@ class App(Generic[S]):
         consume: bool = True,
         choice: Choice = Choice(),
         job_output: JobOutput | None = None,
+        handlers: Iterable[DeclaredHandler] | None = None,
         **overrides: Any,
     ) -> Service:
         """Build one run of the app, with a runtime unless it only publishes. This does no I/O."""
@@ -696,7 +728,7 @@ class App(Generic[S]):
         )
         brokers = [placement.broker, *(placement.queue(job).publisher.broker for job in self._jobs.values())]
         if consume:
-            subscriptions, schedules = self._parts(placement, service)
+            subscriptions, schedules = self._parts(placement, service, handlers)
             if not subscriptions and not schedules:
                 raise ValueError(
                     "the app has no handler, so there is nothing to run; import the modules that declare its handlers, "

@@ -25,7 +25,7 @@ from settlement.policy import Policy
 _MAX_ATTEMPTS: Final = 5
 _POLICY_OPTIONS: Final = tuple(field.name for field in attrs.fields(Policy))
 _REAL_WORLD: Final = ("rate", "breaker", "dead_letter")
-"""The options that a test in memory leaves out, because they would wait in real time or reach another broker."""
+"""The options that `App.testing` leaves out, because they would wait in real time or reach another broker."""
 _DECIDED_BY_THE_JOB: Final = {
     "decode": (
         "its messages are JSON of its type. To consume another format, use "
@@ -72,10 +72,10 @@ class DeclaredHandler:
         self._check_option_names()
         of_policy = _chosen(options.pop("policy", Policy()))
         options = {**of_policy, **options}
-        if placement.in_memory:
+        if placement.in_harness:
             options = {name: each for name, each in options.items() if name not in _REAL_WORLD}
-            if job.options.get("ordered"):
-                options["concurrency"] = 1
+        if placement.in_memory and job.options.get("ordered"):
+            options["concurrency"] = 1
 
         safe: dict[str, Any] = {
             "max_attempts": _MAX_ATTEMPTS,

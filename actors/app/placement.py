@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable
+from collections.abc import Collection, Generator, Iterable
 from contextlib import contextmanager
 from typing import Any, TypeVar, cast
 
+import attrs
+
 from actors.supervision.pause_follower import PauseTable
-from links.abc import Broker, JobQueue
+from links.abc import Broker, JobQueue, Source
 from links.job import Job
-from links.runtime import OPEN_BROKER, Replacement, adopt
+from links.runtime import OPEN_BROKER, Replacement, adopt, queues_for_test
 
 Q = TypeVar("Q")
 
@@ -19,9 +21,11 @@ class Placement:
 
     Attributes:
         broker: The broker of the jobs that name none.
-        in_memory: Whether that is the broker of `App.in_memory`, which carries every job.
+        in_harness: Whether that is the broker of `App.testing`, which carries every job. Only handlers run then.
+        in_memory: Whether it is also a `MemoryBroker`.
     """
 
+    in_harness = False
     in_memory = False
 
     def __init__(self, broker: Broker) -> None:
@@ -38,13 +42,9 @@ class Placement:
         return self._queues[job, lease]
 
     def _choose_queue(self, job: Job[Any], lease: float | None) -> JobQueue:
-        if self.in_memory:
-            return self.broker.job_queue(job.name, None)
-        broker = self.broker
-        if job.broker is not None and not self.replaces(job.broker):
-            broker = job.broker
+        broker = self._broker_of(job)
         check_options(job, broker, job.options)
-        source = self.moved(job.source, f"the source of job {job.name!r}")
+        source = self._source_of(job)
         if lease is None:
             return broker.job_queue(job.name, source, **job.options)
         if "lease" not in broker.job_options:
@@ -53,6 +53,14 @@ class Placement:
                 "handler can choose; remove the option, or give the job a SQL broker with Job(…, broker=…)"
             )
         return broker.job_queue(job.name, source, lease=lease, **job.options)
+
+    def _broker_of(self, job: Job[Any]) -> Broker:
+        if job.broker is None or self.replaces(job.broker):
+            return self.broker
+        return job.broker
+
+    def _source_of(self, job: Job[Any]) -> Source[Any] | None:
+        return self.moved(job.source, f"the source of job {job.name!r}")
 
     def replaces(self, broker: Broker) -> bool:  # noqa: ARG002 -- for overrides
         """Return whether a test has replaced this broker."""
@@ -70,7 +78,7 @@ class Placement:
         if equivalent is None:
             raise ValueError(
                 f"{role} is on {broker.name}, which this test replaces, and cannot be moved to "
-                f"{self.broker.name}; nothing was published or received. Use app.in_memory(), or give the application "
+                f"{self.broker.name}; nothing was published or received. Use app.testing(), or give the application "
                 "the URL of a test server and use app.open() without broker="
             )
         return cast("Q", equivalent)
@@ -86,14 +94,11 @@ class Placement:
 
 
 class PlacementForTest(Placement):
-    """The queues of an app whose `real` brokers a test has replaced. `jobs` are all that the app knows."""
+    """The queues of an app whose `real` brokers a test has replaced. `insert` refuses the `jobs_in_memory`."""
 
-    def __init__(self, broker: Broker, real: Iterable[Broker], jobs: Iterable[Job[Any]], *, in_memory: bool) -> None:
+    def __init__(self, broker: Broker, real: Iterable[Broker], jobs_in_memory: Iterable[Job[Any]] = ()) -> None:
         super().__init__(broker)
-        self.in_memory = in_memory
-        jobs_in_memory = [*jobs] if in_memory else []
-        replaced = [*real, *(job.broker for job in jobs_in_memory if job.broker is not None)]
-        self._replacement = Replacement(replaced, broker, jobs_in_memory, self._note_refusal)
+        self._replacement = Replacement([*real], broker, [*jobs_in_memory], self._note_refusal)
         self._unreported: RuntimeError | None = None
 
     def replaces(self, broker: Broker) -> bool:
@@ -129,6 +134,52 @@ class PlacementForTest(Placement):
         is_in_runtime = OPEN_BROKER.get() is not None
         if is_in_runtime:
             self._unreported = error
+
+
+class PlacementInHarness(PlacementForTest):
+    """The queues of an app under `App.testing`, which are all on the test's broker. `jobs` are those that it knows.
+
+    Attributes:
+        tested: The test's view of that broker.
+    """
+
+    in_harness = True
+
+    def __init__(self, broker: Broker, real: Iterable[Broker], jobs: Collection[Job[Any]], *, in_memory: bool) -> None:
+        tested = queues_for_test(broker)
+        if tested is None:
+            raise ValueError(
+                f"app.testing() cannot use {type(broker).__name__}, whose delays cannot be skipped and whose messages "
+                "cannot be read without delivering them; pass a SqlBroker or no broker, or use app.open(broker=…)"
+            )
+        of_jobs = [job.broker for job in jobs if job.broker is not None]
+        super().__init__(broker, [*real, *of_jobs], jobs if in_memory else ())
+        self.tested = tested
+        self.in_memory = in_memory
+        self._known = {job.name for job in jobs}
+
+    def _choose_queue(self, job: Job[Any], lease: float | None) -> JobQueue:
+        if self.in_memory:
+            return self.broker.job_queue(job.name, None)
+        if job.name not in self._known:
+            self._replacement.refuse(
+                f"the app does not know job {job.name!r}, so this test has neither created nor checked its table, and "
+                "nothing was read or written there; call app.add(job) for each job that the app only publishes"
+            )
+        queue = super()._choose_queue(job, lease)
+        return attrs.evolve(queue, source=self.tested.polled_often(queue.source))
+
+    def _source_of(self, job: Job[Any]) -> Source[Any] | None:
+        """Return a job's own source on the test's broker. A job of another transport gets a standard table instead."""
+        if job.source is None:
+            return None
+        return cast("Source[Any] | None", adopt(self.broker, job.source))
+
+    def _broker_of(self, job: Job[Any]) -> Broker:  # noqa: ARG002 -- it carries every job
+        return self.broker
+
+    def pauses(self, table: PauseTable | None) -> None:
+        """Return None, because a pause would keep the test from finishing."""
 
 
 def check_options(job: Job[Any], broker: Broker, options: Iterable[str]) -> None:

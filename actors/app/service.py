@@ -17,6 +17,7 @@ from typing import Any, TypeVar, cast
 import trio
 
 from actors.app.calling import Loop
+from actors.app.frozen_clock import refuse_frozen_clock
 from actors.app.unawaited import is_called_by_def_handler
 from actors.event_loops import name_remedy
 from actors.runtime import Runtime, run_during_block, until_cancelled
@@ -69,8 +70,11 @@ class Service:
         self._portal: Any = None
 
     @asynccontextmanager
-    async def open(self) -> AsyncGenerator[None, None]:
-        """Run the application during a block, under trio or asyncio. Cancellation: as for `open_runtime`."""
+    async def open(self, around: AbstractAsyncContextManager[object] | None = None) -> AsyncGenerator[None, None]:
+        """Run the application during a block, under trio or asyncio. Cancellation: as for `open_runtime`.
+
+        `around` encloses the lifespan and the runtime, while the brokers are connected.
+        """
         loop = current_loop()
         if self.runtime is not None and loop != self.loop:
             raise RuntimeError(
@@ -95,6 +99,9 @@ class Service:
                 await stack.enter_async_context(self._portal)
 
             if self.runtime is not None:
+                await self.call(refuse_frozen_clock)
+                if around is not None:
+                    await stack.enter_async_context(around)
                 # A timer in a thread works under both event loops.
                 slow = threading.Timer(_SLOW_EXIT, log.warning, [_STILL_EXITING, _SLOW_EXIT])
                 stack.callback(slow.cancel)
@@ -118,6 +125,13 @@ class Service:
         if self._portal is None or current_loop() == "trio":
             return await call_under_trio(self.brokers[0], function)
         return cast("R", await self._portal.call(function))
+
+    async def clean_up(self, function: Callable[[], Awaitable[None]]) -> None:
+        """Call a trio function that shields itself, from the task that has opened the app, even if that is cancelled."""
+        if self._portal is None:
+            await function()
+        else:
+            await self._portal.clean_up(function)
 
 
 async def _unless_cancelled(runtime: Runtime, function: Callable[[], Awaitable[R]]) -> R:

@@ -141,6 +141,11 @@ class BarePortal(AsyncioPortal):
     def _uses_shared_run(self) -> bool:
         return True
 
+    async def clean_up(self, function: Callable[[], Awaitable[None]]) -> None:
+        """Call a trio function that has its own time limit. Cancellation: only a new `Task.cancel` ends the wait."""
+        with _shielded_from_anyio():
+            await self.call(function)
+
     @asynccontextmanager
     async def running_during_block(self, runtime: Runtime) -> AsyncGenerator[None, None]:
         """Run a runtime in this portal's thread during a block. Leaving the block normally drains it.

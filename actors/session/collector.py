@@ -31,6 +31,12 @@ class BatchCollector:
         self._alone = WeakSet[Received[Any]]()
         """The deliveries of failed batches, each of which must be handled in a batch of its own."""
 
+    @property
+    def filling(self) -> int:
+        """The number of deliveries in a batch that only waits for more of them, or 0 if there is no such batch."""
+        count = len(self._backlog)
+        return count if math.isfinite(self._due) and count < self._size else 0
+
     def skip_wait(self) -> None:
         """Start the batch that is being filled, if there is one, without waiting for more deliveries."""
         if self._due < math.inf:

@@ -15,6 +15,7 @@ from links.memory.admin import MemoryAdmin
 from links.memory.publisher import MemoryPublisher
 from links.memory.source import MemoryQueue
 from links.memory.store import HoldingLink, StoringBroker
+from links.memory.tested import TestedStores
 from settlement.aliases import keyword_aliases
 from settlement.attempts import RETRY_HEADER
 from settlement.delays import Native
@@ -340,6 +341,9 @@ class MemoryBroker(StoringBroker):
                 f"job {name!r} cannot have lease={lease:g}, because its source decides that; pass it to broker.queue(…)"
             )
         return super().job_queue(name, source or self.queue(name, lease=lease), **options)
+
+    def _queues_for_test(self) -> TestedStores:
+        return TestedStores(self)
 
     # --- internals
 

@@ -45,7 +45,7 @@ class MemoryJobs(JobBrowser):
 
     def _delays(self) -> dict[MemoryMessage, float]:
         """Return the seconds until each delayed message is due."""
-        now = trio.current_time()
+        now = trio.current_time() + self._store.skipped
         return {message: due - now for due, _, message in self._store.delayed}
 
     def _time_after(self, delay: float) -> datetime:

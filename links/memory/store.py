@@ -167,13 +167,12 @@ class StoringBroker(Broker):
 
     def skip_delay(self, stores: Sequence[MemoryStore]) -> bool:
         """For the runtime: shorten these queues' delays until the first is over. Return whether there was a delay."""
-        first = min((store.delayed[0][0] for store in stores if store.delayed), default=None)
+        first = min((store.next_due for store in stores if store.delayed), default=None)
         if first is None:
             return False
         now = trio.current_time()
         for store in stores:
-            store.delayed = [(min(due, due - first + now), number, each) for due, number, each in store.delayed]
-            store.process_due()
+            store.skip_to(first, now)
             store.wake()
         return True
 
@@ -202,7 +201,9 @@ class MemoryStore:
         self.unique: dict[str, MemoryMessage] = {}
         """The messages that have unique keys."""
         self.delayed: list[tuple[float, int, MemoryMessage]] = []
-        """A heap of the messages that are not due yet, as `(due time, message number, message)`."""
+        """A heap of the messages that are not due yet, as `(due time + skipped, message number, message)`."""
+        self.skipped = 0.0
+        """The seconds by which a test has shortened all delays. Changing this spares a rewrite of the heap."""
         self.leases: list[tuple[float, int, Received[bytes], HoldingLink]] = []
         """A heap of leases, as `(expiry, serial, delivery, link)`. Renewals and settlements leave stale entries."""
         self.lapsed: list[tuple[int, int, Received[bytes], HoldingLink]] = []
@@ -236,7 +237,7 @@ class MemoryStore:
         if self.log is not None:
             self.log.append(Published(self.name, message.id))
         if outgoing.deliver_after:
-            heappush(self.delayed, (trio.current_time() + outgoing.deliver_after, number, message))
+            self._delay(message, outgoing.deliver_after)
         elif outgoing.priority:
             heappush(self.returned, (message.rank, message))
         else:
@@ -267,7 +268,7 @@ class MemoryStore:
             return None
         due = next((due for due, _, each in self.delayed if each is message), -math.inf)
         self.remove([message])
-        return max(due - trio.current_time(), 0.0)
+        return max(due - self.skipped - trio.current_time(), 0.0)
 
     def remove(self, messages: Sequence[MemoryMessage]) -> None:
         """Remove stored messages in any state. A link that holds one is told that it has lost the delivery."""
@@ -361,7 +362,7 @@ class MemoryStore:
             message.count += 1
             message.attempt = attempt(message.copies, message.count)
         if delay:
-            heappush(self.delayed, (trio.current_time() + delay, message.number, message))
+            self._delay(message, delay)
         else:
             heappush(self.returned, (message.rank, message))
 
@@ -380,6 +381,26 @@ class MemoryStore:
 
     # --- time
 
+    def _delay(self, message: MemoryMessage, delay: float) -> None:
+        if not self.delayed:
+            self.skipped = 0.0  # After a huge delay, the sum would be too coarse for short ones.
+        heappush(self.delayed, (trio.current_time() + delay + self.skipped, message.number, message))
+
+    @property
+    def next_due(self) -> float:
+        """When the first delay ends, on trio's clock. It is infinite if no message is delayed."""
+        return self.delayed[0][0] - self.skipped if self.delayed else math.inf
+
+    def skip_to(self, time: float, now: float) -> None:
+        """End the delays that last until `time` at most, and shorten the others as much. The caller must `wake`."""
+        self._end_delays_until(max(time, now))
+        self.skipped += max(time - now, 0.0)
+
+    def _end_delays_until(self, time: float) -> None:
+        while self.delayed and self.next_due <= time:
+            *_, message = heappop(self.delayed)
+            heappush(self.returned, (message.rank, message))
+
     def process_due(self) -> None:
         """Process due messages and expired leases. Outside `trio.run` there is no clock, so do nothing.
 
@@ -388,9 +409,7 @@ class MemoryStore:
         if not (self.delayed or self.leases) or not trio.lowlevel.in_trio_run():
             return
         now = trio.current_time()
-        while self.delayed and self.delayed[0][0] <= now:
-            *_, message = heappop(self.delayed)
-            heappush(self.returned, (message.rank, message))
+        self._end_delays_until(now)
         while self.leases and self.leases[0][0] <= now:
             _, serial, received, link = heappop(self.leases)
             if received not in link.unsettled or received.expires is None:
@@ -415,7 +434,7 @@ class MemoryStore:
 
     def next_time(self) -> float:
         """Return the earliest time at which a delay may end or a lease may expire."""
-        due = self.delayed[0][0] if self.delayed else math.inf
+        due = self.next_due
         while self.leases:
             expiry, _, received, link = self.leases[0]
             if received in link.unsettled:
@@ -434,11 +453,6 @@ class MemoryStore:
     def is_empty(self) -> bool:
         """Whether the queue has no ready, delayed or unsettled messages."""
         return not (self.fresh or self.returned or self.delayed or self.unsettled)
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether the queue has no ready or unsettled messages."""
-        return not (self.fresh or self.returned or self.unsettled)
 
     def ready(self) -> list[MemoryMessage]:
         """Return the ready messages in delivery order."""

@@ -19,6 +19,7 @@ from links.sql.admin.create import create_pauses, create_tables
 from links.sql.admin.creations import already_created, creations, pauses_creation
 from links.sql.admin.purge import InboxPurge, Purge
 from links.sql.admin.queue_admin import TableAdmin
+from links.sql.admin.tested import TestedTables
 from links.sql.connections.credentials import fetch_password
 from links.sql.connections.shared import Connections
 from links.sql.consuming.polling import AUTOMATIC
@@ -534,6 +535,9 @@ class SqlBroker(Broker):
 
     def _has_same_queues(self, other: Broker) -> bool:
         return isinstance(other, SqlBroker) and self._database.dialect.names_same_tables(other.database.dialect)
+
+    def _queues_for_test(self) -> TestedTables:
+        return TestedTables(self.admin, self.queue)
 
     def _adopt(self, queue: object) -> Any:
         if isinstance(queue, Pauses):

@@ -10,6 +10,7 @@ from typing import assert_type
 import httpx  # noqa: ASYNC127 -- the client that the tests lock
 
 from actors import App, Job, Runtime
+from actors.testing import AppTest, BlockingAppTest
 from links.memory import MemoryBroker
 from settlement import Ack, Backoff, Delivery, FailureRecord, Outcome
 
@@ -63,5 +64,10 @@ async def main(delivery: Delivery[Email], http: httpx.AsyncClient) -> None:
     async with app.open() as runtime:
         assert_type(runtime, Runtime)
         assert_type(await app.publish(EITHER, 1, delay=60), bool)
+    async with app.testing() as awaited:
+        assert_type(awaited, AppTest)
+    with app.testing() as blocking:
+        assert_type(blocking, BlockingAppTest)
+        assert_type(blocking.waiting(EMAILS), list[Email])
     async with app.in_memory() as test:
         assert_type(test.dead(EMAILS), list[Email])

@@ -52,18 +52,18 @@ async def create_tables(
     if dead and isinstance(table, Table):
         steps.setdefault(".".join(dead), partial(_create_dead_letters, dialect, ".".join(dead), table))
     await trio.to_thread.run_sync(dialect.create_database)
-    await _run(dialect, steps)
+    await run_alone(dialect, steps)
 
 
 async def create_pauses(dialect: Dialect, name: str) -> None:
     """Create a table of pauses, and a missing SQLite file. Cancellation: it is created or not."""
     await trio.to_thread.run_sync(dialect.create_database)
-    await _run(dialect, {name: partial(_create, dialect, name, dialect.catalog.ddl.pauses(name))})
+    await run_alone(dialect, {name: partial(_create, dialect, name, dialect.catalog.ddl.pauses(name))})
 
 
 async def create_dead_letters(dialect: Dialect, table: Table[Any], name: str) -> None:
     """Create a dead-letter table of any name. Cancellation: it is created or not."""
-    await _run(dialect, {name: partial(_create_dead_letters, dialect, name, table)})
+    await run_alone(dialect, {name: partial(_create_dead_letters, dialect, name, table)})
 
 
 async def require_table(dialect: Dialect, table: Table[Any]) -> None:
@@ -74,7 +74,7 @@ async def require_table(dialect: Dialect, table: Table[Any]) -> None:
             raise ValueError(f"{dialect.name}: there is no such table, and it was not created: {_row_mode(table)}")
 
     try:
-        await _run(dialect, {table.name: look})
+        await run_alone(dialect, {table.name: look})
     except LinkError as error:
         raise ValueError(f"{error}, and it was not created: {_row_mode(table)}") from error
 
@@ -89,7 +89,7 @@ async def existing_columns(dialect: Dialect, tables: Sequence[str]) -> Mapping[s
 
     if tables:
         with suppress(LinkRefused):  # Creating a table makes a missing SQLite file, and reports any other refusal.
-            await _run(dialect, {tables[0]: look})
+            await run_alone(dialect, {tables[0]: look})
     return found
 
 
@@ -97,9 +97,16 @@ def _row_mode(table: Table[Any]) -> str:
     return f"table {table.name!r} has no payload column; add your columns to its ddl() and run that"
 
 
-async def _run(dialect: Dialect, steps: Mapping[str, Callable[[Session], Coroutine[Any, Any, None]]]) -> None:
-    """Run the steps, given by table name, on one new connection. Raises `LinkRefused` or `ConnectionBroken`."""
-    runner = await connect(dialect.session(durable=True), dialect.name, identify=not dialect.single_writer)
+async def run_alone(
+    dialect: Dialect, steps: Mapping[str, Callable[[Session], Coroutine[Any, Any, None]]], *, only_reads: bool = False
+) -> None:
+    """Run the steps, given by table name, on one new connection. They create their tables, unless it `only_reads`.
+
+    Raises `LinkRefused` or `ConnectionBroken`. Cancellation: the connection is closed.
+    """
+    session = dialect.reading_session() if only_reads else dialect.session(durable=True)
+    verb = "read" if only_reads else "create"
+    runner = await connect(session, dialect.name, identify=not dialect.single_writer)
     name = ""
     try:
         for name, step in steps.items():  # noqa: B007 -- an error names the table
@@ -107,7 +114,7 @@ async def _run(dialect: Dialect, steps: Mapping[str, Callable[[Session], Corouti
                 await while_busy(partial(runner.run, partial(step, runner.session)))
     except (SessionError, trio.TooSlowError) as error:
         permanent = isinstance(error, StatementFailed) and Failure.TRANSIENT not in error.failure
-        message = f"{dialect.name}: cannot create table {name!r}: {str(error) or 'timed out'}"
+        message = f"{dialect.name}: cannot {verb} table {name!r}: {str(error) or 'timed out'}"
         if permanent and _NAME_CLASH.search(str(error)):
             message += (
                 "; its name, or that of one of its indexes, is taken by something else in the database (a queue's "

@@ -146,6 +146,16 @@ class TableJobs(JobBrowser):
     async def load(self, ids: Sequence[Any]) -> Mapping[Any, WaitingJob]:
         return await self._queue.call(partial(self._load, [*ids], ""), f"cannot read {self._queue.name!r}")
 
+    async def load_all(self, session: Session) -> list[WaitingJob]:
+        """Read all the rows that meet the query, in the order in which they would be claimed if they were all due."""
+        reads = self._reads
+        query = f"SELECT {reads.id.as_id} {self._from_scope} AND {self._conditions.wanted} {reads.order_by}"
+        ids = [row_id for (row_id,) in await self._select(session, query)]
+        jobs: dict[Any, WaitingJob] = {}
+        for start in range(0, len(ids), _STRETCH):
+            jobs |= await self._load(ids[start : start + _STRETCH], "", session)
+        return [jobs[row_id] for row_id in ids if row_id in jobs]
+
     async def _load(self, ids: list[Any], ending: str, session: Session) -> dict[Any, WaitingJob]:
         """Read rows as jobs. `ending` has further conditions and a lock clause, if any."""
         reads = self._reads

@@ -45,6 +45,10 @@ class Connector(ABC):
             exclusive: It must not be shared through a pooler.
         """
 
+    def reading_session(self) -> Session:
+        """Return an unopened session that will only read. Opening it does not wait for a writer."""
+        return self.session()
+
     @cached_property
     def watch(self) -> Watch:
         """The `Watch` that looks for dead connections to this database while the broker runs."""

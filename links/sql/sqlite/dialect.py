@@ -106,6 +106,9 @@ class SqliteDialect(Dialect):
     def session(self, *, durable: bool = False, exclusive: bool = False) -> SqliteSession:
         return SqliteSession(self.path, self.name, durable=durable)
 
+    def reading_session(self) -> SqliteSession:
+        return SqliteSession(self.path, self.name, durable=False, only_reads=True)
+
     def store(self, spec: QueueSpec) -> Store:
         if isinstance(spec.strategy, Lease):
             return SqliteLeases(PreparedQueue(spec, self.catalog, LeaseStatements))

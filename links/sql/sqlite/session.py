@@ -120,10 +120,11 @@ class SqliteSession(Session):
     begin = "BEGIN IMMEDIATE"
     connection: sqlite3.Connection
 
-    def __init__(self, path: Path, name: str, *, durable: bool) -> None:
+    def __init__(self, path: Path, name: str, *, durable: bool, only_reads: bool = False) -> None:
         self.path = path
         self._name = name
         self._durable = durable
+        self._only_reads = only_reads
         self.handler = SqliteHandlerHost(self)
         self._watch: FileWatch | None = None
         self._closed = self._combining = False
@@ -181,6 +182,8 @@ class SqliteSession(Session):
                     "local file system"
                 )
         connection.execute(f"PRAGMA synchronous = {'FULL' if self._durable else 'NORMAL'}")
+        if self._only_reads:
+            return
         # On a read-only file, BEGIN IMMEDIATE silently starts a read transaction. Only a write reveals that.
         connection.execute(self.begin)
         (version,) = connection.execute("PRAGMA user_version").fetchone()

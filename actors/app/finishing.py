@@ -1,0 +1,125 @@
+"""Waits until an app under test has no job left, and skips the waits in between.
+
+The app is *idle* if no handler runs, no job can start, and no ledger changed while the queues were read. They are read
+one after another, so a job could otherwise move from one that is yet to be read to one that has been read. Only when
+the app is idle does a partial batch start, or a delay end. So these happen in the same order in every run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from actors.app.frozen_clock import refuse_frozen_clock
+from actors.running_subscription import RunningSubscription
+from actors.runtime import Runtime, running_subscriptions
+from actors.subscription import BatchSubscription, in_flight_limit
+from links.runtime import TestedQueues
+from settlement.ledger import Ledger
+
+_CHECK_INTERVAL: Final = 0.01
+"""The seconds between checks for what no event reports, such as a batch that has begun to wait for more."""
+_REPORT_TIMEOUT: Final = 2.0
+"""The seconds allowed for finding out which jobs are left, after the time limit."""
+_TOGETHER: Final = 1.0
+"""The most seconds of virtual time that a partial batch waits for delayed messages.
+
+Messages that were given the same delay are due a little apart, and how far differs between runs.
+"""
+
+
+class Finisher:
+    """Brings the jobs of one test's runtime to their end."""
+
+    def __init__(self, runtime: Runtime, queues: TestedQueues) -> None:
+        self._runtime = runtime
+        self._queues = queues
+        self._jobs = running_subscriptions(runtime)
+        self._sources = [job.source for job in self._jobs]
+        self._skipped = 0.0
+        """The seconds by which virtual time is ahead of trio's clock."""
+        self._batches_due: dict[RunningSubscription, float] = {}
+        """The virtual time until which each partial batch waits for delayed messages."""
+        self._one_caller = trio.Lock()
+
+    async def finished(self, within: float) -> None:
+        """Wait until no job is left. Raises `TimeoutError`. Cancellation: delays that were skipped stay skipped."""
+        await refuse_frozen_clock()
+        with trio.move_on_after(within):
+            async with self._one_caller:
+                while await self._step():
+                    await trio.lowlevel.checkpoint()
+            return
+        raise TimeoutError(
+            f"the jobs of {', '.join(await self._unfinished())} had not finished after {within:g} s; look for a "
+            "handler that waits or repeats forever, or pass a larger within=. A mock clock does not wait for handlers "
+            "in threads, and is not needed here"
+        )
+
+    async def _step(self) -> bool:
+        """Wait for the app or, if it is idle, start a batch or end a delay. Return False if nothing is left to do."""
+        if not self._is_quiet():
+            await self._wait_briefly(self._is_quiet)
+            return True
+
+        before = self._ledgers()
+        # Delays are read first, because a message that becomes due meanwhile is then found as work.
+        delay = await self._queues.next_delay(self._sources)
+        with_work = [job for job in self._jobs if await self._has_work(job)]
+        if with_work or self._ledgers() != before or not self._is_quiet():
+            await self._wait_briefly(lambda: self._ledgers() != before)
+            return True
+
+        batch = self._batch_to_start(delay)
+        if batch is not None:
+            batch.skip_batch_wait()
+        elif delay is not None:
+            self._skipped += delay
+            await self._queues.skip_delay(self._sources)
+        return batch is not None or delay is not None
+
+    def _is_quiet(self) -> bool:
+        """Return whether no handler runs, and nothing is in flight but batches that wait for more."""
+        if any(job.ledger.in_flight != job.filling for job in self._jobs):
+            return False
+        return all(job.statistics.oldest_handler is None for job in self._jobs)
+
+    def _ledgers(self) -> list[Ledger]:
+        return [job.ledger for job in self._jobs]
+
+    async def _has_work(self, job: RunningSubscription) -> bool:
+        """Return whether a job's queue has a message that is about to reach the runtime."""
+        if job.filling and job.filling >= in_flight_limit(job.subscription):
+            return False
+        return await self._queues.has_work(job.source, job.filling)
+
+    async def _wait_briefly(self, condition: Callable[[], bool]) -> None:
+        """Wait for a condition, but not for long. Raises `RuntimeError` if the runtime stops first."""
+        with trio.move_on_after(_CHECK_INTERVAL):
+            await self._runtime.wait_until(condition)
+
+    def _batch_to_start(self, delay: float | None) -> RunningSubscription | None:
+        """Choose the first partial batch that should not wait for the next delay, which ends in `delay` seconds."""
+        now = trio.current_time() + self._skipped
+        for job in self._jobs:
+            if not job.filling or not isinstance(job.subscription, BatchSubscription):
+                self._batches_due.pop(job, None)
+                continue
+            due = self._batches_due.setdefault(job, now + min(job.subscription.wait, _TOGETHER))
+            if delay is None or now + delay > due:
+                del self._batches_due[job]
+                return job
+        return None
+
+    async def _unfinished(self) -> list[str]:
+        """Name the jobs that are left, as far as their queues can be read at once. Cancellation: no effect."""
+        left = {job: job.ledger.in_flight > 0 for job in self._jobs}
+        with trio.move_on_after(_REPORT_TIMEOUT):
+            for job in self._jobs:
+                if not left[job]:
+                    is_delayed = await self._queues.next_delay([job.source]) is not None
+                    left[job] = is_delayed or await self._queues.has_work(job.source, 0)
+        names = [job.subscription.name for job in self._jobs if left[job]]
+        return names or [job.subscription.name for job in self._jobs]

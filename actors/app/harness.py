@@ -1,0 +1,129 @@
+"""The context manager of `App.testing`, which runs an app on a test's broker with `async with` or a plain `with`."""
+
+# ruff: noqa: SLF001 -- this is a part of `App`
+# pyright: reportPrivateUsage=false
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Generator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
+from functools import partial
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, cast
+
+from actors.app.app_test import AppTest, BlockingAppTest, refuse_django_transaction
+from actors.app.app_thread import AppThread
+from actors.app.building import DeclaredHandler, subscription_without_handler
+from actors.app.placement import PlacementInHarness
+from actors.app.queues_of_test import QueuesOfTest
+from actors.app.service import Service
+from actors.events import Event, Recorded
+from actors.runtime import Runtime
+from links.abc import Broker
+from links.runtime import current_loop
+
+if TYPE_CHECKING:
+    from actors.app.app import App, Lifespan
+
+
+class Harness:
+    """One test of an app. `App.testing` returns one, and describes it. Creating it does no I/O."""
+
+    _async_block: AbstractAsyncContextManager[AppTest]
+    _block: AbstractContextManager[BlockingAppTest]
+
+    def __init__(self, app: App[Any], broker: Broker | None, lifespan: Lifespan[Any] | None) -> None:
+        self._app = app
+        self._broker = broker
+        self._lifespan = lifespan
+
+    async def __aenter__(self) -> AppTest:
+        block = self._on_callers_loop()
+        test = await block.__aenter__()
+        self._async_block = block
+        return test
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool | None:
+        return await self._async_block.__aexit__(kind, error, traceback)  # noqa: ASYNC102 -- it has its own shields
+
+    def __enter__(self) -> BlockingAppTest:
+        block = self._in_thread()
+        test = block.__enter__()
+        self._block = block
+        return test
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool | None:
+        return self._block.__exit__(kind, error, traceback)
+
+    @asynccontextmanager
+    async def _on_callers_loop(self) -> AsyncGenerator[AppTest]:
+        with self._enclosing() as placement:
+            async with self._opened(self._service(placement), placement) as test:
+                yield test
+
+    @contextmanager
+    def _in_thread(self) -> Generator[BlockingAppTest]:
+        if (loop := current_loop()) is not None:
+            raise RuntimeError(
+                f"a plain `with app.testing()` would block the {loop} loop that runs this test, so the app was not "
+                "started; use `async with app.testing()`, or make the test a plain def"
+            )
+        with self._enclosing() as placement:
+            service = self._service(placement)
+            thread = AppThread(service, partial(self._opened, service, placement))
+            with thread.running() as test:
+                yield BlockingAppTest(self._app, test, thread.call)
+
+    @contextmanager
+    def _enclosing(self) -> Generator[PlacementInHarness]:
+        """Enclose the whole test, from before the app starts until after it has stopped, in the test's own thread."""
+        placement = self._app._placement_in_harness(self._broker)
+        refuse_django_transaction(placement)
+        with placement.enforced():
+            yield placement
+
+    def _handler(self, declared: DeclaredHandler) -> DeclaredHandler:
+        """Return the handler that the test runs in place of one of the app's."""
+        return declared
+
+    def _service(self, placement: PlacementInHarness) -> Service:
+        """Build the test's run of the app. This does no I/O."""
+        app = self._app
+        handlers = [self._handler(each) for each in app._handlers.values()]
+        sources = {each.job.name: placement.queue(each.job).source for each in handlers}
+
+        def note_deliveries(event: Event) -> None:
+            if isinstance(event, Recorded):
+                placement.tested.received(sources[event.subscription], event.deliveries)
+
+        observers = app._options["observers"]
+        if not placement.in_memory:
+            observers += (note_deliveries,)
+        return app._service(placement, self._lifespan, handlers=handlers, observers=observers)
+
+    @asynccontextmanager
+    async def _opened(self, service: Service, placement: PlacementInHarness) -> AsyncGenerator[AppTest]:
+        """Run the app during a block, on the app's event loop. Cancellation: see `App.testing`."""
+        runtime = cast("Runtime", service.runtime)
+        unhandled = [subscription_without_handler(job, placement) for job in self._app._without_handlers()]
+        queues = QueuesOfTest(placement, [*runtime.subscriptions, *unhandled])
+        if not placement.in_memory:
+            await self._app._create(placement)
+        # Nobody else knows a broker that the harness has made, so its queues need no care.
+        around = None if self._broker is None else _with_empty_queues(service, queues)
+        async with service.open(around):
+            yield AppTest(runtime, placement.broker, service.call, queues=queues)
+
+
+@asynccontextmanager
+async def _with_empty_queues(service: Service, queues: QueuesOfTest) -> AsyncGenerator[None]:
+    """Refuse a block unless the queues are empty, and empty them after it. Cancellation: they are still emptied."""
+    await service.call(queues.check_empty)
+    try:
+        yield
+    finally:
+        await service.clean_up(queues.empty)  # noqa: ASYNC102 -- it has its own shield

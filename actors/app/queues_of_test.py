@@ -1,0 +1,97 @@
+"""Reads the queues of an app under test, and sees to it that they are empty before and after the test."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+import trio
+
+from actors.app.building import subscription_without_handler
+from actors.app.placement import PlacementInHarness
+from actors.subscription import AnySubscription
+from links.abc import log
+from links.errors import LinkError
+from links.job import Job
+
+_EMPTYING_TIMEOUT: Final = 10.0
+"""The seconds allowed for deleting what a test has left. Nothing else can cancel that."""
+
+
+class QueuesOfTest:
+    """The queues and dead letters of one test. `subscriptions` describe all the jobs that the app knows."""
+
+    def __init__(self, placement: PlacementInHarness, subscriptions: Iterable[AnySubscription]) -> None:
+        self.placement = placement
+        self._subscriptions = {each.name: each for each in subscriptions}
+        self._left: dict[tuple[str, bool], list[bytes]] = {}
+        """What `empty` has found, by the job's name and by whether these are its dead letters."""
+
+    def bodies(self, job: Job[Any], *, dead: bool) -> list[bytes]:
+        """Return a job's dead letters or its waiting messages. After the test, return those that it had left."""
+        if not isinstance(job, Job):
+            raise TypeError(f"expected a Job(name, model), not a {type(job).__name__}")
+        if (job.name, dead) in self._left:
+            return self._left[job.name, dead]
+        subscription = self._subscriptions.get(job.name) or subscription_without_handler(job, self.placement)
+        if dead and subscription.policy.dead_letter is None:
+            return []
+        return self.placement.tested.read_blocking(subscription.source, subscription.policy if dead else None)
+
+    async def check_empty(self) -> None:
+        """Raise `RuntimeError` if any of the queues has a message. Cancellation: no effect."""
+        found: list[str] = []
+        for subscription in self._subscriptions.values():
+            for dead in (False, True):
+                name, count = await _count(subscription, dead=dead)
+                if count:
+                    found.append(f"{count} in {name!r}")
+        if found:
+            raise RuntimeError(
+                f"app.testing() needs empty queues, but {self.placement.broker.name} has messages: {', '.join(found)}. "
+                "Nothing was consumed or deleted. Give the test a database of its own, and publish or insert inside "
+                "the block. If an interrupted test has left these messages, delete them"
+            )
+
+    async def empty(self) -> None:
+        """Delete all messages and dead letters, and log a failure. Cancellation: this is shielded for a limited time."""
+        problem = f"it took more than {_EMPTYING_TIMEOUT:g} s, perhaps because one of the test's transactions is open"
+        with trio.move_on_after(_EMPTYING_TIMEOUT, shield=True):
+            try:
+                for subscription in self._subscriptions.values():
+                    await self._empty(subscription, dead=False)
+                    await self._empty(subscription, dead=True)
+            except LinkError as error:  # It must not hide the test's own failure.
+                problem = str(error)
+            else:
+                return
+        log.error(
+            "could not delete the messages that a test has left on %s: %s. Delete them, or the next test there is refused",
+            self.placement.broker.name,
+            problem,
+        )
+
+    async def _empty(self, subscription: AnySubscription, *, dead: bool) -> None:
+        from actors.admin import DeadLetters, Filter, Jobs  # noqa: PLC0415 -- importing the tools takes time
+
+        _, count = await _count(subscription, dead=dead)
+        if not count:
+            self._left[subscription.name, dead] = []
+            return
+        policy = subscription.policy if dead else None
+        self._left[subscription.name, dead] = await self.placement.tested.read(subscription.source, policy)
+        if dead:
+            await DeadLetters(subscription).delete(Filter(any_origin=True))
+        else:
+            await Jobs(subscription).delete(Filter(), running=True)
+
+
+async def _count(subscription: AnySubscription, *, dead: bool) -> tuple[str, int]:
+    """Return the name of a job's queue or of its dead letters, and the number of messages. Cancellation: no effect."""
+    admin = subscription.source.broker.admin(subscription.source)
+    if dead:
+        if subscription.policy.dead_letter is None:
+            return "", 0
+        admin = await admin.dead_letters(subscription.policy)
+    depth = await admin.depth()
+    return admin.name, sum(filter(None, (depth.ready, depth.delayed, depth.in_flight)))

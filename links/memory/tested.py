@@ -1,0 +1,61 @@
+"""What `App.testing` needs from in-memory queues. See `links.runtime.TestedQueues` for the methods."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import trio
+
+from links.abc import Source
+from links.memory.store import StoringBroker
+from settlement.delivery import Delivery
+from settlement.policy import Policy
+
+# ruff: noqa: D102 -- the protocol describes them
+
+
+class TestedStores:
+    """The queues of a `MemoryBroker`, as a test sees them."""
+
+    def __init__(self, broker: StoringBroker) -> None:
+        self._broker = broker
+
+    def polled_often(self, source: Source[Any]) -> Source[Any]:
+        return source
+
+    def received(self, source: Source[Any], deliveries: Sequence[Delivery[Any]]) -> None:
+        """Do nothing, because each queue keeps its own delays in order."""
+
+    async def next_delay(self, sources: Sequence[Source[Any]]) -> float | None:
+        stores = [self._broker.store(source.name) for source in sources]
+        first = min((store.next_due for store in stores if store.delayed), default=None)
+        return None if first is None else max(first - trio.current_time(), 0.0)
+
+    async def skip_delay(self, sources: Sequence[Source[Any]]) -> None:
+        self._broker.skip_delay([self._broker.store(source.name) for source in sources])
+
+    async def has_work(self, source: Source[Any], held: int) -> bool:
+        store = self._broker.store(source.name)
+        return len(store.fresh) + len(store.returned) + store.unsettled > held
+
+    async def read(self, source: Source[Any], dead_letters: Policy | None) -> list[bytes]:
+        return self._bodies(source, dead_letters)
+
+    def read_blocking(self, source: Source[Any], dead_letters: Policy | None) -> list[bytes]:
+        token = self._broker._opened_in_run  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        if token is not None and self._broker.is_open and not trio.lowlevel.in_trio_run():
+            # The broker's thread could otherwise move a message while it is being looked for.
+            with suppress(trio.RunFinishedError):
+                return trio.from_thread.run_sync(self._bodies, source, dead_letters, trio_token=token)
+        return self._bodies(source, dead_letters)
+
+    def _bodies(self, source: Source[Any], dead_letters: Policy | None) -> list[bytes]:
+        if dead_letters is not None:
+            dead = self._broker.store(str(dead_letters.dead_letter)).ready()
+            return [message.body for message in sorted(dead, key=lambda message: message.number)]
+        store = self._broker.store(source.name)
+        ready = store.ready()
+        delayed = [message for *_, message in sorted(store.delayed)]
+        return [message.body for message in (*ready, *delayed)]
