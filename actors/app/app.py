@@ -31,7 +31,7 @@ from actors.app.building import (
 from actors.app.calling import Loop
 from actors.app.choice import Choice
 from actors.app.handlers import check_annotation
-from actors.app.harness import Harness
+from actors.app.harness import AppParts, Harness
 from actors.app.inventory import Inventory, unhandled_jobs
 from actors.app.job_log import with_job_log
 from actors.app.placement import Placement, PlacementForTest, PlacementInHarness
@@ -615,7 +615,17 @@ class App(Generic[S]):
         """
         if broker is not None:
             _check_broker(broker)
-        return Harness(self, broker, lifespan)
+        parts = AppParts(
+            handlers=self._handlers,
+            observers=self._options["observers"],
+            without_handlers=self._without_handlers,
+            place=self._placement_in_harness,
+            build=partial(self._service, lifespan=lifespan),
+            create=self._create,
+            publish=self.publish,
+            publish_many=self.publish_many,
+        )
+        return Harness(parts, broker)
 
     @asynccontextmanager
     async def in_memory(self, *, lifespan: Lifespan[S] | None = None) -> AsyncGenerator[AppTest, None]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from actors.app.finishing import Finisher
 from actors.app.placement import Placement, PlacementInHarness
@@ -15,9 +15,6 @@ from actors.session.django_guard import loaded_django_db, unless_held
 from links.job import Job
 from settlement.delivery import NO_HEADERS
 from settlement.outcomes import Duration, seconds
-
-if TYPE_CHECKING:
-    from actors.app.app import App
 
 # ruff: noqa: SLF001 -- the blocking class wraps the other
 # pyright: reportPrivateUsage=false
@@ -96,12 +93,19 @@ class BlockingAppTest:
         broker: The test's broker.
     """
 
-    def __init__(self, app: App[Any], test: AppTest, call: Callable[[Callable[[], Awaitable[Any]]], Any]) -> None:
+    def __init__(
+        self,
+        test: AppTest,
+        call: Callable[[Callable[[], Awaitable[Any]]], Any],
+        publish: Callable[..., Awaitable[bool]],
+        publish_many: Callable[..., Awaitable[None]],
+    ) -> None:
         self.runtime = test.runtime
         self.broker = test.broker
-        self._app = app
         self._test = test
         self._call = call
+        self._publish = publish
+        self._publish_many = publish_many
 
     def finished(self, *, within: Duration = 30.0) -> None:
         """Wait until no job is left that has a handler, as `AppTest.finished` does."""
@@ -129,7 +133,7 @@ class BlockingAppTest:
     ) -> bool:
         """Publish a job and wait for the broker to confirm it, as `App.publish` does."""
         publish = partial(
-            self._app.publish,
+            self._publish,
             job,
             message,
             headers=headers,
@@ -152,7 +156,7 @@ class BlockingAppTest:
         """Publish several messages of a job, as `App.publish_many` does."""
         if isinstance(messages, Iterable) and not isinstance(messages, str | bytes | Mapping):
             messages = [*messages]  # A lazy query must run in the test's thread.
-        self._call(partial(self._app.publish_many, job, messages, headers=headers, key=key))
+        self._call(partial(self._publish_many, job, messages, headers=headers, key=key))
 
 
 def refuse_django_transaction(placement: Placement) -> None:

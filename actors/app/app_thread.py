@@ -40,7 +40,7 @@ class AppThread:
 
     @contextmanager
     def running(self) -> Generator[AppTest]:
-        """Run the app during a block, and raise its failure. Leaving normally drains it, and an exception cancels it."""
+        """Run the app during a block, and raise its failure. The block's end drains it, or an exception cancels it."""
         # The app gets the caller's context, which names the brokers that the test has replaced.
         thread = threading.Thread(target=copy_context().run, args=[self._host], name="trio-settlement", daemon=True)
         thread.start()

@@ -1,15 +1,14 @@
 """The context manager of `App.testing`, which runs an app on a test's broker with `async with` or a plain `with`."""
 
-# ruff: noqa: SLF001 -- this is a part of `App`
-# pyright: reportPrivateUsage=false
-
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
+
+import attrs
 
 from actors.app.app_test import AppTest, BlockingAppTest, refuse_django_transaction
 from actors.app.app_thread import AppThread
@@ -17,13 +16,36 @@ from actors.app.building import DeclaredHandler, subscription_without_handler
 from actors.app.placement import PlacementInHarness
 from actors.app.queues_of_test import QueuesOfTest
 from actors.app.service import Service
-from actors.events import Event, Recorded
+from actors.events import Event, Observer, Recorded
 from actors.runtime import Runtime
 from links.abc import Broker
+from links.job import Job
 from links.runtime import current_loop
 
-if TYPE_CHECKING:
-    from actors.app.app import App, Lifespan
+
+@attrs.frozen(kw_only=True)
+class AppParts:
+    """What a harness needs from its `App`.
+
+    Attributes:
+        handlers: The handlers, by the names of their jobs.
+        observers: The observers of its runtime.
+        without_handlers: Lists the jobs that it only publishes.
+        place: Puts all jobs on a broker, or with None on a new `MemoryBroker`.
+        build: Makes a run from a placement, and from `handlers=` and `observers=` in place of its own.
+        create: Creates the missing tables of a placement.
+        publish: `App.publish`.
+        publish_many: `App.publish_many`.
+    """
+
+    handlers: Mapping[str, DeclaredHandler]
+    observers: tuple[Observer, ...]
+    without_handlers: Callable[[], list[Job[Any]]]
+    place: Callable[[Broker | None], PlacementInHarness]
+    build: Callable[..., Service]
+    create: Callable[[PlacementInHarness], Awaitable[None]]
+    publish: Callable[..., Awaitable[bool]]
+    publish_many: Callable[..., Awaitable[None]]
 
 
 class Harness:
@@ -32,10 +54,9 @@ class Harness:
     _async_block: AbstractAsyncContextManager[AppTest]
     _block: AbstractContextManager[BlockingAppTest]
 
-    def __init__(self, app: App[Any], broker: Broker | None, lifespan: Lifespan[Any] | None) -> None:
+    def __init__(self, app: AppParts, broker: Broker | None) -> None:
         self._app = app
         self._broker = broker
-        self._lifespan = lifespan
 
     async def __aenter__(self) -> AppTest:
         block = self._on_callers_loop()
@@ -76,12 +97,12 @@ class Harness:
             service = self._service(placement)
             thread = AppThread(service, partial(self._opened, service, placement))
             with thread.running() as test:
-                yield BlockingAppTest(self._app, test, thread.call)
+                yield BlockingAppTest(test, thread.call, self._app.publish, self._app.publish_many)
 
     @contextmanager
     def _enclosing(self) -> Generator[PlacementInHarness]:
         """Enclose the whole test, from before the app starts until after it has stopped, in the test's own thread."""
-        placement = self._app._placement_in_harness(self._broker)
+        placement = self._app.place(self._broker)
         refuse_django_transaction(placement)
         with placement.enforced():
             yield placement
@@ -93,26 +114,26 @@ class Harness:
     def _service(self, placement: PlacementInHarness) -> Service:
         """Build the test's run of the app. This does no I/O."""
         app = self._app
-        handlers = [self._handler(each) for each in app._handlers.values()]
+        handlers = [self._handler(each) for each in app.handlers.values()]
         sources = {each.job.name: placement.queue(each.job).source for each in handlers}
 
         def note_deliveries(event: Event) -> None:
             if isinstance(event, Recorded):
                 placement.tested.received(sources[event.subscription], event.deliveries)
 
-        observers = app._options["observers"]
+        observers = app.observers
         if not placement.in_memory:
             observers += (note_deliveries,)
-        return app._service(placement, self._lifespan, handlers=handlers, observers=observers)
+        return app.build(placement, handlers=handlers, observers=observers)
 
     @asynccontextmanager
     async def _opened(self, service: Service, placement: PlacementInHarness) -> AsyncGenerator[AppTest]:
         """Run the app during a block, on the app's event loop. Cancellation: see `App.testing`."""
         runtime = cast("Runtime", service.runtime)
-        unhandled = [subscription_without_handler(job, placement) for job in self._app._without_handlers()]
+        unhandled = [subscription_without_handler(job, placement) for job in self._app.without_handlers()]
         queues = QueuesOfTest(placement, [*runtime.subscriptions, *unhandled])
         if not placement.in_memory:
-            await self._app._create(placement)
+            await self._app.create(placement)
         # Nobody else knows a broker that the harness has made, so its queues need no care.
         around = None if self._broker is None else _with_empty_queues(service, queues)
         async with service.open(around):

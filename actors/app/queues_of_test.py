@@ -54,7 +54,7 @@ class QueuesOfTest:
             )
 
     async def empty(self) -> None:
-        """Delete all messages and dead letters, and log a failure. Cancellation: this is shielded for a limited time."""
+        """Delete all messages and dead letters, and log a failure. Cancellation: shielded for a limited time."""
         problem = f"it took more than {_EMPTYING_TIMEOUT:g} s, perhaps because one of the test's transactions is open"
         with trio.move_on_after(_EMPTYING_TIMEOUT, shield=True):
             try:
@@ -66,7 +66,7 @@ class QueuesOfTest:
             else:
                 return
         log.error(
-            "could not delete the messages that a test has left on %s: %s. Delete them, or the next test there is refused",
+            "could not delete the messages that a test has left on %s: %s. Until you do, tests there are refused",
             self.placement.broker.name,
             problem,
         )

@@ -127,7 +127,7 @@ class Service:
         return cast("R", await self._portal.call(function))
 
     async def clean_up(self, function: Callable[[], Awaitable[None]]) -> None:
-        """Call a trio function that shields itself, from the task that has opened the app, even if that is cancelled."""
+        """Call a trio function that shields itself, from the task that opened the app, even if that is cancelled."""
         if self._portal is None:
             await function()
         else:

@@ -472,6 +472,7 @@ def test_a_test_removes_what_it_has_left(loop, broker, ending):
 @on_sqlite
 async def test_queues_that_cannot_be_emptied_are_reported_in_time(broker, site, monkeypatch, caplog):
     monkeypatch.setattr("actors.app.queues_of_test._EMPTYING_TIMEOUT", 0.1)
+    monkeypatch.setattr("actors.admin.passes._TIME_TO_FINISH", 0.1)
     app = new_app(close_timeout=0.1)
     app.add(SECOND)
     recording(app, FIRST)
