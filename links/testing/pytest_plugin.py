@@ -19,6 +19,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from links.testing.repeating import crash as crash
+from links.testing.repeating import pytest_runtest_call as pytest_runtest_call
+from links.testing.repeating import pytest_runtest_protocol as pytest_runtest_protocol
+from links.testing.repeating import pytest_runtest_teardown as pytest_runtest_teardown
+
 if TYPE_CHECKING:
     import psycopg
 

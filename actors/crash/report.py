@@ -1,0 +1,91 @@
+"""Explains a crash point, and what a handler did around it, to someone whose test has failed."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from pathlib import Path
+from typing import Final
+
+from actors.crash.calls import HandlerCall, Point, Recording, Sighting
+from actors.crash.steps import Kind, Step
+
+_MOST_LINES: Final = 6
+"""The most steps that a report lists under one label."""
+_WIDEST_SOURCE: Final = 100
+_ADVICE: Final = (
+    "An effect that ran again needs an idempotency key, or has to commit in one transaction with the record that "
+    "it is done. For an effect that never ran, look for a record that said it was done before it was."
+)
+
+
+def describe_point(point: Point, sighting: Sighting) -> str:
+    """Say where a point is, on one line."""
+    return f"in job {point.job!r}, before {_describe_step(sighting.before)}"
+
+
+def describe_crash(point: Point, sighting: Sighting, recording: Recording) -> str:
+    """Describe the crash of a run. `sighting` is from a run without a crash, and shows what would have followed."""
+    crashed = recording.crashed
+    assert crashed is not None  # noqa: S101 -- the caller has checked it
+    calls = [each for each in recording.calls if each.job == point.job]
+    number = calls.index(crashed) + 1
+    started = _effects(crashed.latest)
+    expected = _effects(sighting.call.steps[sighting.position :])
+    unfinished = [each for each in expected if each != sighting.before]
+
+    lines = [
+        "",
+        f"This test passes without a crash. It fails if the process dies in call {number} of job {point.job!r}:",
+        *_listed("had started", started, keep_last=True),
+        *_listed("DIED BEFORE", [sighting.before]),
+        *_listed("did not run", _effects([*unfinished, *crashed.prevented])),
+    ]
+    repeats = [each for each in calls[number:] if each.ids & crashed.ids]
+    if repeats:
+        lines += _describe_repeats(repeats, started, expected)
+    else:
+        lines.append(
+            "The handler was not called again. A crash uses an attempt, so the job is a dead letter if that was its "
+            "last one. Otherwise, the test has not waited for finished()."
+        )
+    return "\n".join(lines)
+
+
+def _describe_repeats(repeats: list[HandlerCall], started: Collection[Step], expected: list[Step]) -> list[str]:
+    ran = _effects(step for call in repeats for step in call.steps)
+    return [
+        "The job was then delivered again:",
+        *_listed("ran AGAIN", [each for each in ran if each in started], keep_last=True),
+        *_listed("ran", [each for each in ran if each not in started]),
+        *_listed("NEVER ran", [each for each in expected if each not in ran]),
+        _ADVICE,
+    ]
+
+
+def _effects(steps: Iterable[Step]) -> list[Step]:
+    """Return the steps that a reader would call actions, each once."""
+    return [*dict.fromkeys(each for each in steps if each.kind in (Kind.CALL, Kind.ITEM))]
+
+
+def _listed(label: str, steps: list[Step], *, keep_last: bool = False) -> list[str]:
+    shown = steps[-_MOST_LINES:] if keep_last else steps[:_MOST_LINES]
+    lines = [f"  {label:<11}  {_describe_step(each)}" for each in shown]
+    if left_out := len(steps) - len(shown):
+        lines.insert(0 if keep_last else len(lines), f"  {label:<11}  ({left_out} more)")
+    return lines
+
+
+def _describe_step(step: Step) -> str:
+    if step.kind is Kind.OUTCOME:
+        return "the acknowledgement, when the handler had returned"
+    path = Path(step.file)
+    if path.is_relative_to(Path.cwd()):
+        path = path.relative_to(Path.cwd())
+    source = step.source
+    if len(source) > _WIDEST_SOURCE:
+        source = f"{source[:_WIDEST_SOURCE]}…"
+    if step.kind is Kind.RETURN:
+        source = f"the return from {step.function.rpartition('.')[2]}()"
+    elif step.kind in (Kind.EXIT, Kind.ASYNC_EXIT):
+        source = f"the end of the block `{source}`"
+    return f"{path}:{step.line}: {source}"

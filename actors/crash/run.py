@@ -1,0 +1,130 @@
+"""One run of a test with crash points."""
+
+# ruff: noqa: SLF001 -- the functions below the class are its interface to the library
+# pyright: reportPrivateUsage=false
+
+from __future__ import annotations
+
+import gc
+import sys
+import threading
+import warnings
+from collections.abc import Callable, Generator, Iterable, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any, Final
+
+from actors.crash.calls import Crash, HandlerCall, Point, Recording, Sighting
+from actors.crash.own_code import OwnCode
+from actors.crash.report import describe_crash, describe_point
+from actors.crash.steps import RECORDING_THE_OUTCOME
+from actors.crash.watching import CURRENT_CALL, watching
+from actors.subscription import AnyHandler
+from settlement.groups import leaves
+from settlement.outcomes import Retry
+
+_UNTIL_FULL: Final = 3600.0
+"""The seconds that a batch waits to fill. In effect it waits for `finished`, and so is the same in every run."""
+
+
+class CrashPoint:
+    """Says where one run of a test crashes. Pass it to `App.testing` as `crash=`.
+
+    The `crash` fixture and `crash_points` make these. In the first two runs, nothing crashes.
+    """
+
+    def __init__(self, target: tuple[Point, Sighting] | None = None) -> None:
+        self._target = target
+        self._recording = Recording(None if target is None else target[0])
+        self._was_used = False
+        self._is_reported = False
+
+    def __repr__(self) -> str:
+        return f"<CrashPoint {'without a crash' if self._target is None else describe_point(*self._target)}>"
+
+    def _options(self, job: str, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the options of a job's handler for this run. Its calls do not overlap, so that they keep one order."""
+        middleware = (partial(self._call_handler, job), *options.get("middleware", ()))
+        changed = {**options, "middleware": middleware, "concurrency": 1}
+        if "size" in options:
+            changed["wait"] = _UNTIL_FULL
+        return changed
+
+    async def _call_handler(self, job: str, call_next: AnyHandler, argument: Any) -> object:
+        """Call a handler, and retry its deliveries if it has crashed. Cancellation: the handler is cancelled.
+
+        Like a crash, the retry uses an attempt and rolls back the handler's transaction.
+        """
+        deliveries: list[Any] = argument if isinstance(argument, list) else [argument]
+        call = HandlerCall(self._recording, job, [each.id for each in deliveries])
+        self._recording.calls.append(call)
+        token = CURRENT_CALL.set(call)
+        try:
+            outcome = await call_next(argument)
+            call.before(RECORDING_THE_OUTCOME)
+        except BaseException as raised:
+            if not call.has_crashed or not all(isinstance(each, Exception | Crash) for each in leaves(raised)):
+                raise
+        else:
+            return outcome
+        finally:
+            CURRENT_CALL.reset(token)
+            call.end()
+        gc.collect()  # A connection that the handler has left open could otherwise keep its locks.
+        return Retry()
+
+    @contextmanager
+    def _applied(self, handlers: Iterable[Callable[..., object]]) -> Generator[None, None, None]:
+        """Watch the application's code during a test's block, and explain its failure if it has crashed."""
+        self._was_used = True
+        try:
+            with ExitStack() as stack:
+                if self._target is not None:
+                    stack.enter_context(_without_complaints())
+                stack.enter_context(watching(OwnCode(handlers)))
+                yield
+        except BaseException as error:
+            explain(self, error)
+            raise
+
+
+def recording_of(run: CrashPoint) -> Recording | None:
+    """Internal. Return what the handlers have done in a run, or None if no app was given it."""
+    return run._recording if run._was_used else None
+
+
+def take_report(run: CrashPoint) -> str | None:
+    """Internal. Describe a run's crash. Return None if it had none, or if it has been described already."""
+    if run._target is None or run._recording.crashed is None or run._is_reported:
+        return None
+    run._is_reported = True
+    return describe_crash(*run._target, run._recording)
+
+
+def explain(run: CrashPoint, error: BaseException) -> None:
+    """Internal. Add a note about a run's crash to the error with which the run has failed."""
+    if (report := take_report(run)) is not None:
+        error.add_note(report)
+
+
+@contextmanager
+def _without_complaints() -> Generator[None, None, None]:
+    """During a block, hide Python's complaints about what a crash leaves behind, which could fail the test."""
+    thread_hook = threading.excepthook
+    unraisable_hook = sys.unraisablehook
+
+    def unless_crash(hook: Callable[[Any], object], arguments: Any) -> None:
+        if not isinstance(arguments.exc_value, Crash):
+            hook(arguments)
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", ResourceWarning)
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
+        threading.excepthook = partial(unless_crash, thread_hook)
+        sys.unraisablehook = partial(unless_crash, unraisable_hook)
+        try:
+            yield
+        finally:
+            gc.collect()
+            threading.excepthook = thread_hook
+            sys.unraisablehook = unraisable_hook

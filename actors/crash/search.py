@@ -1,0 +1,121 @@
+"""Decides which runs a test with crash points has, and makes sure that they have tried something."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from collections.abc import Generator
+from typing import Final
+
+from actors.crash.calls import Point, Recording, Sighting
+from actors.crash.report import describe_point
+from actors.crash.run import CrashPoint, recording_of, take_report
+from actors.crash.steps import Kind
+from actors.crash.watching import CAN_WATCH
+
+_MOST_POINTS: Final = 1000
+_MAKE_REPEATABLE: Final = (
+    "Start each run with fresh fakes and data, reset any global that the handler fills, and fix the time or the random "
+    "seed if its path depends on them"
+)
+
+
+def crash_points() -> Generator[CrashPoint, None, None]:
+    """Repeat a test once for each point at which the process could die in a handler. Under pytest, use `crash`.
+
+    Pass each item to `App.testing`, and set up the test's fakes and data afresh for it::
+
+        for crash in crash_points():
+            gateway = FakeGateway()
+            with app.testing(crash=crash, lifespan=partial(nullcontext, gateway)) as test:
+                test.publish(PAY, 7)
+                test.finished()
+                assert gateway.charges == [7]
+
+    The first two runs have no crash, and find the points. In the application's own code, there is one before each call
+    and each assignment to an item, at the end of each `with` block, and before a return to a library. A loop has them
+    in its first two passes. The last one is before the acknowledgement.
+
+    After a crash, that call of the handler can take no further step in its own code, in any task or thread. The context
+    managers of libraries still exit, and their methods `close`, `aclose`, `rollback`, `release` and `putconn` still
+    run. The delivery is then retried, which uses an attempt. An `on_dead_letter` function has no points.
+
+    Yields:
+        The value for `crash=` in one run.
+
+    Raises:
+        AssertionError: No handler ran, the two runs without a crash took different paths, a later run did not reach its
+            point, or there are more than 1,000 points.
+
+    Warns:
+        RuntimeWarning: This is Python 3.11, so only the crashes before acknowledgements were tried.
+    """
+    first = CrashPoint()
+    yield first
+    points = _checked(first).points
+    _check_something_is_tried(points)
+
+    second = CrashPoint()
+    yield second
+    _check_same_path(points, _checked(second).points)
+
+    for target in points.items():
+        run = CrashPoint(target)
+        try:
+            yield run
+        except GeneratorExit:
+            # The loop has been left, probably by an assertion after the app's block, which no note could reach.
+            if (report := take_report(run)) is not None:
+                sys.stderr.write(f"{report}\n")
+            raise
+        if _checked(run).crashed is None:
+            raise AssertionError(
+                f"a crash {describe_point(*target)} could not be tried, because the test did not come there again. "
+                f"{_MAKE_REPEATABLE}"
+            )
+
+    if not CAN_WATCH:
+        warnings.warn(
+            "only crashes before the acknowledgement were tried; those inside handlers need Python 3.12 or newer",
+            RuntimeWarning,
+            stacklevel=2,
+        )
+
+
+def _checked(run: CrashPoint) -> Recording:
+    recording = recording_of(run)
+    if recording is None:
+        raise AssertionError("no crash was tried, because no app was given it; use app.testing(crash=crash)")
+    if not recording.calls:
+        raise AssertionError(
+            "no crash was tried, because no handler ran; publish a job inside app.testing(crash=crash), and wait for "
+            "finished(). If only a later run fails in this way, data is left over from the one before"
+        )
+    return recording
+
+
+def _check_something_is_tried(points: dict[Point, Sighting]) -> None:
+    if CAN_WATCH and all(point.step.kind is Kind.OUTCOME for point in points):
+        raise AssertionError(
+            "no crash was tried inside a handler, because none made a call in the application's own code; test a job "
+            "whose handler is not a mock, and does something"
+        )
+    if not points:
+        raise AssertionError(
+            "no crash was tried, because no handler returned, and crashes inside handlers need Python 3.12 or newer"
+        )
+    if len(points) > _MOST_POINTS:
+        raise AssertionError(
+            f"no crash was tried, because this test has {len(points):,} points, and would run once for each; publish "
+            f"fewer jobs, so that it has at most {_MOST_POINTS:,}"
+        )
+
+
+def _check_same_path(first: dict[Point, Sighting], second: dict[Point, Sighting]) -> None:
+    for name, points, others in (("first", first, second), ("second", second, first)):
+        for point, sighting in points.items():
+            if point not in others:
+                raise AssertionError(
+                    "no crash was tried, because two runs without one took different paths. Only the "
+                    f"{name} came to the point {describe_point(point, sighting)}\n{_MAKE_REPEATABLE}"
+                )

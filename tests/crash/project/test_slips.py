@@ -1,0 +1,148 @@
+"""Tests that try nothing have to fail. Those that use the fixture in unusual ways have to work."""
+
+import itertools
+from contextlib import nullcontext
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from shop import right
+
+from actors import App, Job
+from actors.testing import crash_points
+from links.memory import MemoryBroker
+
+PAY = Job("pay", int)
+
+
+def pay(handler, crash, value=None, orders=(7,), **options):
+    app = App(MemoryBroker(), lifespan=lambda: nullcontext(value))
+    app.handle(PAY, **options)(handler)
+    with app.testing(crash=crash) as test:
+        for order in orders:
+            test.publish(PAY, order)
+        test.finished()
+
+
+def test_crash_is_not_passed(crash, world):
+    pay(right.with_items, None, world)
+
+
+def test_nothing_is_published(crash, world):
+    pay(right.with_items, crash, world, orders=())
+
+
+def test_the_handler_is_a_mock(crash):
+    pay(mock.AsyncMock(return_value=None), crash)
+
+
+def test_the_fixture_is_requested_too_late(request):
+    request.getfixturevalue("crash")
+
+
+def test_state_is_left_over(world):
+    for crash in crash_points():
+        pay(right.with_items, crash, world)
+
+
+RUNS = itertools.count(1)
+
+
+def test_a_point_does_not_come_again(crash):
+    is_early = next(RUNS) <= 2
+
+    async def handler(_delivery, done):
+        if is_early:
+            done.append("early")
+
+    pay(handler, crash, [])
+
+
+def test_there_are_too_many_points(crash):
+    async def handler(_delivery, done):
+        done.append("paid")
+
+    pay(handler, crash, [], orders=range(400))
+
+
+async def charge_twice(delivery, charges):
+    charges.append(delivery.message)
+
+
+def test_the_assertion_follows_the_block_in_a_loop():
+    for crash in crash_points():
+        charges = []
+        pay(charge_twice, crash, charges)
+        assert charges == [7]
+
+
+def test_the_crash_uses_the_only_attempt(crash):
+    charges = []
+    pay(charge_twice, crash, charges, max_attempts=1)
+    assert charges == [7]
+
+
+@pytest.fixture
+def checked_charges():
+    charges = []
+    yield charges
+    assert charges == [7]
+
+
+def test_a_fixture_makes_the_assertion(crash, checked_charges):
+    pay(charge_twice, crash, checked_charges)
+
+
+def test_middleware_cleans_up(crash, world):
+    async def exclusive(call_next, delivery):
+        if await world.is_marked("running"):
+            return None
+        await world.mark("running")
+        try:
+            return await call_next(delivery)
+        finally:
+            await world.unmark("running")
+
+    pay(right.with_items, crash, world, middleware=[exclusive])
+    assert world.charges == [7]
+
+
+class Gateway:
+    """A fake beside its handler. A crash between its two calls would charge twice."""
+
+    def __init__(self):
+        self.charges = []
+        self.keys = set()
+
+    def charge(self, order):
+        if order not in self.keys:
+            self.charges.append(order)
+            self.keys.add(order)
+
+
+def test_a_fake_is_in_the_same_module(crash):
+    gateway = Gateway()
+    pay(lambda delivery, gateway: gateway.charge(delivery.message), crash, gateway, orders=[7, 8], concurrency=4)
+    assert sorted(gateway.charges) == [7, 8]
+
+
+@pytest.fixture(scope="class")
+def expensive():
+    with Path("expensive.log").open("a") as log:
+        log.write("set up\n")
+        yield
+        log.write("torn down\n")
+
+
+class TestWiderFixtures:
+    def test_they_are_kept(self, crash, world, expensive):  # noqa: ARG002
+        pay(right.with_items, crash, world)
+
+
+class TestAnotherFixtureOfTheSameName:
+    @pytest.fixture
+    def crash(self):
+        return "ours"
+
+    def test_it_is_left_alone(self, crash):
+        assert crash == "ours"

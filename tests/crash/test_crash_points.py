@@ -1,0 +1,92 @@
+"""Crash points find every faulty handler of `project`, accuse no sound one, and never pass without trying something."""
+
+import re
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.crash_python import DEFAULT_VERSION, crash_python, run_pytest
+
+pytestmark = [pytest.mark.servers, pytest.mark.sqlite, pytest.mark.every_case]
+
+PROJECT = Path(__file__).with_name("project")
+UNDER_XDIST = {"arguments": ["-p", "xdist.plugin", "-n", "2"]}
+UNDER_COVERAGE = {"launcher": ["-m", "coverage", "run", "--branch", "--source=shop"]}
+
+
+@pytest.fixture
+def project(tmp_path):
+    return Path(shutil.copytree(PROJECT, tmp_path / "project"))
+
+
+def lines_at_fault():
+    """Return the start of the line that a report must have for each handler in `wrong.py`."""
+    lines = {}
+    for number, line in enumerate((PROJECT / "shop" / "wrong.py").read_text().splitlines(), 1):
+        if match := re.match(r"(?:async )?def (\w+)", line):
+            name = match[1]
+        elif match := re.search(r"# (ran AGAIN|NEVER ran)$", line):
+            lines[name] = rf"{match[1]} +shop/wrong\.py:{number}: "
+    return lines
+
+
+def check_verdicts(python, project, arguments=(), launcher=()):
+    results = run_pytest(python, project, "test_handlers.py", *arguments, launcher=launcher)
+    by_handler = {re.search(r"\[shop\.(.*)\]", name)[1]: result for name, result in results.items()}
+    expected = lines_at_fault()
+    assert by_handler.keys() == {f"{module}.{name}" for module in ("right", "wrong") for name in expected}
+    for name, line in expected.items():
+        right = by_handler[f"right.{name}"]
+        assert right.outcome == "passed", right.text
+        wrong = by_handler[f"wrong.{name}"]
+        assert wrong.outcome == "failure", name
+        assert "assert world.charges ==" in wrong.text
+        assert "DIED BEFORE" in wrong.text
+        assert re.search(line, wrong.text), wrong.text
+
+
+def test_every_wrong_handler_is_found_and_no_right_one_is_accused(project):
+    check_verdicts(crash_python(), project, **UNDER_COVERAGE)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("options", [UNDER_XDIST, UNDER_COVERAGE], ids=["xdist", "coverage"])
+@pytest.mark.parametrize("version", ["3.12", DEFAULT_VERSION, "3.14", "3.15"])
+def test_the_verdicts_are_the_same_on_each_python(project, version, options):
+    check_verdicts(crash_python(version), project, **options)
+
+
+FAILURES = {
+    "test_crash_is_not_passed": "no app was given it; use app.testing(crash=crash)",
+    "test_nothing_is_published": "no handler ran",
+    "test_the_handler_is_a_mock": "none made a call in the application's own code",
+    "test_the_fixture_is_requested_too_late": "name the crash fixture as a parameter",
+    "test_state_is_left_over": "Only the first came to the point in job 'pay', before shop/right.py",
+    "test_a_point_does_not_come_again": "could not be tried, because the test did not come there again",
+    "test_there_are_too_many_points": "publish fewer jobs",
+    "test_the_assertion_follows_the_block_in_a_loop": "charges.append(delivery.message)\nAn effect that ran again",
+    "test_the_crash_uses_the_only_attempt": "The handler was not called again",
+    "test_a_fixture_makes_the_assertion": "ran AGAIN",
+    "test_middleware_cleans_up": 'world.unmark("running")',
+}
+
+
+def test_a_test_fails_with_the_reason_unless_every_point_was_tried(project):
+    results = run_pytest(crash_python(), project, "test_slips.py", *UNDER_XDIST["arguments"])
+
+    assert {name for name, each in results.items() if each.outcome != "passed"} == FAILURES.keys(), results
+    for name, reason in FAILURES.items():
+        assert reason in results[name].text
+    assert (project / "expensive.log").read_text() == "set up\ntorn down\n"
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 12), reason="optional server: Python 3.11 is not running these tests")
+def test_python_3_11_tries_the_acknowledgement_and_says_what_it_left_out(project):
+    results = run_pytest(sys.executable, project, "test_handlers.py", "-k", "with_transaction")
+
+    wrong = results["test_on_trio[shop.wrong.with_transaction]"]
+    assert re.search(r"DIED BEFORE +the acknowledgement", wrong.text)
+    right = results["test_on_trio[shop.right.with_transaction]"]  # The project makes warnings errors.
+    assert "RuntimeWarning: only crashes before the acknowledgement were tried" in right.text
