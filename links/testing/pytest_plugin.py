@@ -7,6 +7,7 @@ Each test gets empty brokers that are not connected yet. A transport is imported
 """
 
 # ruff: noqa: PLC0415
+# pyright: reportUnusedImport=false
 
 from __future__ import annotations
 
@@ -19,10 +20,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from links.testing.repeating import crash as crash
-from links.testing.repeating import pytest_runtest_call as pytest_runtest_call
-from links.testing.repeating import pytest_runtest_protocol as pytest_runtest_protocol
-from links.testing.repeating import pytest_runtest_teardown as pytest_runtest_teardown
+# pytest finds these by their names in this module.
+from links.testing.repeating import (  # noqa: F401
+    crash,
+    pytest_runtest_call,
+    pytest_runtest_protocol,
+    pytest_runtest_teardown,
+)
 
 if TYPE_CHECKING:
     import psycopg

@@ -49,7 +49,7 @@ def run_pytest(python, folder, *arguments, launcher=()):
         "--tb=short",
         f"--junit-xml={report}",
         "-ojunit_logging=system-err",
-        f"--basetemp={folder}/tmp",
+        f"--basetemp={folder}/scratch",
     ]
     command = [python, *launcher, "-m", "pytest", *options, *arguments]
     done = subprocess.run(
