@@ -1,4 +1,4 @@
-"""What `App.testing` yields, and helpers for testing a handler without a broker."""
+"""What `App.testing` takes and yields, and helpers for testing a handler without a broker."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeVar
 
 from actors.app.app_test import AppTest, BlockingAppTest
+from actors.crash.run import CrashPoint
+from actors.crash.search import crash_points
 from actors.subscription import check_handler
 from settlement.delivery import NO_HEADERS, Delivery
 from settlement.outcomes import Ack, Outcome, is_outcome, no_outcome
 
-__all__ = ["AppTest", "BlockingAppTest", "a_delivery", "make_delivery", "run_once"]
+__all__ = ["AppTest", "BlockingAppTest", "CrashPoint", "a_delivery", "crash_points", "make_delivery", "run_once"]
 
 T = TypeVar("T")
 

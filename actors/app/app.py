@@ -55,6 +55,7 @@ from settlement.outcomes import Duration
 
 if TYPE_CHECKING:
     from actors.admin import DeadLetters, Jobs
+    from actors.crash.run import CrashPoint
 
 S = TypeVar("S")
 T = TypeVar("T")
@@ -582,7 +583,9 @@ class App(Generic[S]):
             placement = PlacementForTest(broker, [self.broker])
         return self._opened(placement, lifespan, consume=consume, create=create, log_jobs=log_jobs)
 
-    def testing(self, *, broker: Broker | None = None, lifespan: Lifespan[S] | None = None) -> Harness:
+    def testing(
+        self, *, broker: Broker | None = None, lifespan: Lifespan[S] | None = None, crash: CrashPoint | None = None
+    ) -> Harness:
         """Run the app's lifespan and handlers for a test, during an `async with` block or a plain `with` block.
 
         Every job is on the test's broker, even one that has a broker of its own. `publish` still refuses what the job's
@@ -600,6 +603,8 @@ class App(Generic[S]):
         Args:
             broker: A `SqlBroker` or a `MemoryBroker`. The default is a new `MemoryBroker`, and never the app's own.
             lifespan: A lifespan to use in place of the app's, such as one that yields a test's client.
+            crash: The `crash` fixture, or an item of `actors.testing.crash_points`. Each job then has a concurrency of
+                one, and a partial batch waits for `finished`, so that every run takes the same path.
 
         Returns:
             A context manager. `async with` yields an `actors.testing.AppTest`. A plain `with`, for a synchronous test,
@@ -615,7 +620,7 @@ class App(Generic[S]):
         """
         if broker is not None:
             _check_broker(broker)
-        return Harness(self, broker, lifespan)
+        return Harness(self, broker, lifespan, crash)
 
     @asynccontextmanager
     async def in_memory(self, *, lifespan: Lifespan[S] | None = None) -> AsyncGenerator[AppTest, None]:

@@ -6,10 +6,18 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Generator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+)
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, cast
+
+import attrs
 
 from actors.app.app_test import AppTest, BlockingAppTest, refuse_django_transaction
 from actors.app.app_thread import AppThread
@@ -24,6 +32,7 @@ from links.runtime import current_loop
 
 if TYPE_CHECKING:
     from actors.app.app import App, Lifespan
+    from actors.crash.run import CrashPoint
 
 
 class Harness:
@@ -32,7 +41,18 @@ class Harness:
     _async_block: AbstractAsyncContextManager[AppTest]
     _block: AbstractContextManager[BlockingAppTest]
 
-    def __init__(self, app: App[Any], broker: Broker | None, lifespan: Lifespan[Any] | None) -> None:
+    def __init__(
+        self, app: App[Any], broker: Broker | None, lifespan: Lifespan[Any] | None, crash: CrashPoint | None
+    ) -> None:
+        if crash is not None:
+            from actors.crash.run import CrashPoint  # noqa: PLC0415 -- only tests with crash points need it
+
+            if not isinstance(crash, CrashPoint):
+                raise TypeError(
+                    "crash must be the crash fixture, as a parameter of the test, or one item of "
+                    f"actors.testing.crash_points(), not a {type(crash).__name__}"
+                )
+        self._crash = crash
         self._app = app
         self._broker = broker
         self._lifespan = lifespan
@@ -83,12 +103,17 @@ class Harness:
         """Enclose the whole test, from before the app starts until after it has stopped, in the test's own thread."""
         placement = self._app._placement_in_harness(self._broker)
         refuse_django_transaction(placement)
-        with placement.enforced():
+        with ExitStack() as stack:
+            if self._crash is not None:
+                stack.enter_context(self._crash._applied(each.function for each in self._app._handlers.values()))
+            stack.enter_context(placement.enforced())
             yield placement
 
     def _handler(self, declared: DeclaredHandler) -> DeclaredHandler:
         """Return the handler that the test runs in place of one of the app's."""
-        return declared
+        if self._crash is None:
+            return declared
+        return attrs.evolve(declared, options=self._crash._options(declared.job.name, declared.options))
 
     def _service(self, placement: PlacementInHarness) -> Service:
         """Build the test's run of the app. This does no I/O."""
