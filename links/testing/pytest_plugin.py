@@ -7,6 +7,7 @@ Each test gets empty brokers that are not connected yet. A transport is imported
 """
 
 # ruff: noqa: PLC0415
+# pyright: reportUnusedImport=false
 
 from __future__ import annotations
 
@@ -18,6 +19,14 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 import pytest
+
+# pytest finds these by their names in this module.
+from links.testing.repeating import (  # noqa: F401
+    crash,
+    pytest_runtest_call,
+    pytest_runtest_protocol,
+    pytest_runtest_teardown,
+)
 
 if TYPE_CHECKING:
     import psycopg
