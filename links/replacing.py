@@ -1,4 +1,4 @@
-"""Keeps a test from reaching the brokers that it has replaced through `App.in_memory` or `App.open(broker=…)`.
+"""Keeps a test from reaching the brokers that it has replaced through `App.testing` or `App.open(broker=…)`.
 
 An application's code holds references to its real broker: in hooks, inboxes, outboxes and publishers. An app cannot
 find them all, so each broker asks here before it is opened or used. Where the meaning is clear, as for a transaction
@@ -104,9 +104,9 @@ def check_not_replaced(broker: _Broker) -> None:
     if replacement is not None:
         replacement.refuse(
             f"this test has replaced {broker.name}, so nothing was read or written there. To test a transaction or an "
-            "inbox, pass a SqlBroker to app.open(broker=…). Calls of app.publish and app.dead_letters during the test "
-            "reach its broker too. For anything else, such as an outbox or a publisher, give the application the URL "
-            "of a test server, and use app.open() without broker="
+            "inbox, pass a SqlBroker to app.testing(broker=…). Calls of app.publish and app.dead_letters during the "
+            "test reach its broker too. For anything else, such as an outbox or a publisher, give the application the "
+            "URL of a test server, and use app.open() without broker="
         )
 
 
@@ -115,7 +115,7 @@ def check_not_in_memory(job: Any) -> None:
     for replacement in _ACTIVE:
         if job in replacement.jobs_in_memory:
             replacement.refuse(
-                f"nothing was written to the table of job {job.name!r}, because app.in_memory() would never see it; "
-                "to test this code, point both this connection and the app's broker at a test database, and use "
-                "app.open()"
+                f"nothing was written to the table of job {job.name!r}, because a test in memory would never see it; "
+                "to test this code, point this connection at a test database, and pass a SqlBroker for that to "
+                "app.testing(broker=…)"
             )

@@ -78,6 +78,7 @@ class Finisher:
         elif delay is not None:
             self._skipped += delay
             await self._queues.skip_delay(self._sources)
+            await self._wait_briefly(lambda: self._ledgers() != before)
         return batch is not None or delay is not None
 
     def _is_quiet(self) -> bool:

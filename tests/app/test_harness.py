@@ -1,18 +1,22 @@
 """`App.testing` means the same on every broker, under both event loops, and in a synchronous test."""
 
 import sqlite3
+import sys
 import time
 from contextlib import asynccontextmanager, closing, nullcontext
 
 import anyio
+import attrs
 import pytest
 import trio
 
 from actors import App, Job, Schedule, Subscription
 from links.memory import MemoryBroker
-from links.sql import Inbox, InboxTable, SqlBroker, insert, replace, transaction
+from links.sql import Inbox, InboxTable, SqlBroker, Table, insert, replace, transaction
+from links.sql.admin import delays
 from settlement import Breaker, DeadLetter, RetryAfter
 from tests.support.own_tables import Site
+from tests.support.programs import python
 from tests.support.sql_variants import BACKENDS, Backend, backends
 from tests.support.waiting import PATIENCE, UNTIL_FULL, block_until
 
@@ -188,10 +192,32 @@ async def test_many_delays_keep_their_order_among_retries_and_new_jobs(broker, m
     assert hours == sorted([*range(10, 121, 10), 25, 45, 47])
 
 
+async def test_the_work_for_each_delay_does_not_grow_with_a_queue_in_memory(autojump_clock):
+    async def calls_for_ten_jobs(waiting):
+        app = new_app()
+        calls = []
+
+        @app.handle(FIRST)
+        async def stop_at_the_tenth(delivery):
+            if delivery.message == 10:
+                scope.cancel()
+
+        async with app.testing() as test:
+            for number in range(1, waiting):
+                await app.publish(FIRST, number, delay=number * HOUR)
+            sys.setprofile(lambda *_: calls.append(None))
+            try:
+                with trio.CancelScope() as scope:
+                    await test.finished()
+            finally:
+                sys.setprofile(None)
+        return len(calls)
+
+    assert await calls_for_ten_jobs(1000) < 1.2 * await calls_for_ten_jobs(20)
+
+
 @on_sqlite
 async def test_the_rows_read_for_each_delay_do_not_grow_with_the_table(broker, monkeypatch):
-    from links.sql.admin import delays  # noqa: PLC0415
-
     monkeypatch.setattr(delays, "_ROWS_PER_LOOK", 2)
     read = []
     rows = delays._rows
@@ -274,6 +300,35 @@ async def test_a_source_with_locks_is_followed_too(site):
         await app.publish(job, 1)
         await test.finished(within=PATIENCE)
         assert test.dead(job) == [1]
+
+
+@on_databases
+async def test_only_the_first_row_of_a_fifo_group_counts(site):
+    app = App(site.broker())
+    table = await site.create(attrs.evolve(Table.standard("lines"), group="queue", fifo=True))
+    job = Job("mail", int, table=table)
+    seen = []
+
+    @app.handle(job)
+    async def retry_once(delivery):
+        seen.append(delivery.message)
+        return RetryAfter(HOUR) if len(seen) == 1 else None
+
+    async with app.testing(broker=app.broker) as test:
+        await app.publish_many(job, [1, 2])
+        await test.finished(within=PATIENCE)
+        assert test.dead(job) == []
+    assert sorted(seen) == [1, 1, 2]
+
+
+@on_sqlite
+async def test_custom_statements_are_refused(broker):
+    app = App(broker)
+    source = broker.queue(FIRST, custom={"ack": "DELETE FROM first WHERE id = :id"})
+    recording(app, Job("first", int, source=source))
+    with pytest.raises(ValueError, match="custom statements decide"):
+        async with app.testing(broker=broker):
+            pytest.fail("the app has started")
 
 
 @locally
@@ -563,6 +618,37 @@ def test_a_plain_with_is_refused_on_an_event_loop(loop):
     async def _():
         with pytest.raises(RuntimeError, match="use `async with"), app.testing():
             pytest.fail("the app has started")
+
+
+DJANGO_TEST = """
+import django, pytest
+from django.conf import settings
+from django.db import transaction
+from actors import App, Job
+from links.sql import SqlBroker
+
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db"}})
+django.setup()
+app = App(SqlBroker("sqlite:///shop.db"))
+app.handle(Job("ship", int))(print)
+remedy = "use TransactionTestCase"
+
+with transaction.atomic(), pytest.raises(RuntimeError, match=remedy), app.testing(broker=app.broker):
+    pytest.fail("the app has started")
+with app.testing(broker=app.broker) as test:
+    with transaction.atomic(), pytest.raises(RuntimeError, match=remedy):
+        test.finished()
+    test.finished()
+with transaction.atomic(), app.testing() as test:
+    test.finished()
+"""
+
+
+@pytest.mark.servers
+@pytest.mark.sqlite
+def test_a_test_on_a_database_is_refused_inside_djangos_transaction(tmp_path):
+    done = python(tmp_path, "-c", DJANGO_TEST)
+    assert done.returncode == 0, done.stderr
 
 
 # --- a frozen clock

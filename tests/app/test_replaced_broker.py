@@ -21,7 +21,7 @@ WORK = Job("work", int)
 NOTES = Table.standard("notes", unique_key=True)
 SEEN = InboxTable.standard("seen")
 RECORDS = OutboxTable("outbox", id="id", name="name", payload="payload", sent_at="sent_at")
-REMEDY = r"app\.open\("
+REMEDY = r"app\.(open|testing)\("
 
 
 def make_database(path):

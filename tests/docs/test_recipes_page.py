@@ -163,7 +163,7 @@ def test_fastapi_commits_a_job_with_its_order_and_either_process_ships_it(store,
 
 @pytest.mark.long
 def test_the_testing_guide_tests_the_fastapi_recipe(store, connection):
-    block, _ = Page("testing").blocks("py")
+    (block,) = Page("testing").blocks("py")
     (store.folder / "test_store.py").write_text(block)
     store.environment.update(PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", PYTEST_ADDOPTS="")
     store.run("pytest", "-pasyncio", "-oasyncio_mode=auto", "test_store.py")

@@ -62,7 +62,7 @@ async def test_a_datetime_keeps_its_instant_and_offset_but_not_its_zone(model):
     async def remind(delivery):
         received.append(delivery.message.at)
 
-    async with app.in_memory() as test:
+    async with app.testing() as test:
         await app.publish(job, model(at=sent))
         await test.finished()
 

@@ -23,13 +23,27 @@ def test_the_demonstration(capsys):
     ]
 
 
+def test_only_a_user_who_has_not_confirmed_is_reminded_after_a_day(tmp_path):
+    service = signup.Service(tmp_path / "signup.db")
+    app = service.worker()
+    with app.testing(broker=app.broker) as test:
+        service.sign_up("small", "ada@small.example")
+        service.sign_up("small", "bob@small.example")
+        service.confirm("ada@small.example")
+        test.finished()
+    assert service.done == ["welcome ada@small.example", "welcome bob@small.example", "remind bob@small.example"]
+
+
 async def test_a_failed_request_leaves_neither_a_user_nor_a_job(tmp_path):
     service = signup.Service(tmp_path / "signup.db", remind_after=-1)
-    async with service.worker().open(create=True, consume=False):
+    app = service.worker()
+    async with app.testing(broker=app.broker) as test:
         with pytest.raises(ValueError, match="delay"):
             service.sign_up("small", "user@small.example")
+        await test.finished()
+    assert service.done == []
     with closing(sqlite3.connect(service.path)) as connection:
-        assert connection.execute("SELECT email FROM users UNION SELECT body FROM welcome").fetchall() == []
+        assert connection.execute("SELECT email FROM users").fetchall() == []
 
 
 async def test_the_cleanup_runs_at_night_by_default(tmp_path):
