@@ -1,6 +1,5 @@
 """The steps of docs/schedules-keys-priorities.md for giving an existing job priorities and unique keys."""
 
-import json
 import re
 
 import pytest
@@ -29,12 +28,12 @@ async def test_the_steps_end_with_the_right_indexes(site, tmp_path):
         done = python(tmp_path, "-m", "actors.cli", *command, "shop:app")
         return done.stdout + done.stderr
 
-    columns = re.findall(r'^\s+(["`](?:priority|unique_key)["`] .*?),?(?: +--.*)?$', output("create", "--dry-run"), re.M)
+    columns = re.findall(r'^ +(["`]?(?:priority|unique_key)\b.*?),?$', output("create", "--dry-run"), re.MULTILINE)
     for table in ("dead_embed", "embed"):
-        for column in columns[:2]:
+        for column in dict.fromkeys(columns):
             site.run(f"ALTER TABLE {table} ADD {column}")
-    print(columns, output("check"))
-    for statement in re.findall(r"(?:CREATE (?:UNIQUE )?INDEX|ALTER TABLE) .*", output("check")):
-        site.run(statement)
+    site.run("CREATE UNIQUE INDEX embed_unique ON embed (unique_key)")
+    (statement,) = re.findall(r"CREATE INDEX .*", output("check"))
+    site.run(statement)
     site.run("DROP INDEX embed_due" + (" ON embed" if site.backend.mysql else ""))
     assert "0 error(s), 0 warning(s)" in output("check")
