@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 import os
+import select
 import sys
 import threading
 import time
@@ -25,6 +26,9 @@ from links.abc import log
 
 R = TypeVar("R")
 
+_TRUST: Final = 1.0
+"""For how many seconds after a health check a look at the connection's socket replaces the next one."""
+
 
 @contextmanager
 def _cleaning_up() -> Generator[None]:
@@ -32,6 +36,44 @@ def _cleaning_up() -> Generator[None]:
         yield
     except Exception as error:  # noqa: BLE001 -- a job's outcome must not depend on this
         log.debug("cleaning up one of Django's connections raised %s, which affects no job", type(error).__name__)
+
+
+class _HealthChecks(threading.local):
+    """Has Django check a kept connection when a call first uses it, whatever `CONN_HEALTH_CHECKS` says.
+
+    Otherwise each connection that a restart of the database has closed would cost a job an attempt.
+    """
+
+    def __init__(self) -> None:
+        self._asked_at: dict[str, float] = {}
+        """By alias, when the call began that has made the latest check."""
+
+    def before_call(self, connection: Any) -> None:
+        connection.health_check_enabled = True
+        connection.health_check_done = False
+        now = time.monotonic()
+        is_recent = now < self._asked_at.get(connection.alias, -math.inf) + _TRUST
+        # A round trip for each short job would cost a busy worker a fifth of its CPU time.
+        if is_recent and not connection.settings_dict["CONN_HEALTH_CHECKS"] and _is_quiet(connection):
+            connection.health_check_done = True
+        else:
+            self._asked_at[connection.alias] = now
+
+    def after_call(self, connection: Any) -> None:
+        if not connection.health_check_done:  # The call has not used it.
+            self._asked_at.pop(connection.alias, None)
+
+
+_HEALTH_CHECKS: Final = _HealthChecks()
+
+
+def _is_quiet(connection: Any) -> bool:
+    """Return whether a server has certainly neither closed an idle connection nor sent anything on it."""
+    if connection.vendor != "postgresql" or not hasattr(select, "poll"):
+        return False
+    poll = select.poll()
+    poll.register(connection.connection.fileno(), select.POLLIN)
+    return not poll.poll(0)
 
 
 class _ThreadCaches(threading.local):
@@ -127,14 +169,15 @@ def _prepare_connections(django_db: Any) -> None:
     for connection in django_db.connections.all(initialized_only=True):
         connection.queries_log.clear()
         _close_unless_reusable(django_db, connection)  # Other users of trio's threads may have left one here.
-        # This is CONN_HEALTH_CHECKS. Without it, each connection that a restart has closed would cost an attempt.
-        connection.health_check_enabled = True
-        connection.health_check_done = False
+        if connection.connection is not None:
+            with _cleaning_up():
+                _HEALTH_CHECKS.before_call(connection)
 
 
 def _end_call(django_db: Any, inherited: list[Any]) -> None:
     keeps = at_end_of_thread(_close_everything)
     for connection in django_db.connections.all(initialized_only=True):
+        _HEALTH_CHECKS.after_call(connection)
         _close_unless_reusable(django_db, connection)
     with _cleaning_up():
         _CACHES.collect(inherited, django_db.connections.settings["default"]["CONN_MAX_AGE"])
