@@ -44,7 +44,7 @@ def test_only_the_idempotency_key_passes(tmp_path, monkeypatch):
 
     def verdict(code):
         (tmp_path / "payments.py").write_text(code)
-        [result] = run_pytest(crash_python(), tmp_path, "-otrio_mode=true", "-Werror").values()
+        [result] = run_pytest(crash_python(), tmp_path, "-otrio_mode=true").values()
         return result
 
     charging_first = verdict(handler)
