@@ -64,6 +64,8 @@ _FIRST_CONNECT_PAUSE: Final = 0.05
 """The seconds before the second attempt to connect, if the executor has no connection. The pause then doubles."""
 _LONGEST_CONNECT_PAUSE: Final = 1.0
 """The most seconds between two attempts to connect, if the executor has no connection."""
+_FURTHER_ATTEMPTS: Final = 5
+"""How many attempts to reconnect may run beside one that hangs. The oldest then makes room for the next."""
 _CALLER_CHECKPOINTS: Final = 4
 """For how many checkpoints the next batch waits, so that the callers of the previous one can submit again."""
 
@@ -144,21 +146,25 @@ class Executor:
         """Add an idle connection to the pool. Raises `LinkRefused` or `ConnectionBroken`. Cancellation: no effect.
 
         After a failover, an attempt can hang on the old address while leases run out. So `after_loss` makes further
-        attempts beside one that is slow. The first is not cut short, because connecting may always take that long.
+        attempts beside one that is slow. The first is not cut short, because connecting may always take that long. The
+        others overlap for the same reason.
         """
         if not after_loss:
             self._pool.give_back(await self._pool.open())
             return
 
+        async def further_attempt() -> None:
+            limit = _FURTHER_ATTEMPTS * TIMING.next_attempt
+            with trio.move_on_after(limit), contextlib.suppress(ConnectionBroken, LinkRefused):
+                await self.open()
+                first_attempt.cancel()
+
         async def try_again(task_status: trio.TaskStatus[None]) -> None:
             task_status.started()
-            await trio.sleep(TIMING.next_attempt)
-            while not first_attempt.cancel_called:
-                with trio.move_on_after(TIMING.next_attempt):
-                    with contextlib.suppress(ConnectionBroken, LinkRefused):
-                        await self.open()
-                        first_attempt.cancel()
-                    await trio.sleep_forever()
+            async with trio.open_nursery() as nursery:
+                while True:
+                    await trio.sleep(TIMING.next_attempt)
+                    nursery.start_soon(further_attempt)
 
         failure = None
         with trio.CancelScope() as first_attempt:

@@ -42,7 +42,7 @@ class Step(enum.Enum):
         SETTLE: Under locks, another settlement has failed, and the row has been unlocked. A leased row stays held
             instead, and the runtime repeats the call.
         RENEW: Its lease could not be renewed.
-        RELEASE: Its release has met a lock.
+        RELEASE: Its release has met a lock, or another failure after which it is repeated.
     """
 
     CLAIM = "claiming rows", "table {table!r}: row {row}{others} skipped: {cause}", True
@@ -50,7 +50,7 @@ class Step(enum.Enum):
     DEAD_LETTER = "dead-lettering", _FIRST_ROW, True
     SETTLE = "settling a redelivered row", _FIRST_ROW, True
     RENEW = "extending leases", _ROW_COUNT.format("may be redelivered when their leases expire"), False
-    RELEASE = "releasing rows", _ROW_COUNT.format("are delayed until the lock ends or their leases expire"), False
+    RELEASE = "releasing rows", _ROW_COUNT.format("may be delayed until that succeeds"), False
 
     def __init__(self, activity: str, report: str, skips: bool) -> None:
         self.activity = activity

@@ -14,7 +14,7 @@ For example, a claim is sent at 0 s with a lease of 30 s, and its connection is 
 8, whose leases end at about 30 s. Row 8 is another worker's, which renews it at 10 s. At 28.5 s only row 7 still has
 its token, and is released.
 
-This is tried once, apart from lost connections. If it fails, the rows return when their leases end.
+This is tried once, apart from lost connections. If it fails, that is logged, and the rows return when their leases end.
 """
 
 from __future__ import annotations
@@ -148,12 +148,23 @@ class LostClaims:
             self._found.pop(token, None)
 
     async def _run(self, function: Callable[[Session], Awaitable[T]], *, idempotent: bool) -> T | None:
-        """Call a function with a session, and return None if it fails. Raises `ConnectionBroken`."""
+        """Call a function with a session, and return None if it fails. Raises `ConnectionBroken`.
+
+        A failure is logged, unless the call is `idempotent` and can be repeated once the broker has reconnected.
+        """
         queue = self._store.queue
         call = Call(lambda session: retrying(session, partial(function, session)), idempotent=idempotent)
         submission = self._submissions.new(call, Lane(queue.table.name, max_connections=2), lambda _: None)
         await self._submissions.executor.execute(submission)
-        if isinstance(submission.error, ConnectionBroken):
+        disconnected = isinstance(submission.error, ConnectionBroken)
+        if submission.error is not None and not (disconnected and idempotent):
+            queue.warn(
+                "%s: could not undo a claim that was cut off by a lost connection; any rows that it has claimed return "
+                "when their leases end, and may have used an attempt: %s",
+                queue.spec.subscription,
+                submission.error,
+            )
+        if disconnected:
             submission.check(f"releasing rows for {queue.spec.subscription!r}")
         return None if submission.error is not None else call.result
 

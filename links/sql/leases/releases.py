@@ -3,6 +3,9 @@
 A release that meets a lock is repeated. Giving up would delay the row until its lease expires, and cost it an attempt.
 One that meets an outage is repeated before each claim, even after the lease has expired: unless another consumer has
 claimed the row, it still has its token, and can get its attempt back.
+
+A trigger can make releases fail in that way for ever, while claims succeed. So a release that fails a second time is
+reported in the link's health, unless the broker is not connected.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from typing import Any, Final
 import trio
 
 from links.abc import Received
-from links.errors import OperationFailed
+from links.errors import ConnectionBroken, OperationFailed
 from links.sql.connections.submissions import Submission
 from links.sql.consuming.link import LinkContext
 from links.sql.consuming.outages import is_outage
@@ -100,9 +103,14 @@ class LeaseReleases:
             for received, error in results.items()
             if error and (isinstance(error, RowLocked) or self._row_waited(error))
         }
-        aside.discard(Step.RELEASE, (each.token.id for each in results if each not in blocked))
+        owed = {each: error for each, error in results.items() if error and is_outage(error) and each not in blocked}
         self._rows.stop_owing(results)
-        self._rows.owe(each for each, error in results.items() if is_outage(error) and each not in blocked)
+        self._rows.owe(owed)
+
+        # The broker reports a lost connection, once for all of its queues.
+        failed = {each.token.id: error for each, error in owed.items() if not isinstance(error, ConnectionBroken)}
+        aside.discard(Step.RELEASE, {each.token.id for each in results if each not in blocked}.difference(failed))
+        aside.add(Step.RELEASE, failed, _FIRST_PAUSE, longest=_LONGEST_PAUSE, quiet=_FIRST_PAUSE)
         if blocked:
             causes = {each.token.id: cause for each, cause in blocked.items()}
             # Another consumer's claim locks rows for a moment, which is not worth a report.

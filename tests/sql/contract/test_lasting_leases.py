@@ -11,6 +11,7 @@ from links.sql import Lease, SqlBroker, Table
 from links.sql.connections.executor import Executor
 from links.sql.connections.pool import Pool
 from links.sql.leases.claims import Claim
+from links.sql.leases.lost_claims import LostClaims
 from links.sql.leases.writes import Extend, Settle
 from links.sql.model.session import Failure, StatementFailed
 from links.sql.model.timing import TIMING
@@ -125,11 +126,84 @@ async def test_a_claim_whose_reply_is_lost_uses_no_attempt_and_spares_other_work
     assert [call for call in calls if call[0] != "first"] == [("the other worker's", 1), ("lost", 1)]
 
 
+@backends("postgres lease", "mariadb lease")
+@pytest.mark.parametrize("failing", ["_find", "_release"])
+async def test_a_lost_claim_that_cannot_be_undone_is_logged_once(site, monkeypatch, caplog, failing):
+    monkeypatch.setattr("links.sql.leases.lost_claims._LAST_PART", 0.3)  # for a busy machine
+    token = trio.lowlevel.current_trio_token()
+    run = Claim.run
+    attempts = []
+
+    async def lose_the_reply(self, session):
+        await run(self, session)
+        if self.search.rows:
+            monkeypatch.setattr(Claim, "run", run)
+            self.reset()
+            token.run_sync_soon(network.cut)
+            while True:
+                await session.execute("SELECT 1")
+
+    async def fail(*arguments):
+        await arguments[-1].execute("SELECT no_such_function()")
+
+    monkeypatch.setattr(Claim, "run", lose_the_reply)
+    monkeypatch.setattr(LostClaims, failing, fail)
+    async with faulty_network("127.0.0.1", urlsplit(site.url).port) as network:
+        app = App(SqlBroker(network.url(site.url), poll_interval=0.1))
+        job = Job("work", int)
+
+        @app.handle(job, lease=2)
+        async def work(delivery):
+            attempts.append(delivery.attempt)
+
+        async with app.open(create=True):
+            await app.publish(job, 1)
+            await until(lambda: attempts)
+    assert attempts == [2]
+    (line,) = [each for each in caplog.messages if "may have used an attempt" in each]
+    assert "no_such_function" in line
+
+
+@backends("postgres lease")
+async def test_a_release_that_keeps_failing_while_claims_succeed_is_reported_and_uses_no_attempt(site):
+    app = App(SqlBroker(site.url, poll_interval=0.1))
+    job = Job("work", str)
+    calls = []
+
+    @app.handle(job, lease=1)
+    async def work(delivery):
+        calls.append((delivery.message, delivery.attempt))
+        if len(calls) == 1:
+            await trio.sleep_forever()
+
+    def problems():
+        return {problem.operation: problem.cause for problem in runtime.health().problems}
+
+    async with app.open(create=True) as runtime:
+        # A leased row can be neither renewed nor released, so its handler is cancelled.
+        body = "BEGIN RAISE insufficient_privilege USING MESSAGE = 'not today'; END"
+        site.run(f"CREATE FUNCTION veto() RETURNS trigger LANGUAGE plpgsql AS $$ {body} $$")
+        when = "FOR EACH ROW WHEN (OLD.locked_until IS NOT NULL)"
+        site.run(f"CREATE TRIGGER veto BEFORE UPDATE ON work {when} EXECUTE FUNCTION veto()")
+        await app.publish(job, "first")
+        await until(lambda: "releasing rows" in problems())
+        await until(lambda: site.run("SELECT 1 FROM work WHERE locked_until < now()"))
+        await app.publish(job, "second")
+        await runtime.wait_for("work", acked=1, within=PATIENCE)
+        assert "row 1: not today" in problems()["releasing rows"]
+
+        await site.backend.drop_trigger()
+        await runtime.wait_for("work", acked=2, within=PATIENCE)
+        await until(lambda: not problems())
+    assert calls == [("first", 1), ("second", 1), ("first", 1)]
+
+
 @on_servers
-async def test_an_attempt_to_reconnect_that_hangs_does_not_hold_up_the_next(site, monkeypatch):
+async def test_an_attempt_to_reconnect_that_hangs_does_not_hold_up_the_next_even_if_that_is_slow(site, monkeypatch):
     monkeypatch.setattr(TIMING, "reconnect", 0.2)
     monkeypatch.setattr(TIMING, "next_attempt", 0.5)
     monkeypatch.setattr(TIMING, "statement", 2 * PATIENCE)
+    monkeypatch.setattr("links.sql.connections.executor._FURTHER_ATTEMPTS", 100)  # for a busy machine
     async with faulty_network("127.0.0.1", urlsplit(site.url).port) as network:
         url = network.url(site.url)
         broker = SqlBroker(f"{url}{'&' if '?' in url else '?'}connect_timeout={2 * PATIENCE:.0f}")
@@ -148,6 +222,11 @@ async def test_an_attempt_to_reconnect_that_hangs_does_not_hold_up_the_next(site
             network.admit()
             await until(lambda: network.open)
             network.silence()
+            hanging = network.connections
+            # Only attempts that have outlasted the start of a later one get an answer.
+            await until(lambda: network.connections > hanging + 2)
+            network.refuse()
+            max(network.open, key=lambda connection: connection.number).silent = True
             network.thaw()
             await until(lambda: not is_disconnected(runtime))
 
