@@ -217,8 +217,8 @@ def with_resources(handler: F, resources: Sequence[Resource]) -> F:
         return handler
 
     @wraps(handler)
-    async def wrapper(argument: object) -> object:
-        return await handler(argument)
+    async def wrapper(argument: object, *further: object) -> object:
+        return await handler(argument, *further)
 
     setattr(wrapper, _RESOURCES, tuple(resources))
     return cast("F", wrapper)

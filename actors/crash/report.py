@@ -14,7 +14,7 @@ _MOST_LINES: Final = 6
 _WIDEST_SOURCE: Final = 100
 _ADVICE: Final = (
     "An effect that ran again needs an idempotency key, or has to commit in one transaction with the record that "
-    "it is done. For an effect that never ran, look for a record that said it was done before it was."
+    "it is done.\nFor an effect that never ran, look for a record that said it was done before it was."
 )
 
 

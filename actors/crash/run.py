@@ -80,6 +80,7 @@ class CrashPoint:
         try:
             with ExitStack() as stack:
                 if self._target is not None:
+                    stack.enter_context(_collecting_only_new_objects())
                     stack.enter_context(_without_complaints())
                 stack.enter_context(watching(OwnCode(handlers)))
                 yield
@@ -105,6 +106,16 @@ def explain(run: CrashPoint, error: BaseException) -> None:
     """Internal. Add a note about a run's crash to the error with which the run has failed."""
     if (report := take_report(run)) is not None:
         error.add_note(report)
+
+
+@contextmanager
+def _collecting_only_new_objects() -> Generator[None, None, None]:
+    """Make garbage collections quick during a block. In a large project, they would take most of each run's time."""
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()
 
 
 @contextmanager

@@ -24,7 +24,7 @@ CURRENT_CALL: Final[ContextVar[HandlerCall | None]] = ContextVar("trio_settlemen
 
 _UNRESERVED_TOOL_IDS: Final = (3, 4)
 _CLEAN_UPS: Final = frozenset({"close", "aclose", "rollback", "release", "putconn"})
-"""The methods of libraries that still run after a crash, because the death of a process has the same effect."""
+"""The methods of libraries that a crash never prevents, because the death of a process has the same effect."""
 _BUILT_INS_WITH_EFFECTS: Final = frozenset({"open", "print", "next", "anext", "setattr", "delattr", "eval", "exec"})
 _IMMUTABLE: Final = (str, bytes, int, float, tuple, frozenset)
 _CACHED_FUNCTION: Final[Any] = type(functools.cache(id))
@@ -64,7 +64,7 @@ class _Watcher:
             return
         if type(function) is MethodType:
             function = function.__func__
-        if _has_no_effect(function) or (call.has_crashed and _is_clean_up(function)):
+        if _has_no_effect(function) or _is_clean_up(function):
             return
         call.before(step, frame)
         if type(function) is _CACHED_FUNCTION and type(function.__wrapped__) is FunctionType:

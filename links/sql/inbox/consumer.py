@@ -73,8 +73,9 @@ class _Rejected(Exception):
 class _Call:
     """One call of an inbox's tracked handler: its delivery or batch, and the ids of those messages."""
 
-    def __init__(self, argument: Delivery[Any] | Sequence[Delivery[Any]]) -> None:
+    def __init__(self, argument: Delivery[Any] | Sequence[Delivery[Any]], further: Sequence[object]) -> None:
         self.argument = argument
+        self._further = further
         self._single = isinstance(argument, Delivery)
         self.deliveries = [argument] if isinstance(argument, Delivery) else [*argument]
         self.first_copies: dict[str, int] = {}
@@ -90,15 +91,15 @@ class _Call:
     def log_fields(self) -> dict[str, object]:
         return log_fields(None, self.deliveries[0] if len(self.deliveries) == 1 else None)
 
-    async def outcomes(self, handler: Handler) -> list[object]:
+    async def outcomes(self, handler: Callable[..., Awaitable[Any]]) -> list[object]:
         """Call the handler for the new messages, if there are any. Returns an outcome for each delivery."""
         outcomes: list[object] = [SKIPPED] * len(self.deliveries)
         new = sorted(self.first_copies[each] for each in self.recorded)
         if not new:
             return outcomes
         if self._single:
-            return [await handler(self.argument)]
-        results = per_delivery(await handler([self.deliveries[n] for n in new]), len(new))
+            return [await handler(self.argument, *self._further)]
+        results = per_delivery(await handler([self.deliveries[n] for n in new], *self._further), len(new))
         if len(results) != len(new):
             raise TypeError(
                 f"the handler returned {len(results)} outcome(s) for {len(new)} new deliveries, so its writes were "
@@ -152,9 +153,12 @@ class Consumer:
         """Validate the inbox table and this user's privileges. Raises `LinkRefused`."""
         await self._database.call(self._store.validate, self.broker.name, table=self.table.name)
 
-    async def handle(self, argument: Delivery[Any] | Sequence[Delivery[Any]]) -> object:
-        """Record a delivery or batch, and call the handler for the messages that are new. See `Inbox.tracked`."""
-        call = _Call(argument)
+    async def handle(self, argument: Delivery[Any] | Sequence[Delivery[Any]], *further: object) -> object:
+        """Record a delivery or batch, and call the handler for the messages that are new. See `Inbox.tracked`.
+
+        The handler also gets any `further` argument, which is the value of an app's lifespan.
+        """
+        call = _Call(argument, further)
         if not call.deliveries:
             return None
         try:

@@ -23,6 +23,9 @@ from settlement.callables import sync_call_problem
 from settlement.delivery import Delivery
 from settlement.outcomes import Outcome
 
+A = TypeVar("A")
+R = TypeVar("R")
+S = TypeVar("S")
 T = TypeVar("T")
 _Handler: TypeAlias = Callable[[Delivery[T]], Awaitable[Outcome | None]]
 _BatchHandler: TypeAlias = Callable[[list[Delivery[T]]], Awaitable[Outcome | Sequence[Outcome | None] | None]]
@@ -81,13 +84,17 @@ class Inbox:
     def tracked(
         self, handler: _BatchHandler[T], *, consumer: str, id: Callable[[Delivery[T]], MessageId]
     ) -> _BatchHandler[T]: ...
+    @overload
+    def tracked(
+        self, handler: Callable[[A, S], Awaitable[R]], *, consumer: str, id: Callable[[Delivery[Any]], MessageId]
+    ) -> Callable[[A, S], Awaitable[R]]: ...
     def tracked(
         self,
-        handler: Callable[[Any], Awaitable[Any]],
+        handler: Callable[..., Awaitable[Any]],
         *,
         consumer: str,
         id: Callable[[Delivery[T]], MessageId],  # noqa: A002 -- the message's id
-    ) -> Callable[[Any], Awaitable[Any]]:
+    ) -> Callable[..., Awaitable[Any]]:
         """Wrap a handler so that what it writes through `transaction(delivery)` commits once per message.
 
         The wrapper begins a transaction and inserts the message's record. If the record exists, it returns `Ack`
@@ -106,7 +113,8 @@ class Inbox:
         driver's error. The subscription's policy then decides.
 
         Args:
-            handler: An async function that takes a delivery, or a batch of them, and returns an outcome.
+            handler: An async function that takes a delivery, or a batch of them, and returns an outcome. Under an
+                `App`, it can take the value of the lifespan too.
             consumer: A name shared by all handlers, in any process, of which only one may handle each message.
             id: A synchronous function that returns the id that all copies of a message share, and no other message
                 has: text, UTF-8 bytes, an integer or a UUID, of at most 255 characters. It is stored as text.
@@ -137,8 +145,8 @@ class Inbox:
 
         @trio_function
         @wraps(handler, updated=())
-        async def tracked(delivery: Any) -> Any:
-            return await tracker.consumer().handle(delivery)
+        async def tracked(delivery: Any, *further: object) -> Any:
+            return await tracker.consumer().handle(delivery, *further)
 
         return with_resources(tracked, [tracker])
 
