@@ -9,6 +9,7 @@ import functools
 import inspect
 import os
 import re
+import sys
 import sysconfig
 from collections.abc import Callable, Iterable
 from itertools import pairwise
@@ -26,11 +27,12 @@ _TEST_NAME: Final = re.compile(r"conftest|tests?(_.*)?|.*_tests?|testing")
 """Matches the whole name of a folder or module of tests."""
 
 
-def is_library(code: CodeType) -> bool:
-    """Return whether code is generated, or belongs to Python, to an installed package or to this library."""
-    if code.co_filename.startswith("<"):
+@functools.cache
+def is_library(file: str) -> bool:
+    """Return whether a file's code is generated, or belongs to Python, to an installed package or to this library."""
+    if file.startswith("<"):
         return True
-    path = Path(code.co_filename)
+    path = Path(file)
     if _INSTALLED.intersection(path.parts):
         return True
     return any(path.is_relative_to(folder) for folder in (_STANDARD_LIBRARY, *_OUR_FOLDERS))
@@ -48,10 +50,13 @@ class OwnCode:
         self._packages = set[str]()
         for handler in handlers:
             function = _innermost(handler)
-            if inspect.isfunction(function):
+            if not inspect.isfunction(function):
+                continue
+            package = _package_of(function.__globals__.get("__name__", ""))
+            is_ours_or_pythons = package in _OUR_PACKAGES or package in sys.stdlib_module_names
+            if not (is_ours_or_pythons and is_library(function.__code__.co_filename)):  # such as a mock
                 self._handlers.append(function.__code__)
-                self._packages.add(_package_of(function.__globals__.get("__name__", "")))
-        self._packages.difference_update(_OUR_PACKAGES)
+                self._packages.add(package)
 
     def includes(self, code: CodeType, module: str) -> bool:
         """Return whether some code, from the module of this name, is the application's own."""
@@ -63,7 +68,9 @@ class OwnCode:
             return False
         if neighbors:
             return not (_is_in_a_class(names) and self._is_test(code, module))
-        if code.co_filename.startswith("<") or (is_library(code) and _package_of(module) not in self._packages):
+        if code.co_filename.startswith("<"):
+            return False
+        if is_library(code.co_filename) and _package_of(module) not in self._packages:
             return False
         return not self._is_test(code, module)
 

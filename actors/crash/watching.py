@@ -131,7 +131,7 @@ def _has_no_effect(function: Any) -> bool:
 
 def _is_clean_up(function: Any) -> bool:
     if type(function) is FunctionType:
-        return function.__name__ in _CLEAN_UPS and is_library(function.__code__)
+        return function.__name__ in _CLEAN_UPS and is_library(function.__code__.co_filename)
     return type(function) in (BuiltinFunctionType, MethodDescriptorType) and function.__name__ in _CLEAN_UPS
 
 

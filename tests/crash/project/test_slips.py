@@ -2,11 +2,12 @@
 
 import itertools
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
 import pytest
-from shop import right
+from shop import right, services
 
 from actors import App, Job
 from actors.testing import crash_points
@@ -94,16 +95,7 @@ def test_a_fixture_makes_the_assertion(crash, checked_charges):
 
 
 def test_middleware_cleans_up(crash, world):
-    async def exclusive(call_next, delivery):
-        if await world.is_marked("running"):
-            return None
-        await world.mark("running")
-        try:
-            return await call_next(delivery)
-        finally:
-            await world.unmark("running")
-
-    pay(right.with_items, crash, world, middleware=[exclusive])
+    pay(right.with_items, crash, world, middleware=[partial(services.unless_running, world)])
     assert world.charges == [7]
 
 

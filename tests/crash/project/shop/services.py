@@ -22,3 +22,14 @@ def record(order):
     with connection.cursor() as cursor:
         cursor.execute("INSERT INTO paid SELECT %s WHERE %s NOT IN (SELECT id FROM paid)", [order, order])
         return cursor.rowcount == 1
+
+
+async def unless_running(world, call_next, delivery):
+    """Middleware that is faulty, because a crash leaves its mark."""
+    if await world.is_marked("running"):
+        return None
+    await world.mark("running")
+    try:
+        return await call_next(delivery)
+    finally:
+        await world.unmark("running")
