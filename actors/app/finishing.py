@@ -49,8 +49,9 @@ class Finisher:
         await refuse_frozen_clock()
         with trio.move_on_after(within):
             async with self._one_caller:
-                while await self._step():
-                    await trio.lowlevel.checkpoint()
+                is_busy = True
+                while is_busy:
+                    is_busy = await self._step()
             return
         raise TimeoutError(
             f"the jobs of {', '.join(await self._unfinished())} had not finished after {within:g} s; look for a "
@@ -60,6 +61,7 @@ class Finisher:
 
     async def _step(self) -> bool:
         """Wait for the app or, if it is idle, start a batch or end a delay. Return False if nothing is left to do."""
+        await trio.lowlevel.checkpoint()
         if not self._is_quiet():
             await self._wait_briefly(self._is_quiet)
             return True

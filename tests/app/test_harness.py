@@ -306,6 +306,8 @@ async def test_a_source_with_locks_is_followed_too(site):
 async def test_only_the_first_row_of_a_fifo_group_counts(site):
     app = App(site.broker())
     table = await site.create(attrs.evolve(Table.standard("lines"), group="queue", fifo=True))
+    if site.backend.postgres:  # A due time that can be NULL does not decide the order, so a retry keeps its place.
+        site.run(f"ALTER TABLE lines ALTER {table.retry_after} DROP NOT NULL")
     job = Job("mail", int, table=table)
     seen = []
 
