@@ -99,7 +99,7 @@ class Service:
                 await stack.enter_async_context(self._portal)
 
             if self.runtime is not None:
-                await self.call(refuse_frozen_clock)
+                await (refuse_frozen_clock() if self._portal is None else self._portal.call(refuse_frozen_clock))
                 if around is not None:
                     await stack.enter_async_context(around)
                 # A timer in a thread works under both event loops.
