@@ -99,7 +99,7 @@ class Service:
                 await stack.enter_async_context(self._portal)
 
             if self.runtime is not None:
-                await self.call(refuse_frozen_clock)
+                await (refuse_frozen_clock() if self._portal is None else self._portal.call(refuse_frozen_clock))
                 if around is not None:
                     await stack.enter_async_context(around)
                 # A timer in a thread works under both event loops.
@@ -127,7 +127,7 @@ class Service:
         return cast("R", await self._portal.call(function))
 
     async def clean_up(self, function: Callable[[], Awaitable[None]]) -> None:
-        """Call a trio function that shields itself, from the task that has opened the app, even if that is cancelled."""
+        """Call a trio function that shields itself, from the task that opened the app, even if that is cancelled."""
         if self._portal is None:
             await function()
         else:
