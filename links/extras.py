@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from importlib.util import find_spec
 from typing import Final
 
-__all__ = ["REQUIREMENTS", "install_command", "missing_extra", "unsupported_version"]
+__all__ = ["DJANGO_PREFERS_PSYCOPG", "REQUIREMENTS", "install_command", "missing_extra", "unsupported_version"]
 
 REQUIREMENTS: Final[Mapping[str, tuple[str, ...]]] = {
     "json": ("msgspec>=0.19",),
@@ -28,6 +28,8 @@ REQUIREMENTS: Final[Mapping[str, tuple[str, ...]]] = {
 
 They are repeated here because a plain checkout has no package metadata. A test keeps the two equal.
 """
+DJANGO_PREFERS_PSYCOPG: Final = "Django prefers psycopg 3 to psycopg2, so that changes the driver of the whole project"
+"""What a Django project must know before it installs the `postgres` extra."""
 
 
 def install_command(extra: str) -> str:

@@ -93,6 +93,8 @@ class SqlBroker(Broker):
     * `mysql://user:password@host:3306/database` or `mariadb://…`, with the parameters below. Needs the `mysql` extra.
       The scheme may also be `mysql2` or `trilogy`.
 
+    While Django's tests use a copy of a database, a broker for the original raises `LinkRefused`. See `from_django`.
+
     White space around a URL is ignored, unless a SQLite file exists whose name ends with it. In a server's URL, other
     clients' settings for their pools and caches, such as `pool`, `socket_timeout` and `statement_cache_size`, are
     ignored too. A socket can precede the database, as in django-environ's `postgres://user@//run/postgresql/shop`.
@@ -197,7 +199,11 @@ class SqlBroker(Broker):
             raise ValueError("alias must be a key of Django's DATABASES, such as 'default'; pass a URL to SqlBroker(…)")
         if password is not None:
             _check_password(password)
-        options = {"listen_notify": listen_notify, "direct_url": direct_url, "end_sessions": end_sessions}
+        options: dict[str, Any] = {
+            "listen_notify": listen_notify,
+            "direct_url": direct_url,
+            "end_sessions": end_sessions,
+        }
 
         def build(url: str, djangos_password: Callable[[], str] | None, **overrides: Any) -> Dialect:
             return _dialect(url, password or djangos_password, **(options | overrides))

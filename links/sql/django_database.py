@@ -11,6 +11,13 @@ from links.sql.django_settings import Translation, Untranslatable, translate
 from links.sql.urls import dialect_for
 
 
+def _reason(error: Exception) -> str:
+    """Describe a failure to read the settings. The project's own errors are not quoted: they may show a password."""
+    if isinstance(error, Untranslatable | ImportError) or type(error).__module__ == "django.core.exceptions":
+        return str(error)
+    return f"reading its settings raised {type(error).__name__}; check DATABASES, for example with manage.py dbshell"
+
+
 class DjangoDatabase:
     """An entry of `DATABASES`. `build` makes a dialect from a URL, and takes the broker's options as overrides."""
 
@@ -30,11 +37,12 @@ class DjangoDatabase:
             translation = translate(self._alias)
             if to_connect:
                 django_tests.check_access(self._alias)
-            return self._dialect_of(translation)
-        except (Untranslatable, ValueError) as error:
-            return self._refusing(str(error))
         except Exception as error:  # noqa: BLE001 -- reading the settings runs the project's code
-            return self._refusing(f"{type(error).__name__}: {error}")
+            return self._refusing(_reason(error))
+        try:
+            return self._dialect_of(translation)
+        except (ValueError, ImportError) as error:
+            return self._refusing(f"its settings and the broker's options were refused: {error}")
 
     def _dialect_of(self, translation: Translation) -> Dialect:
         in_tests = django_tests.are_running()

@@ -1,4 +1,4 @@
-"""Translates a database of Django's settings into a URL. What decides where or how securely to connect is never dropped.
+"""Translates a database of Django's settings into a URL, and drops no option of its address or security.
 
 The translation starts from the arguments that Django's backend gives to its driver, so it also serves backends that
 derive from the built-in ones. No URL or error contains the password.
@@ -17,6 +17,8 @@ from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
 
 import attrs
 
+from links.extras import DJANGO_PREFERS_PSYCOPG, missing_extra
+
 _POSTGRES_CLIENT_ONLY: Final = frozenset(
     {"autocommit", "client_encoding", "connection_factory", "context", "cursor_factory", "prepare_threshold"}
 )
@@ -26,7 +28,6 @@ _MYSQL_CLIENT_ONLY: Final = frozenset(
         "autocommit",
         "binary_prefix",
         "charset",
-        "client_flag",
         "collation",
         "compress",
         "conv",
@@ -51,6 +52,10 @@ _MYSQL_SPELLINGS: Final = {
 }
 _MYSQL_IN_QUERY: Final = ("unix_socket", "connect_timeout", "ssl_mode", "ssl_ca", "ssl_cert", "ssl_key")
 _MYSQL_FLAGS: Final = ("ssl_verify_cert", "ssl_verify_identity", "ssl_disabled")
+_CLIENT_SSL: Final = 1 << 11
+_CLIENT_SSL_VERIFY_SERVER_CERT: Final = 1 << 30
+_MYSQL_GROUPS: Final = ("client", "client-server", "client-mariadb")
+"""The groups of an option file that the C libraries under mysqlclient always read."""
 _MYSQL_SOCKETS: Final = ("/run/mysqld/mysqld.sock", "/var/lib/mysql/mysql.sock", "/tmp/mysql.sock")  # noqa: S108
 """The usual default sockets of the C libraries under mysqlclient."""
 _ASSIGNMENT: Final = r"(?:SESSION\s+|@@(?:SESSION\.)?)?\w+\s*=\s*(?:'[^'\\]*'|\"[^\"\\]*\"|[\w.+-]+)"
@@ -64,7 +69,7 @@ _ONLY_SETS_VARIABLES: Final = re.compile(
 """Matches an `init_command` that changes neither the database nor the role. The library sets its own variables."""
 
 
-class Untranslatable(Exception):  # noqa: N818 -- never seen by users
+class Untranslatable(Exception):
     """Django's settings cannot be carried over. The text gives the reason and the remedy."""
 
 
@@ -112,7 +117,10 @@ def _postgres(arguments: Mapping[str, Any], role: str | None) -> Translation:
     password = given.pop("password", "")
     if "database" in given:  # psycopg2's spelling
         given["dbname"] = given.pop("database")
-    known = import_module("links.sql.postgres.url").is_parameter
+    try:
+        known = import_module("links.sql.postgres.url").is_parameter
+    except ModuleNotFoundError as error:
+        raise Untranslatable(f"{missing_extra('postgres', 'the broker', error)}. {DJANGO_PREFERS_PSYCOPG}") from error
     if unknown := [name for name in given if not known(name)]:
         raise _cannot_apply(f"the option {unknown[0]!r}")
 
@@ -134,7 +142,7 @@ def _mysql(arguments: Mapping[str, Any], *, is_pymysql: bool) -> Translation:
     file = given.pop("read_default_file", None)
     group = given.pop("read_default_group", None)
     if file:
-        groups = [group or "client"] if is_pymysql else ["client", group]
+        groups = [group or "client"] if is_pymysql else [*_MYSQL_GROUPS, group]
         given = _respelled(_option_file(file, groups)) | given
         if is_pymysql and "ssl_ca" in given and "ssl_ca" not in arguments:
             given.setdefault("ssl_verify_identity", True)
@@ -143,6 +151,11 @@ def _mysql(arguments: Mapping[str, Any], *, is_pymysql: bool) -> Translation:
     if not _ONLY_SETS_VARIABLES.fullmatch(given.pop("init_command", "")):
         raise _cannot_apply("an init_command that does more than set variables")
     _flatten_ssl(given, is_pymysql=is_pymysql)
+    client_flag = int(given.pop("client_flag", 0))
+    if client_flag & _CLIENT_SSL:
+        given.setdefault("ssl_mode", "REQUIRED")
+    if client_flag & _CLIENT_SSL_VERIFY_SERVER_CERT:
+        given["ssl_verify_identity"] = True
 
     host = str(given.pop("host", "localhost"))
     if host == "localhost" and not is_pymysql and "unix_socket" not in given:
@@ -152,7 +165,7 @@ def _mysql(arguments: Mapping[str, Any], *, is_pymysql: bool) -> Translation:
     user = quote(given.pop("user", None) or import_module("getpass").getuser(), safe="")
     database = quote(given.pop("database", ""), safe="")
     password = given.pop("password", "")
-    query = {name: given.pop(name) for name in _MYSQL_IN_QUERY if name in given}
+    query: dict[str, Any] = {name: given.pop(name) for name in _MYSQL_IN_QUERY if name in given}
     query |= {name: int(_is_on(given.pop(name))) for name in _MYSQL_FLAGS if name in given}
     if unknown := sorted(given.keys() - _MYSQL_CLIENT_ONLY):
         # A line of a file that was not understood may be part of a password.
@@ -179,7 +192,7 @@ def _option_file(path: str, groups: list[str | None]) -> dict[str, Any]:
         text = Path(path).expanduser().read_text(encoding="utf-8")
         if re.search(r"^\s*!include", text, re.MULTILINE):
             raise _cannot_apply("the !include lines of read_default_file")
-        parser.read_string(text)
+        parser.read_string("\n".join(map(str.strip, text.splitlines())))  # An indent would continue the line before.
     except (OSError, UnicodeError, configparser.Error) as error:  # The parser's error would quote a line.
         raise Untranslatable(f"read_default_file {str(path)!r} cannot be read ({type(error).__name__})") from None
     options = dict[str, Any]()

@@ -1,7 +1,8 @@
 """Keeps brokers away from a project's real database while Django's tests run, under any runner.
 
 A runner switches Django to a test copy by overwriting `NAME` in the settings, and keeps the old name to itself. So that
-name is either remembered from when a broker was created, or derived from the copy's default name, `test_<name>`.
+name is either remembered from when this module was imported or a broker was created, or derived from the copy's default
+name, `test_<name>`. If neither is possible, nothing is refused.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ class Address(NamedTuple):
     Attributes:
         vendor: Django's name for the kind of database.
         database: Its name, or the path of a SQLite file.
-        host: A host, the path of a socket or its directory, or an empty string for the driver's default.
+        host: A host, a socket or its directory, a service of libpq, or an empty string for the driver's default.
         port: The port, or an empty string for the driver's default.
     """
 
@@ -93,8 +94,10 @@ def refuse_original(broker: str, address: Address) -> None:
 
 def _original(alias: str, entry: Mapping[str, Any]) -> Address | None:
     """Return the database of which an entry of `DATABASES` now names a test copy, or None if none is known."""
-    vendor = next((name for name, parts in _VENDORS.items() if any(each in entry["ENGINE"] for each in parts)), None)
-    name = _original_name(str(entry["NAME"]), str(entry["TEST"]["NAME"] or ""), _FIRST_NAMES.get(alias))
+    engine = entry.get("ENGINE", "")  # A test may have replaced the entry with one that lacks Django's defaults.
+    vendor = next((name for name, parts in _VENDORS.items() if any(each in engine for each in parts)), None)
+    chosen = entry.get("TEST", {}).get("NAME") or ""
+    name = _original_name(str(entry.get("NAME")), str(chosen), _FIRST_NAMES.get(alias))
     if vendor is None or not name:
         return None
     if vendor == "sqlite":
@@ -102,9 +105,9 @@ def _original(alias: str, entry: Mapping[str, Any]) -> Address | None:
             return Address(vendor, str(sqlite_file(name)))
         except Untranslatable:
             return None
-    options = entry["OPTIONS"]
-    host = entry["HOST"] or options.get("host") or options.get("unix_socket") or ""
-    return Address(vendor, name, str(host), str(entry["PORT"] or options.get("port") or ""))
+    options = entry.get("OPTIONS", {})
+    host = entry.get("HOST") or options.get("host") or options.get("unix_socket") or options.get("service") or ""
+    return Address(vendor, name, str(host), str(entry.get("PORT") or options.get("port") or ""))
 
 
 def _original_name(current: str, chosen: str, first: str | None) -> str | None:
@@ -144,3 +147,6 @@ def check_access(alias: str) -> None:
             "this test may not use it, so it may not be a test database. Use TransactionTestCase with this alias in "
             "its databases, or pytest-django's fixture transactional_db"
         ) from error
+
+
+remember_names()  # Runners import the tests before they switch databases, but a test may create its broker later.

@@ -11,7 +11,7 @@ from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, get_args, o
 
 import attrs
 
-from links.extras import missing_extra
+from links.extras import DJANGO_PREFERS_PSYCOPG, missing_extra
 from links.sql.ids import new_text_id
 from links.sql.sqlalchemy_tables import DIALECTS, declare
 from links.sql.times import NOW, TimeFormat, parse_format
@@ -58,7 +58,7 @@ def inserting_module(dialect: str) -> Any:
         missing = missing_extra(_PACKAGES[dialect], f"writing to {dialect}, through any driver,", error)
         effect = ""
         if error.name == "psycopg" and "django" in sys.modules:
-            effect = ". Django prefers psycopg 3 to psycopg2, so that changes the driver of the whole project"
+            effect = f". {DJANGO_PREFERS_PSYCOPG}"
         raise ModuleNotFoundError(f"nothing was written: {missing}{effect}", name=error.name) from error
 
 

@@ -172,4 +172,4 @@ if __name__ == "__main__":
     )
     django.setup()
     with psycopg.connect(sys.argv[1], autocommit=True) as admin:
-        print(json.dumps(trio.run(main)))
+        json.dump(trio.run(main), sys.stdout)

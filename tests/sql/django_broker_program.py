@@ -118,4 +118,4 @@ async def main():
 
 
 trio.run(main)
-print(json.dumps(results))
+json.dump(results, sys.stdout)

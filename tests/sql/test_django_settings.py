@@ -87,6 +87,7 @@ def test_each_connection_asks_django_for_the_password(configure):
         ({"init_command": "SET sql_mode='A,B', innodb_strict_mode=1; SET NAMES utf8mb4"}, TlsMode.PREFERRED),
         ({"ssl_disabled": True}, TlsMode.DISABLED),
         ({"ssl": True}, TlsMode.REQUIRED),
+        ({"client_flag": pymysql.constants.CLIENT.SSL}, TlsMode.REQUIRED),
         ({"ssl": {"cert": "/cert", "key": "/key"}}, TlsMode.REQUIRED),
         ({"ssl": {"verify_mode": "required"}}, TlsMode.VERIFY_CA),
         ({"ssl": {"ca": "/ca", "check_hostname": False}}, TlsMode.VERIFY_CA),

@@ -64,7 +64,7 @@ class PostgresDialect(Dialect):
         keys = ("host", "hostaddr", "port", "service", "dbname" if "dbname" in self.url.parameters else "user")
         self.location = tuple(map(self.url.parameters.get, keys))
         given = self.url.parameters
-        host = given.get("host") or given.get("hostaddr", "")
+        host = given.get("host") or given.get("hostaddr") or given.get("service", "")
         self.address = Address("postgresql", given.get(keys[-1], ""), host, given.get("port", ""))
         self._direct: PostgresUrl | None = None
         self._listen_notify: bool | None = None
