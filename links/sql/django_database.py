@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from links.sql import django_tests
 from links.sql.dialect import Dialect
 from links.sql.django_settings import Translation, Untranslatable, translate
+from links.sql.django_tests import are_running, check_access
 from links.sql.urls import dialect_for
 
 
@@ -36,7 +36,7 @@ class DjangoDatabase:
         try:
             translation = translate(self._alias)
             if to_connect:
-                django_tests.check_access(self._alias)
+                check_access(self._alias)
         except Exception as error:  # noqa: BLE001 -- reading the settings runs the project's code
             return self._refusing(_reason(error))
         try:
@@ -45,7 +45,7 @@ class DjangoDatabase:
             return self._refusing(f"its settings and the broker's options were refused: {error}")
 
     def _dialect_of(self, translation: Translation) -> Dialect:
-        in_tests = django_tests.are_running()
+        in_tests = are_running()
         source = (translation, bool(translation.password), in_tests)
         if self._latest is None or self._latest[0] != source:
             overrides: dict[str, Any] = {"direct_url": None} if in_tests else {}  # That names the real database.

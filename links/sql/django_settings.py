@@ -7,6 +7,7 @@ derive from the built-in ones. No URL or error contains the password.
 from __future__ import annotations
 
 import configparser
+import getpass
 import os
 import re
 from collections.abc import Mapping
@@ -18,6 +19,7 @@ from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
 import attrs
 
 from links.extras import DJANGO_PREFERS_PSYCOPG, missing_extra
+from links.sql.table import dialect_module
 
 _POSTGRES_CLIENT_ONLY: Final = frozenset(
     {"autocommit", "client_encoding", "connection_factory", "context", "cursor_factory", "prepare_threshold"}
@@ -118,7 +120,7 @@ def _postgres(arguments: Mapping[str, Any], role: str | None) -> Translation:
     if "database" in given:  # psycopg2's spelling
         given["dbname"] = given.pop("database")
     try:
-        known = import_module("links.sql.postgres.url").is_parameter
+        known = dialect_module("postgresql", "url").is_parameter
     except ModuleNotFoundError as error:
         raise Untranslatable(f"{missing_extra('postgres', 'the broker', error)}. {DJANGO_PREFERS_PSYCOPG}") from error
     if unknown := [name for name in given if not known(name)]:
@@ -162,7 +164,7 @@ def _mysql(arguments: Mapping[str, Any], *, is_pymysql: bool) -> Translation:
         given["unix_socket"] = _default_socket()
     address = f"[{host}]" if ":" in host else quote(host, safe="")
     port = int(given.pop("port", 0)) or 3306
-    user = quote(given.pop("user", None) or import_module("getpass").getuser(), safe="")
+    user = quote(given.pop("user", None) or getpass.getuser(), safe="")
     database = quote(given.pop("database", ""), safe="")
     password = given.pop("password", "")
     query: dict[str, Any] = {name: given.pop(name) for name in _MYSQL_IN_QUERY if name in given}
