@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeVar
 
-from actors.app.app_test import AppTest, BlockingAppTest
+from actors.app.in_memory import AppTest, BlockingAppTest
 from actors.crash.run import CrashPoint
 from actors.crash.search import crash_points
 from actors.subscription import check_handler

@@ -19,7 +19,6 @@ from datetime import datetime, tzinfo
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar, Unpack, cast, overload
 
-from actors.app.app_test import AppTest
 from actors.app.building import (
     DeclaredHandler,
     DeclaredSchedule,
@@ -32,6 +31,7 @@ from actors.app.calling import Loop
 from actors.app.choice import Choice
 from actors.app.handlers import check_annotation
 from actors.app.harness import AppParts, Harness
+from actors.app.in_memory import AppTest
 from actors.app.inventory import Inventory, unhandled_jobs
 from actors.app.job_log import with_job_log
 from actors.app.placement import Placement, PlacementForTest, PlacementInHarness
@@ -612,8 +612,8 @@ class App(Generic[S]):
 
         Raises:
             ValueError: The broker is of another transport, or a table has custom statements.
-            RuntimeError: A queue is not empty, trio's clock is frozen, the test is inside Django's `atomic`, or a plain
-                `with` is used on an event loop. Nothing was consumed or deleted. See `open` for other errors.
+            RuntimeError: A queue is not empty, the test is inside Django's `atomic`, or a plain `with` is used on an
+                event loop. Nothing was consumed or deleted. See `open` for other errors.
 
         Cancellation:
             As for `open`. Emptying the queues then takes up to ten seconds.

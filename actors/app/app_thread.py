@@ -11,7 +11,7 @@ from typing import TypeAlias, TypeVar
 
 import trio
 
-from actors.app.app_test import AppTest
+from actors.app.in_memory import AppTest
 from actors.app.service import Service
 
 R = TypeVar("R")

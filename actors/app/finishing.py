@@ -12,7 +12,7 @@ from typing import Final
 
 import trio
 
-from actors.app.frozen_clock import refuse_frozen_clock
+from actors.reporting.frozen_clock import FROZEN_CLOCK, is_clock_frozen, time_limit
 from actors.running_subscription import RunningSubscription
 from actors.runtime import Runtime, running_subscriptions
 from actors.subscription import BatchSubscription, in_flight_limit
@@ -43,20 +43,23 @@ class Finisher:
         self._batches_due: dict[RunningSubscription, float] = {}
         """The virtual time until which each partial batch waits for delayed messages."""
         self._one_caller = trio.Lock()
+        self._is_frozen = False
 
     async def finished(self, within: float) -> None:
         """Wait until no job is left. Raises `TimeoutError`. Cancellation: delays that were skipped stay skipped."""
-        await refuse_frozen_clock()
-        with trio.move_on_after(within):
+        self._is_frozen = is_clock_frozen()
+        with time_limit(within, is_frozen=self._is_frozen):
             async with self._one_caller:
                 is_busy = True
                 while is_busy:
                     is_busy = await self._step()
             return
+        problem = f"the jobs of {', '.join(await self._unfinished())} had not finished after {within:g} s"
+        if self._is_frozen:
+            raise TimeoutError(f"{problem}, perhaps because {FROZEN_CLOCK}")
         raise TimeoutError(
-            f"the jobs of {', '.join(await self._unfinished())} had not finished after {within:g} s; look for a "
-            "handler that waits or repeats forever, or pass a larger within=. A mock clock does not wait for handlers "
-            "in threads, and is not needed here"
+            f"{problem}; look for a handler that waits or repeats forever, or pass a larger within=. A mock clock does "
+            "not wait for handlers in threads, and is not needed here"
         )
 
     async def _step(self) -> bool:
@@ -100,7 +103,7 @@ class Finisher:
 
     async def _wait_briefly(self, condition: Callable[[], bool]) -> None:
         """Wait for a condition, but not for long. Raises `RuntimeError` if the runtime stops first."""
-        with trio.move_on_after(_CHECK_INTERVAL):
+        with time_limit(_CHECK_INTERVAL, is_frozen=self._is_frozen):
             await self._runtime.wait_until(condition)
 
     def _batch_to_start(self, delay: float | None) -> RunningSubscription | None:
@@ -119,7 +122,7 @@ class Finisher:
     async def _unfinished(self) -> list[str]:
         """Name the jobs that are left, as far as their queues can be read at once. Cancellation: no effect."""
         left = {job: job.ledger.in_flight > 0 for job in self._jobs}
-        with trio.move_on_after(_REPORT_TIMEOUT):
+        with time_limit(_REPORT_TIMEOUT, is_frozen=self._is_frozen):
             for job in self._jobs:
                 if not left[job]:
                     is_delayed = await self._queues.next_delay([job.source]) is not None

@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any, cast
 
 import attrs
 
-from actors.app.app_test import AppTest, BlockingAppTest, refuse_django_transaction
 from actors.app.app_thread import AppThread
 from actors.app.building import DeclaredHandler, subscription_without_handler
+from actors.app.in_memory import AppTest, BlockingAppTest, refuse_django_transaction
 from actors.app.placement import PlacementInHarness
 from actors.app.queues_of_test import QueuesOfTest
 from actors.app.service import Service

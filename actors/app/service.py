@@ -17,9 +17,9 @@ from typing import Any, TypeVar, cast
 import trio
 
 from actors.app.calling import Loop
-from actors.app.frozen_clock import refuse_frozen_clock
 from actors.app.unawaited import is_called_by_def_handler
 from actors.event_loops import name_remedy
+from actors.reporting.frozen_clock import warn_of_frozen_clock
 from actors.runtime import Runtime, run_during_block, until_cancelled
 from actors.session.django_guard import guarding_django
 from actors.supervision.connection import keep_connected
@@ -99,7 +99,7 @@ class Service:
                 await stack.enter_async_context(self._portal)
 
             if self.runtime is not None:
-                await (refuse_frozen_clock() if self._portal is None else self._portal.call(refuse_frozen_clock))
+                await (warn_of_frozen_clock() if self._portal is None else self._portal.call(warn_of_frozen_clock))
                 if around is not None:
                     await stack.enter_async_context(around)
                 # A timer in a thread works under both event loops.

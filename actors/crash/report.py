@@ -16,6 +16,10 @@ _ADVICE: Final = (
     "An effect that ran again needs an idempotency key, or has to commit in one transaction with the record that "
     "it is done.\nFor an effect that never ran, look for a record that said it was done before it was."
 )
+NOT_REPEATABLE: Final = (
+    "\nThis test has passed once, and has failed when it was repeated, although nothing had crashed in this run.\n"
+    "Look for what an earlier run has left behind: in a fake, a global, a table, or the records of an inbox."
+)
 
 
 def describe_point(point: Point, sighting: Sighting) -> str:

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from actors.crash.calls import Crash, HandlerCall, Point, Recording, Sighting
 from actors.crash.own_code import OwnCode
-from actors.crash.report import describe_crash, describe_point
+from actors.crash.report import NOT_REPEATABLE, describe_crash, describe_point
 from actors.crash.steps import RECORDING_THE_OUTCOME
 from actors.crash.watching import CURRENT_CALL, watching
 from actors.subscription import AnyHandler
@@ -33,7 +33,8 @@ class CrashPoint:
     The `crash` fixture and `crash_points` make these. In the first two runs, nothing crashes.
     """
 
-    def __init__(self, target: tuple[Point, Sighting] | None = None) -> None:
+    def __init__(self, target: tuple[Point, Sighting] | None = None, *, is_repeat: bool = True) -> None:
+        self._is_repeat = is_repeat
         self._target = target
         self._recording = Recording(None if target is None else target[0])
         self._was_used = False
@@ -62,7 +63,7 @@ class CrashPoint:
         try:
             outcome = await call_next(argument)
             call.before(RECORDING_THE_OUTCOME)
-        except BaseException as raised:
+        except BaseException as raised:  # noqa: ASYNC103 -- only what a crash has raised is kept
             if not call.has_crashed or not all(isinstance(each, Exception | Crash) for each in leaves(raised)):
                 raise
         else:
@@ -95,15 +96,17 @@ def recording_of(run: CrashPoint) -> Recording | None:
 
 
 def take_report(run: CrashPoint) -> str | None:
-    """Internal. Describe a run's crash. Return None if it had none, or if it has been described already."""
-    if run._target is None or run._recording.crashed is None or run._is_reported:
+    """Internal. Say what has set a failed run apart from the first. Return None for the first, and on a second call."""
+    if not (run._is_repeat and run._was_used) or run._is_reported:
         return None
     run._is_reported = True
+    if run._target is None or run._recording.crashed is None:
+        return NOT_REPEATABLE
     return describe_crash(*run._target, run._recording)
 
 
 def explain(run: CrashPoint, error: BaseException) -> None:
-    """Internal. Add a note about a run's crash to the error with which the run has failed."""
+    """Internal. Add a note to the error with which a run has failed, unless that is the first run."""
     if (report := take_report(run)) is not None:
         error.add_note(report)
 

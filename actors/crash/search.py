@@ -50,24 +50,18 @@ def crash_points() -> Generator[CrashPoint, None, None]:
     Warns:
         RuntimeWarning: This is Python 3.11, so only the crashes before acknowledgements were tried.
     """
-    first = CrashPoint()
+    first = CrashPoint(is_repeat=False)
     yield first
     points = _checked(first).points
     _check_something_is_tried(points)
 
     second = CrashPoint()
-    yield second
+    yield from _reporting(second)
     _check_same_path(points, _checked(second).points)
 
     for target in points.items():
         run = CrashPoint(target)
-        try:
-            yield run
-        except GeneratorExit:
-            # The loop has been left, probably by an assertion after the app's block, which no note could reach.
-            if (report := take_report(run)) is not None:
-                sys.stderr.write(f"{report}\n")
-            raise
+        yield from _reporting(run)
         if _checked(run).crashed is None:
             raise AssertionError(
                 f"a crash {describe_point(*target)} could not be tried, because the test did not come there again. "
@@ -80,6 +74,16 @@ def crash_points() -> Generator[CrashPoint, None, None]:
             RuntimeWarning,
             stacklevel=2,
         )
+
+
+def _reporting(run: CrashPoint) -> Generator[CrashPoint, None, None]:
+    """Yield a run, and print its report if the loop is left, as by an assertion after the app's block."""
+    try:
+        yield run
+    except GeneratorExit:
+        if (report := take_report(run)) is not None:
+            sys.stderr.write(f"{report}\n")
+        raise
 
 
 def _checked(run: CrashPoint) -> Recording:

@@ -10,6 +10,7 @@ import attrs
 import trio
 
 from actors.events import EventDispatcher
+from actors.reporting.frozen_clock import FROZEN_CLOCK, is_clock_frozen, time_limit
 from links.abc import require_trio
 from settlement.callables import sync_call_problem
 from settlement.ledger import Ledger
@@ -86,8 +87,10 @@ async def wait_for(
         copies = f"; {now.copies}" if now.owed else ""
         return f"the ledger reached {wanted}: {now.deliveries}{copies}"
 
-    with trio.move_on_after(limit):
+    is_frozen = within is not None and is_clock_frozen()
+    with time_limit(limit, is_frozen=is_frozen):
         await wait_until(dispatch, finished, reached, describe)
     if not reached():
-        raise trio.TooSlowError(f"{limit:g} s passed before {describe()}")
+        cause = f". Perhaps that is because {FROZEN_CLOCK}" if is_frozen else ""
+        raise trio.TooSlowError(f"{limit:g} s passed before {describe()}{cause}")
     return ledger()

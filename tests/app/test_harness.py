@@ -1,5 +1,6 @@
 """`App.testing` means the same on every broker, under both event loops, and in a synchronous test."""
 
+import re
 import sqlite3
 import sys
 import time
@@ -663,29 +664,38 @@ def freeze(monkeypatch):
     monkeypatch.setattr("time.perf_counter", lambda: now)
 
 
-@locally
-@pytest.mark.parametrize("opener", ["open", "testing"])
-def test_a_frozen_clock_is_reported_when_the_app_opens(loop, broker, opener, monkeypatch):
-    app = App(broker, loop=loop.name)
-    recording(app, FIRST)
-    freeze(monkeypatch)
-
-    @loop.run
-    async def _():
-        with pytest.raises(RuntimeError, match=r"clock is frozen.*ignore=\['trio'\]"):
-            async with app.open(create=True) if opener == "open" else app.testing(broker=broker):
-                pytest.fail("the app has started")
+REMEDY = r"clock is frozen.*ignore=\['trio'\]"
 
 
 @locally
-def test_a_clock_that_is_frozen_later_is_reported_by_finished(loop, broker, monkeypatch):
+def test_a_frozen_clock_is_reported_and_stops_no_delay_or_batch_of_a_test(loop, broker, monkeypatch, caplog):
     app = new_app(loop=loop.name)
-    recording(app, FIRST, size=2, wait=UNTIL_FULL)
+    batches = recording(app, FIRST, size=2, wait=UNTIL_FULL)
+    freeze(monkeypatch)
     with app.testing(broker=broker) as test:
-        test.publish(FIRST, 1)
-        freeze(monkeypatch)
-        with pytest.raises(RuntimeError, match="clock is frozen"):
-            test.finished()
+        test.publish(FIRST, 1, delay=DAY)
+        test.finished(within=PATIENCE)
+    assert batches == [[1]]
+    assert re.search(REMEDY, caplog.text)
+
+
+@locally
+async def test_a_time_limit_ends_although_the_clock_is_frozen(broker, monkeypatch):
+    app = new_app()
+
+    @app.handle(FIRST)
+    async def sleep(_delivery):
+        await trio.sleep(0.01)
+
+    with trio.CancelScope() as scope:
+        async with app.testing(broker=broker) as test:
+            freeze(monkeypatch)
+            await app.publish(FIRST, 1)
+            with pytest.raises(TimeoutError, match=REMEDY):
+                await test.finished(within=0.1)
+            with pytest.raises(trio.TooSlowError, match=REMEDY):
+                await test.runtime.wait_for("first", acked=1, within=0.1)
+            scope.cancel()
 
 
 @pytest.mark.parametrize("broker", [None, MemoryBroker()], ids=["default", "given"])

@@ -64,6 +64,7 @@ FAILURES = {
     "test_the_handler_is_a_mock": "none made a call in the application's own code",
     "test_the_fixture_is_requested_too_late": "name the crash fixture as a parameter",
     "test_state_is_left_over": "Only the first came to the point in job 'pay', before shop/right.py",
+    "test_a_fake_is_not_reset": "has failed when it was repeated, although nothing had crashed",
     "test_a_point_does_not_come_again": "could not be tried, because the test did not come there again",
     "test_there_are_too_many_points": "publish fewer jobs",
     "test_the_assertion_follows_the_block_in_a_loop": "charges.append(delivery.message)\nAn effect that ran again",

@@ -46,6 +46,14 @@ def test_state_is_left_over(world):
         pay(right.with_items, crash, world)
 
 
+CHARGES = []
+
+
+def test_a_fake_is_not_reset(crash):
+    pay(charge_twice, crash, CHARGES)
+    assert CHARGES == [7]
+
+
 RUNS = itertools.count(1)
 
 

@@ -56,9 +56,9 @@ class AppTest:
             within: A time limit.
 
         Raises:
-            TimeoutError: Jobs were left at the time limit.
+            TimeoutError: Jobs were left at the time limit, which also ends if trio's clock is frozen.
             RuntimeError: A function of the app has tried to use a broker that the test replaces, the app has stopped,
-                trio's clock is frozen, or the test is inside Django's `atomic`.
+                or the test is inside Django's `atomic`.
 
         Cancellation:
             Only the wait is cancelled. Delays that were skipped stay skipped.
