@@ -47,7 +47,7 @@ from actors.supervision.stored_delay_relay import relay_subscriptions
 from links.abc import Broker, Publisher
 from links.errors import NotConnected
 from links.job import Job
-from links.runtime import call_under_trio, current_loop
+from links.runtime import call_under_trio, current_loop, resources_of
 from settlement.callables import sync_call_problem
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage
 from settlement.failures import FailureRecord
@@ -657,7 +657,10 @@ class App(Generic[S]):
         real = [self.broker]
         if self._pauses is not None:
             real.append(self._pauses.broker)
-        return PlacementInHarness(broker, real, self._jobs.values(), in_memory=isinstance(broker, MemoryBroker))
+        in_memory = isinstance(broker, MemoryBroker)
+        if not in_memory:  # In memory, an inbox has nowhere to move to, so the test may have given it a database.
+            real += [inbox.broker for each in self._handlers.values() for inbox in resources_of(each.function)]
+        return PlacementInHarness(broker, real, self._jobs.values(), in_memory=in_memory)
 
     @asynccontextmanager
     async def _opened(

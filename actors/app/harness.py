@@ -150,7 +150,10 @@ class Harness:
         observers = app.observers
         if not placement.in_memory:
             observers += (note_deliveries,)
-        return app.build(placement, handlers=handlers, observers=observers)
+        service = app.build(placement, handlers=handlers, observers=observers)
+        if self._crash is not None:
+            self._crash._use_policies(cast("Runtime", service.runtime).subscriptions)
+        return service
 
     @asynccontextmanager
     async def _opened(self, service: Service, placement: PlacementInHarness) -> AsyncGenerator[AppTest]:

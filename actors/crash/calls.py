@@ -60,12 +60,14 @@ class Recording:
         target: The point at which this run crashes, or None.
         points: The points that it has passed, in order.
         calls: The calls of its handlers, in order.
+        expects_own_code: Whether a handler has to take a step in the application's own code. `forward` takes none.
     """
 
     def __init__(self, target: Point | None) -> None:
         self.target = target
         self.points: dict[Point, Sighting] = {}
         self.calls: list[HandlerCall] = []
+        self.expects_own_code = True
         self.arrivals = Counter[tuple[str, Step, int]]()
         self.lock = threading.RLock()
 

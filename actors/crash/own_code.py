@@ -43,18 +43,24 @@ class OwnCode:
 
     That is all code apart from libraries, tests and fakes. The packages of the handlers count even if they are
     installed. In a test module that defines a handler, its functions count, and its other classes are taken for fakes.
+
+    Attributes:
+        has_handler_of_ours: Whether this library has made one of the handlers, as `forward` does.
     """
 
     def __init__(self, handlers: Iterable[Callable[..., object]]) -> None:
         self._handlers: list[CodeType] = []
         self._packages = set[str]()
+        self.has_handler_of_ours = False
         for handler in handlers:
             function = _innermost(handler)
             if not inspect.isfunction(function):
                 continue
             package = _package_of(function.__globals__.get("__name__", ""))
-            is_ours_or_pythons = package in _OUR_PACKAGES or package in sys.stdlib_module_names
-            if not (is_ours_or_pythons and is_library(function.__code__.co_filename)):  # such as a mock
+            is_installed = is_library(function.__code__.co_filename)
+            if is_installed and package in _OUR_PACKAGES:
+                self.has_handler_of_ours = True
+            elif not (is_installed and package in sys.stdlib_module_names):  # such as a mock
                 self._handlers.append(function.__code__)
                 self._packages.add(package)
 

@@ -40,7 +40,7 @@ def describe_crash(point: Point, sighting: Sighting, recording: Recording) -> st
     lines = [
         "",
         f"This test passes without a crash. It fails if the process dies in call {number} of job {point.job!r}:",
-        *_listed("had started", started, keep_last=True),
+        *_listed("had started", _effects(crashed.latest, with_exits=True), keep_last=True),
         *_listed("DIED BEFORE", [sighting.before]),
         *_listed("did not run", _effects([*unfinished, *crashed.prevented])),
     ]
@@ -49,8 +49,8 @@ def describe_crash(point: Point, sighting: Sighting, recording: Recording) -> st
         lines += _describe_repeats(repeats, started, expected)
     else:
         lines.append(
-            "The handler was not called again. A crash uses an attempt, so the job is a dead letter if that was its "
-            "last one. Otherwise, the test has not waited for finished()."
+            "The handler was not called again. Either the test has not waited for finished(), or this was the job's "
+            "last attempt, and it has isolate_crashes=False."
         )
     return "\n".join(lines)
 
@@ -66,9 +66,12 @@ def _describe_repeats(repeats: list[HandlerCall], started: Collection[Step], exp
     ]
 
 
-def _effects(steps: Iterable[Step]) -> list[Step]:
-    """Return the steps that a reader would call actions, each once."""
-    return [*dict.fromkeys(each for each in steps if each.kind in (Kind.CALL, Kind.ITEM))]
+def _effects(steps: Iterable[Step], *, with_exits: bool = False) -> list[Step]:
+    """Return the steps that a reader would call actions, each once. The exit from a block may have been a commit."""
+    kinds = [Kind.CALL, Kind.ITEM]
+    if with_exits:
+        kinds += [Kind.EXIT, Kind.ASYNC_EXIT]
+    return [*dict.fromkeys(each for each in steps if each.kind in kinds)]
 
 
 def _listed(label: str, steps: list[Step], *, keep_last: bool = False) -> list[str]:
@@ -88,8 +91,8 @@ def _describe_step(step: Step) -> str:
     source = step.source
     if len(source) > _WIDEST_SOURCE:
         source = f"{source[:_WIDEST_SOURCE]}…"
-    if step.kind is Kind.RETURN:
-        source = f"the return from {step.function.rpartition('.')[2]}()"
-    elif step.kind in (Kind.EXIT, Kind.ASYNC_EXIT):
+    if step.kind is Kind.RETURN:  # Its line would mislead, because it can be the first line of a block that has ended.
+        return f"{path}: the return from {step.function.rpartition('.')[2]}()"
+    if step.kind in (Kind.EXIT, Kind.ASYNC_EXIT):
         source = f"the end of the block `{source}`"
     return f"{path}:{step.line}: {source}"

@@ -14,15 +14,21 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, Final
 
+import attrs
+
 from actors.crash.calls import Crash, HandlerCall, Point, Recording, Sighting
 from actors.crash.own_code import OwnCode
 from actors.crash.report import NOT_REPEATABLE, describe_crash, describe_point
 from actors.crash.steps import RECORDING_THE_OUTCOME
 from actors.crash.watching import CURRENT_CALL, watching
-from actors.subscription import AnyHandler
+from actors.subscription import AnyHandler, AnySubscription
+from settlement.delivery import Delivery
 from settlement.groups import leaves
-from settlement.outcomes import Retry
+from settlement.outcomes import Outcome, Retry, RetryAfter
+from settlement.policy import Policy
 
+_AT_ONCE: Final = 0.001
+"""The seconds of a delay that stands for none. An uncounted retry must have one."""
 _UNTIL_FULL: Final = 3600.0
 """The seconds that a batch waits to fill. In effect it waits for `finished`, and so is the same in every run."""
 
@@ -37,6 +43,8 @@ class CrashPoint:
         self._is_repeat = is_repeat
         self._target = target
         self._recording = Recording(None if target is None else target[0])
+        self._policies: dict[str, Policy] = {}
+        self._on_extra_attempt = set[tuple[str, str]]()
         self._was_used = False
         self._is_reported = False
 
@@ -56,12 +64,13 @@ class CrashPoint:
 
         Like a crash, the retry uses an attempt and rolls back the handler's transaction.
         """
-        deliveries: list[Any] = argument if isinstance(argument, list) else [argument]
+        is_batch = not isinstance(argument, Delivery)
+        deliveries = [self._as_redelivered(job, each) for each in (argument if is_batch else [argument])]
         call = HandlerCall(self._recording, job, [each.id for each in deliveries])
         self._recording.calls.append(call)
         token = CURRENT_CALL.set(call)
         try:
-            outcome = await call_next(argument)
+            outcome = await call_next(deliveries if is_batch else deliveries[0])
             call.before(RECORDING_THE_OUTCOME)
         except BaseException as raised:  # noqa: ASYNC103 -- only what a crash has raised is kept
             if not call.has_crashed or not all(isinstance(each, Exception | Crash) for each in leaves(raised)):
@@ -72,7 +81,29 @@ class CrashPoint:
             CURRENT_CALL.reset(token)
             call.end()
         gc.collect()  # A connection that the handler has left open could otherwise keep its locks.
-        return Retry()
+        outcomes = [self._outcome_of_crash(job, each) for each in deliveries]
+        return outcomes if is_batch else outcomes[0]
+
+    def _outcome_of_crash(self, job: str, delivery: Delivery[Any]) -> Outcome:
+        """Return the outcome that has a delivery handled again, as after a crash.
+
+        After a crash in its last attempt, a message gets an extra one, which a retry would not give it. So that retry
+        is not counted, and `_as_redelivered` shows the handler the attempt that it would have seen.
+        """
+        policy = self._policies[job]
+        if policy.overrun(_one_attempt_later(delivery)) != 1:
+            return Retry()
+        self._on_extra_attempt.add((job, delivery.id))
+        return RetryAfter(_AT_ONCE, counted=False)
+
+    def _as_redelivered(self, job: str, delivery: Delivery[Any]) -> Delivery[Any]:
+        if (job, delivery.id) not in self._on_extra_attempt:
+            return delivery
+        self._on_extra_attempt.remove((job, delivery.id))
+        return _one_attempt_later(delivery)
+
+    def _use_policies(self, subscriptions: Iterable[AnySubscription]) -> None:
+        self._policies = {each.name: each.policy for each in subscriptions}
 
     @contextmanager
     def _applied(self, handlers: Iterable[Callable[..., object]]) -> Generator[None, None, None]:
@@ -83,11 +114,17 @@ class CrashPoint:
                 if self._target is not None:
                     stack.enter_context(_collecting_only_new_objects())
                     stack.enter_context(_without_complaints())
-                stack.enter_context(watching(OwnCode(handlers)))
+                own_code = OwnCode(handlers)
+                self._recording.expects_own_code = not own_code.has_handler_of_ours
+                stack.enter_context(watching(own_code))
                 yield
         except BaseException as error:
             explain(self, error)
             raise
+
+
+def _one_attempt_later(delivery: Delivery[Any]) -> Delivery[Any]:
+    return attrs.evolve(delivery, attempt=delivery.attempt + 1, redelivery_count=(delivery.redelivery_count or 0) + 1)
 
 
 def recording_of(run: CrashPoint) -> Recording | None:

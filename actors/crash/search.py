@@ -38,7 +38,8 @@ def crash_points() -> Generator[CrashPoint, None, None]:
 
     After a crash, that call of the handler can take no further step in its own code, in any task or thread. The context
     managers of libraries still exit, and their methods `close`, `aclose`, `rollback`, `release` and `putconn` still
-    run. The delivery is then retried, which uses an attempt. An `on_dead_letter` function has no points.
+    run. The delivery is then retried, which uses an attempt. As in production, a crash in the last attempt earns an
+    extra one, unless `isolate_crashes` is off. An `on_dead_letter` function has no points.
 
     Yields:
         The value for `crash=` in one run.
@@ -52,8 +53,8 @@ def crash_points() -> Generator[CrashPoint, None, None]:
     """
     first = CrashPoint(is_repeat=False)
     yield first
+    _check_something_is_tried(_checked(first))
     points = _checked(first).points
-    _check_something_is_tried(points)
 
     second = CrashPoint()
     yield from _reporting(second)
@@ -98,15 +99,17 @@ def _checked(run: CrashPoint) -> Recording:
     return recording
 
 
-def _check_something_is_tried(points: dict[Point, Sighting]) -> None:
-    if CAN_WATCH and all(point.step.kind is Kind.OUTCOME for point in points):
+def _check_something_is_tried(recording: Recording) -> None:
+    points = recording.points
+    if CAN_WATCH and recording.expects_own_code and all(point.step.kind is Kind.OUTCOME for point in points):
         raise AssertionError(
             "no crash was tried inside a handler, because none made a call in the application's own code; test a job "
             "whose handler is not a mock, and does something"
         )
     if not points:
         raise AssertionError(
-            "no crash was tried, because no handler returned, and crashes inside handlers need Python 3.12 or newer"
+            "no crash was tried, because no handler returned; inside a handler, a crash needs the application's own "
+            "code, and Python 3.12 or newer"
         )
     if len(points) > _MOST_POINTS:
         raise AssertionError(

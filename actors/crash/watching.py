@@ -16,6 +16,7 @@ from actors.crash.calls import Crash, HandlerCall
 from actors.crash.own_code import OwnCode, is_library
 from actors.crash.steps import Kind, Steps, steps_of
 from links.runtime import current_loop
+from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter
 
 _MONITORING: Final[Any] = getattr(sys, "monitoring", None)
 CAN_WATCH: Final = _MONITORING is not None
@@ -27,6 +28,7 @@ _CLEAN_UPS: Final = frozenset({"close", "aclose", "rollback", "release", "putcon
 """The methods of libraries that a crash never prevents, because the death of a process has the same effect."""
 _BUILT_INS_WITH_EFFECTS: Final = frozenset({"open", "print", "next", "anext", "setattr", "delattr", "eval", "exec"})
 _IMMUTABLE: Final = (str, bytes, int, float, tuple, frozenset)
+_OUTCOMES: Final = (Ack, DeadLetter, Drop, Retry, RetryAfter)
 _CACHED_FUNCTION: Final[Any] = type(functools.cache(id))
 
 
@@ -124,6 +126,10 @@ def _has_no_effect(function: Any) -> bool:
     """Return whether a function is like `len` or `str.upper`, so that a crash before it is the same as after it."""
     if type(function) is MethodDescriptorType:
         return function.__objclass__ in _IMMUTABLE
+    if type(function) is FunctionType:
+        return bool(function.__name__ == "<genexpr>")
+    if type(function) is type and (issubclass(function, BaseException) or function in _OUTCOMES):
+        return True
     if type(function) in (type, BuiltinFunctionType):
         return function.__module__ == "builtins" and function.__name__ not in _BUILT_INS_WITH_EFFECTS
     return False

@@ -421,7 +421,7 @@ async def test_only_handlers_run_and_every_job_is_on_the_tests_broker(broker):
 
 
 @on_databases
-@pytest.mark.parametrize("whose", ["the test's", "the app's"])
+@pytest.mark.parametrize("whose", ["the test's", "the app's", "the inbox's own"])
 async def test_an_inbox_and_a_transaction_are_on_the_tests_database(broker, whose):
     app = new_app() if whose == "the test's" else App(broker)
     app.add(SECOND)
@@ -430,7 +430,8 @@ async def test_an_inbox_and_a_transaction_are_on_the_tests_database(broker, whos
         async with transaction(delivery) as connection:
             await insert(connection, SECOND, delivery.message)
 
-    inbox = Inbox(InboxTable.standard("seen"), app.broker)
+    database = SqlBroker("sqlite:////nonexistent/inbox.db") if whose == "the inbox's own" else app.broker
+    inbox = Inbox(InboxTable.standard("seen"), database)
     app.handle(FIRST)(inbox.tracked(once, consumer="first", id=lambda delivery: delivery.message))
     async with app.testing(broker=broker) as test:
         async with app.broker.transaction() as connection:

@@ -69,6 +69,7 @@ FAILURES = {
     "test_there_are_too_many_points": "publish fewer jobs",
     "test_the_assertion_follows_the_block_in_a_loop": "charges.append(delivery.message)\nAn effect that ran again",
     "test_the_crash_uses_the_only_attempt": "The handler was not called again",
+    "test_a_handler_of_the_library_crashes_before_its_acknowledgement": "DIED BEFORE  the acknowledgement",
     "test_a_fixture_makes_the_assertion": "ran AGAIN",
     "test_middleware_cleans_up": 'world.unmark("running")',
 }

@@ -12,14 +12,15 @@ from shop import right, services
 from actors import App, Job
 from actors.testing import crash_points
 from links.memory import MemoryBroker
+from links.sql import forward
 
 PAY = Job("pay", int)
 
 
-def pay(handler, crash, value=None, orders=(7,), **options):
+def pay(handler, crash, value=None, orders=(7,), broker=None, **options):
     app = App(MemoryBroker(), lifespan=lambda: nullcontext(value))
     app.handle(PAY, **options)(handler)
-    with app.testing(crash=crash) as test:
+    with app.testing(broker=broker, crash=crash) as test:
         for order in orders:
             test.publish(PAY, order)
         test.finished()
@@ -87,8 +88,23 @@ def test_the_assertion_follows_the_block_in_a_loop():
 
 def test_the_crash_uses_the_only_attempt(crash):
     charges = []
-    pay(charge_twice, crash, charges, max_attempts=1)
+    pay(charge_twice, crash, charges, max_attempts=1, isolate_crashes=False)
     assert charges == [7]
+
+
+@pytest.mark.parametrize("options", [{}, {"size": 2}], ids=["single", "batch"])
+def test_a_crash_in_the_last_attempt_earns_an_extra_one(crash, options, sqlite_broker):
+    async def note(argument, attempts):
+        attempts.extend(each.attempt for each in (argument if options else [argument]))
+
+    attempts = []
+    pay(note, crash, attempts, broker=sqlite_broker, max_attempts=1, **options)
+    assert attempts in ([1], [2], [1, 2])
+
+
+def test_a_handler_of_the_library_crashes_before_its_acknowledgement(crash, memory_broker):
+    pay(forward(memory_broker.publisher("sales")), crash)
+    assert len(memory_broker.ready("sales")) == 1
 
 
 @pytest.fixture
