@@ -189,6 +189,17 @@ def test_a_package_has_no_import_cycles(package: str) -> None:
     assert not waiting
 
 
+def test_one_function_of_the_runtime_asks_a_source_for_a_plan() -> None:
+    """An option that changes outcomes would otherwise be ignored on some paths. The browser has no handler."""
+    callers = [
+        name_of(path)
+        for path in PATHS
+        if within(name_of(path), "actors")
+        for _ in re.findall(r"source\.decide\b", path.read_text())
+    ]
+    assert sorted(callers) == ["actors.admin.link_browser", "actors.session.outcomes"]
+
+
 DRIVERS = {"links.sql.sqlite": "sqlite3", "links.sql.postgres": "psycopg", "links.sql.mysql": "pymysql"}
 DIALECT_MODULES = {"catalog", "claims", "dialect", "inserting", "session", "statements"}
 

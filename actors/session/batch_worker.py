@@ -118,9 +118,8 @@ class BatchWorker(Worker):
     async def _acknowledge(self, held: list[Received[Any]], ack: Ack) -> None:
         """Acknowledge a whole batch. This is a fast path of `_apply_outcomes`, with fewer objects for each delivery."""
         self._end_report_unless_committing(held)
-        decide = self._source.decide
-        policy = self._policy
-        settlements = [Settlement(received, decide(ack, received.delivery, policy)) for received in held]
+        plan_for = self._outcomes.plan
+        settlements = [Settlement(received, plan_for(ack, received.delivery)) for received in held]
         if all(each.plan.plain for each in settlements):
             await self._until_unblocked(self._submit(settlements))
         else:

@@ -86,6 +86,14 @@ class Outcomes:
         self.records_retries = isinstance(subscription, OfJob) and self._policy.record_failure
         """Whether `decide` adds the cause to the plan of a retry."""
 
+    def plan(self, ending: Ending, delivery: Delivery[Any]) -> Plan[Any]:
+        """Return the transport's plan for an outcome. Every outcome that is not postponed gets its plan here.
+
+        An option that changes outcomes therefore belongs here. One outcome may be passed more than once, or may never be
+        carried out, so this must have no effect. `decide` adds what is recorded.
+        """
+        return self._source.decide(ending, delivery, self._policy)
+
     def decode(self, received: Received[Any]) -> Delivery[Any] | Handled:
         """Return the decoded delivery, or the policy's outcome if decoding fails. Raises `HandlerFailed`."""
         result = self._read(received)
@@ -133,7 +141,7 @@ class Outcomes:
             if postponed:
                 outcomes.append(Handled(received, answer, error, postponed=True))
                 continue
-            plan = self._source.decide(answer, delivery, self._policy)
+            plan = self.plan(answer, delivery)
             outcomes.append(Handled(received, answer, error, plan))
             if answer is DEFAULT_RETRY and self._policy.max_attempts is not None:
                 self._recorder.rapid_retries.failed(delivery, self._policy.max_attempts)
@@ -198,7 +206,7 @@ class Outcomes:
         if answer is DEFAULT_FAIL_FAST:  # the user has declared that this exception is no bug
             answer = RetryAfter(wait)
         if isinstance(answer, Retry | RetryAfter):
-            retry = self._source.decide(answer, received.delivery, self._policy)
+            retry = self.plan(answer, received.delivery)
             if charge.spares(retry.line):
                 delay = answer.delay if isinstance(answer, RetryAfter) else 0
                 return RetryAfter(max(wait, delay), counted=False), True
@@ -216,7 +224,7 @@ class Outcomes:
     def decide(self, handled: Handled) -> Plan[Any]:
         """Return the plan for an outcome, and report it unless a refused publish could still change it."""
         delivery = handled.received.delivery
-        plan = handled.plan or self._source.decide(handled.ending, delivery, self._policy)
+        plan = handled.plan or self.plan(handled.ending, delivery)
         if not self._refunds and isinstance(handled.ending, RetryAfter) and not handled.ending.counted:
             plan = counted_anyway(plan, "this transport cannot give an attempt back")
         if self.records_retries and plan.line in _RETRYING:
@@ -243,7 +251,7 @@ class Outcomes:
         """Return the arguments of `on_dead_letter`, if the outcome makes a dead letter of a decodable message."""
         if handled.postponed:
             return None
-        handled.plan = handled.plan or self._source.decide(handled.ending, handled.received.delivery, self._policy)
+        handled.plan = handled.plan or self.plan(handled.ending, handled.received.delivery)
         if handled.plan.line is not FinalStatus.DEAD_LETTERED:
             return None
         delivery = self._read(handled.received)

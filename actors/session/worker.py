@@ -68,7 +68,7 @@ _IDLE: Any = None
 _ON_DEAD_LETTER_LIMIT = 30.0
 """The seconds after which a call of `on_dead_letter` is cancelled."""
 _ALWAYS_VALID = frozenset({Ack, Drop})
-"""The outcome types that a worker can pass straight to `Source.decide`, whatever the policy and the transport.
+"""The outcome types that a worker can pass straight to `Outcomes.plan`, whatever the policy and the transport.
 
 For retries, see `SingleWorker._is_plain_retry`.
 """
@@ -586,8 +586,7 @@ class SingleWorker(Worker):
         Return the delivery, if any, that was taken from the backlog but not started.
         """
         opened = self._in_flight.open
-        decide = self._source.decide
-        policy = self._policy
+        plan_for = self._outcomes.plan
         keeper = self._keeper
         delivery = self._outcomes.decode(received)
         called: tuple[object, Exception | None] | None = None
@@ -620,7 +619,7 @@ class SingleWorker(Worker):
                 ending: Any = ACK if result is None else result
                 if type(ending) not in _ALWAYS_VALID and not self._is_plain_retry(ending):
                     break
-                plan = decide(ending, received.delivery, policy)
+                plan = plan_for(ending, received.delivery)
                 if not plan.plain or received.commits or ending is SKIPPED:
                     break
                 if self._report.context is not None:

@@ -85,13 +85,10 @@ class WorkerPool:
                 return
             with stragglers.until_one_ends():
                 await backlog.changed()
-        await self._run_worker(worker)
-
-    async def _run_worker(self, worker: Worker) -> None:
         try:
             await worker.run()
         finally:
-            self._services.stragglers.discard(worker)
+            stragglers.discard(worker)
 
     def deliveries_in_threads(self) -> dict[Received[Any], Worker]:
         """Return the deliveries whose handlers are running in threads, which cancellation cannot interrupt."""
@@ -122,6 +119,7 @@ class WorkerPool:
         (worker,) = self._new_workers(attrs.evolve(context, backlog=backlog), 1, 1)
         self.workers = [*self.workers, worker]
         try:
-            await self._run_worker(worker)
+            await worker.run()
         finally:
+            self._services.stragglers.discard(worker)
             self.workers = self.workers[:-1]
