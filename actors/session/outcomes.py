@@ -89,8 +89,8 @@ class Outcomes:
     def plan(self, ending: Ending, delivery: Delivery[Any]) -> Plan[Any]:
         """Return the transport's plan for an outcome. Every outcome that is not postponed gets its plan here.
 
-        An option that changes outcomes therefore belongs here. One outcome may be passed more than once, or may never be
-        carried out, so this must have no effect. `decide` adds what is recorded.
+        An option that changes outcomes therefore belongs here. One outcome may be passed more than once, or may never
+        be carried out, so this must have no effect. `decide` adds what is recorded.
         """
         return self._source.decide(ending, delivery, self._policy)
 
