@@ -4,6 +4,8 @@ A user and their welcome mail are committed together, and a repeated request sen
 cancels its reminder. A nightly job deletes the users who never confirmed. Tenants take turns, so one tenant's import
 does not hold up the others.
 
+A crash loses no mail, but can repeat one, because the mail server is not part of any transaction.
+
 The demonstration shortens the delays, and uses a temporary SQLite file.
 """
 
