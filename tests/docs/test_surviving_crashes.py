@@ -63,3 +63,8 @@ def project(tmp_path, database, monkeypatch):
 def test_every_handler_keeps_its_promise(project, which):
     results = run_pytest(crash_python(), project, "test_handlers.py", "-m", which)
     assert {name: result.text for name, result in results.items() if result.outcome != "passed"} == {}
+
+
+def test_the_django_recipe_keeps_its_promise(project):
+    results = run_pytest(crash_python(), project, "test_django.py", "-ppytest_django.plugin", "--ds=settings")
+    assert results["test_django"].outcome == "passed", results["test_django"].text
