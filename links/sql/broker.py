@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager
 from functools import partial
 from types import MappingProxyType
-from typing import Any, TypeVar, overload
+from typing import Any, Self, TypeVar, overload
 
 import trio
 
@@ -24,6 +24,9 @@ from links.sql.connections.credentials import fetch_password
 from links.sql.connections.shared import Connections
 from links.sql.consuming.polling import AUTOMATIC
 from links.sql.database import Database
+from links.sql.dialect import Dialect
+from links.sql.django_database import DjangoDatabase
+from links.sql.django_tests import is_configured, remember_names
 from links.sql.inbox_table import InboxTable
 from links.sql.jobs import choose_table, dead_letter_group
 from links.sql.pauses import Pauses
@@ -47,6 +50,30 @@ def _reached_by(broker: SqlBroker) -> SqlBroker:
     return redirected(broker, SqlBroker)
 
 
+def _dialect(
+    url: Url,
+    password: Callable[[], str] | None,
+    *,
+    listen_notify: bool | None,
+    direct_url: Url | None,
+    end_sessions: bool,
+) -> Dialect:
+    """Return the dialect for these arguments of a broker. Raises `ValueError` and `ModuleNotFoundError`."""
+    dialect = dialect_for(checked_url_text("url", url))
+    dialect.end_sessions = end_sessions
+    direct_text = None if direct_url is None else checked_url_text("direct_url", direct_url)
+    dialect.configure(direct_text, listen_notify=listen_notify)
+    if password is not None:
+        _check_password(password)
+        dialect.use_password(partial(fetch_password, password, dialect.name))
+    return dialect
+
+
+def _check_password(password: object) -> None:
+    if not callable(password) or sync_call_problem(password):
+        raise ValueError("password must be a synchronous function that takes no arguments and returns a str")
+
+
 class SqlBroker(Broker):
     """A broker for the queue tables in one database. Creating it opens no connection.
 
@@ -65,6 +92,8 @@ class SqlBroker(Broker):
       has not answered within 2 seconds is raced against the next, unless `connect_timeout` limits each.
     * `mysql://user:password@host:3306/database` or `mariadb://…`, with the parameters below. Needs the `mysql` extra.
       The scheme may also be `mysql2` or `trilogy`.
+
+    While Django's tests use a copy of a database, a broker for the original raises `LinkRefused`. See `from_django`.
 
     White space around a URL is ignored, unless a SQLite file exists whose name ends with it. In a server's URL, other
     clients' settings for their pools and caches, such as `pool`, `socket_timeout` and `statement_cache_size`, are
@@ -121,19 +150,67 @@ class SqlBroker(Broker):
     ) -> None:
         if type(end_sessions) is not bool:
             raise ValueError(f"end_sessions must be True or False, not {end_sessions!r}")
-        dialect = dialect_for(checked_url_text("url", url))
-        dialect.end_sessions = end_sessions
-        direct_text = None if direct_url is None else checked_url_text("direct_url", direct_url)
-        dialect.configure(direct_text, listen_notify=listen_notify)
-        if password is not None:
-            if not callable(password) or sync_call_problem(password):
-                raise ValueError("password must be a synchronous function that takes no arguments and returns a str")
-            dialect.use_password(partial(fetch_password, password, dialect.name))
+        dialect = _dialect(url, password, listen_notify=listen_notify, direct_url=direct_url, end_sessions=end_sessions)
+        remember_names()
         super().__init__(dialect.name)
         self._database = Database(self, dialect, positive("pool_size", pool_size))
         self.poll_interval = AUTOMATIC if poll_interval is None else seconds("poll_interval", poll_interval, zero=False)
         self._routes: dict[str, list[tuple[Table[Any], str | None]]] = {}
         """For each name that `publisher` can look up, the tables and groups that were registered under it."""
+
+    @classmethod
+    def from_django(
+        cls,
+        alias: str = "default",
+        *,
+        poll_interval: Duration | None = None,
+        listen_notify: bool | None = None,
+        direct_url: Url | None = None,
+        password: Callable[[], str] | None = None,
+        pool_size: int = 10,
+        end_sessions: bool = True,
+    ) -> Self:
+        """Return a broker for a database of Django's settings. This can be called before `django.setup()`.
+
+        The broker reads the settings whenever it opens, so it follows Django's runner and pytest-django to the test
+        database. It has connections of its own, and needs the `postgres` or `mysql` extra whatever driver Django uses.
+
+        * On PostgreSQL, all of libpq's parameters in `OPTIONS` apply, and so does `assume_role`.
+        * On MySQL and MariaDB, the socket, `read_default_file` and the TLS options that a URL can express apply. An
+          `init_command` may only set variables, and is not run.
+        * On SQLite, the database must be a file. For tests, set `"TEST": {"NAME": …}` in `DATABASES`.
+
+        Options that concern only Django's own connections, such as `pool` and `isolation_level`, are ignored. With any
+        other option, opening the broker raises `LinkRefused`. So it does in a test that may not use the database.
+
+        Args:
+            alias: The key in `DATABASES`.
+            poll_interval: As for `SqlBroker`.
+            listen_notify: As for `SqlBroker`.
+            direct_url: As for `SqlBroker`. Django's tests do not use it, because it names the real database.
+            password: As for `SqlBroker`. By default, Django's backend is asked for each new connection.
+            pool_size: As for `SqlBroker`.
+            end_sessions: As for `SqlBroker`.
+
+        Raises:
+            ValueError: An argument is invalid.
+        """
+        if not isinstance(alias, str) or "://" in alias:  # it could be a URL with a password
+            raise ValueError("alias must be a key of Django's DATABASES, such as 'default'; pass a URL to SqlBroker(…)")
+        if password is not None:
+            _check_password(password)
+        options: dict[str, Any] = {
+            "listen_notify": listen_notify,
+            "direct_url": direct_url,
+            "end_sessions": end_sessions,
+        }
+
+        def build(url: str, djangos_password: Callable[[], str] | None, **overrides: Any) -> Dialect:
+            return _dialect(url, password or djangos_password, **(options | overrides))
+
+        broker = cls("sqlite:///unused", poll_interval=poll_interval, pool_size=pool_size, end_sessions=end_sessions)
+        broker.database.follow(DjangoDatabase(alias, build))
+        return broker
 
     def __repr__(self) -> str:
         return f"<SqlBroker {self.name}>"
@@ -163,10 +240,11 @@ class SqlBroker(Broker):
             table, _ = table_and_group(table)
         broker = _reached_by(self)
         check_not_replaced(broker)
+        dialect = broker.database.known_dialect(to_connect=True)
         if isinstance(table, Pauses):
-            await create_pauses(broker.database.dialect, table.name)
+            await create_pauses(dialect, table.name)
         else:
-            await create_tables(broker.database.dialect, table)
+            await create_tables(dialect, table)
 
     def pauses(self, name: str = "paused_jobs") -> Pauses:
         """Return the table through which operators pause jobs in every worker, for `App(…, pauses=…)`. Does no I/O.
@@ -216,7 +294,7 @@ class SqlBroker(Broker):
             The transaction is rolled back. A commit that has begun may still take effect.
         """
         database = _reached_by(self).database
-        check_isolation(database.dialect, isolation)
+        check_isolation(database.known_dialect(), isolation)
         return own_transaction(database, isolation)
 
     @overload
@@ -291,6 +369,10 @@ class SqlBroker(Broker):
         if isinstance(table, Job) and table.source is not None:  # a second source could claim its rows in another way
             raise ValueError(f"job {table.name!r} already has a source; use job.source")
         table, group = table_and_group(table, group)
+        if table.locked_until is None or custom:  # What such a queue can do depends on the kind of database.
+            self._database.known_dialect()
+        elif is_configured():
+            self._database.read_settings()
         interval = self.poll_interval if poll_interval is None else seconds("poll_interval", poll_interval, zero=False)
         queue = SqlQueue(self._database, table, group, claim=claim, limit=limit, poll_interval=interval, custom=custom)
         self._route(queue.name, table, group)
@@ -399,10 +481,10 @@ class SqlBroker(Broker):
         if (broker := _reached_by(self)) is not self:
             return await broker.purge(table, older_than=older_than, group=group, dead_since=dead_since)
 
+        catalog = self._database.known_dialect().catalog
         if isinstance(table, Job) and dead_since is not None:
             table, group = self._dead_letters_of(table, group, dead_since)
         table = table.queue_table if isinstance(table, OutboxTable) else table
-        catalog = self._database.dialect.catalog
         age = seconds("older_than", older_than)
         purge: Purge | InboxPurge
         if isinstance(table, InboxTable):
@@ -469,6 +551,13 @@ class SqlBroker(Broker):
     connection = ShadowableAlias[Connections]("life")
     """For the runtime: the broker's current connections. Available only after it has connected."""
 
+    @contextmanager
+    def opened(self) -> Generator[None, None, None]:
+        """For the runtime: mark the broker as open during a block; see `links.abc.Broker.opened`."""
+        self._database.read_settings(to_connect=True)
+        with super().opened():
+            yield
+
     async def run(  # noqa: ASYNC128 -- `Connections.run` calls started
         self, close_timeout: Duration = 5.0, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
@@ -502,6 +591,7 @@ class SqlBroker(Broker):
         """For the runtime: return the hooks that `actors.admin` uses; see `links.abc.Broker.admin`."""
         if not isinstance(queue, SqlQueue | SqlPublisher):
             return super().admin(queue)
+        self._database.read_settings()
         publisher = SqlPublisher(self._database, queue.table, queue.group)
         return TableAdmin(queue, publisher, queue.custom_events if isinstance(queue, SqlQueue) else ())
 
@@ -534,7 +624,11 @@ class SqlBroker(Broker):
         return JobQueue(queue, SqlPublisher(self._database, table, queue.group), dead_letter, has_headers)
 
     def _has_same_queues(self, other: Broker) -> bool:
-        return isinstance(other, SqlBroker) and self._database.dialect.names_same_tables(other.database.dialect)
+        if not isinstance(other, SqlBroker):
+            return False
+        self._database.read_settings()
+        other.database.read_settings()
+        return self._database.dialect.names_same_tables(other.database.dialect)
 
     def _queues_for_test(self) -> TestedTables:
         return TestedTables(self.admin, self.queue)
@@ -556,6 +650,7 @@ class SqlBroker(Broker):
 
         See `links.abc.Broker.creations`.
         """
+        self._database.known_dialect(to_connect=True)
         if isinstance(queue, Pauses):
             return [pauses_creation(self._database, queue.name)]
         known = [table for routes in self._routes.values() for table, _ in routes]
