@@ -73,6 +73,7 @@ async def test_dead_letter_hook(crash, capsys):
     assert "/ is down" in capsys.readouterr().out
 
 
+@pytest.mark.costly
 @pytest.mark.trio
 async def test_ordering(crash, sqlite_broker, capsys):
     async with postings.app.testing(crash=crash, broker=sqlite_broker) as test:
@@ -82,6 +83,7 @@ async def test_ordering(crash, sqlite_broker, capsys):
     assert without_repeats(line.split()[1] for line in capsys.readouterr().out.splitlines()) == ["2", "3"]
 
 
+@pytest.mark.costly
 @pytest.mark.trio
 async def test_handler_transaction(crash, postgres_broker, postgres_connection):
     postgres_connection.execute("CREATE TABLE shipments (item text, attempt integer)")
