@@ -21,6 +21,7 @@ import service
 import shipping
 import signup
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.pool import NullPool
 from store import models, worker
 
 from actors import App, Job
@@ -107,8 +108,7 @@ async def test_batch_transaction(crash, postgres_broker, postgres_connection):
 
 
 @pytest.mark.trio
-async def test_inbox(crash, sqlite_broker, sqlite_connection, monkeypatch):
-    monkeypatch.setattr(billing, "SqlBroker", lambda _url: sqlite_broker)
+async def test_inbox(crash, sqlite_broker, sqlite_connection):
     app = billing.make_app()
     async with app.testing(crash=crash, broker=sqlite_broker) as test:
         await app.publish_many(billing.BOOK_PAYMENT, [billing.Payment("p-1", 250)] * 2)
@@ -129,17 +129,7 @@ async def test_inbox_with_an_orm(crash):
 
 
 @pytest.mark.trio
-async def test_relay(crash, sqlite_broker, sqlite_connection, monkeypatch):
-    def forward_from_own_code(publisher, forward=relaying.forward, **options):
-        """Crash points refuse an app that has no code of its own."""
-        forwarded = forward(publisher, **options)
-
-        async def relay(delivery):
-            return await forwarded(delivery)
-
-        return relay
-
-    monkeypatch.setattr(relaying, "forward", forward_from_own_code)
+async def test_relay(crash, sqlite_broker, sqlite_connection):
     destination = MemoryBroker()
     app = relaying.make_app(sqlite_broker, destination.publisher("sales"))
     async with app.testing(crash=crash, broker=sqlite_broker) as test:
@@ -187,20 +177,16 @@ async def test_failing_export(crash, export, postgres_broker, postgres_connectio
 
 @pytest.mark.asyncio
 async def test_fastapi(crash, postgres_broker, postgres_schema, postgres_connection):
-    engine = create_async_engine(postgres_schema.replace("postgresql:", "postgresql+psycopg:", 1))
+    url = postgres_schema.replace("postgresql:", "postgresql+psycopg:", 1)
+    engine = create_async_engine(url, poolclass=NullPool)
     async with engine.begin() as connection:
         await connection.run_sync(models.Base.metadata.create_all)
     postgres_connection.execute("INSERT INTO orders VALUES (7, 'lamp')")
     carrier, requests = fake_http(200, "TRACK-7")
     shared = worker.Shared(async_sessionmaker(engine), carrier)
-    try:
-        async with worker.app.testing(
-            crash=crash, broker=postgres_broker, lifespan=partial(nullcontext, shared)
-        ) as test:
-            await worker.app.publish(models.SHIP, models.Shipment(order_id=7))
-            await test.finished()
-    finally:
-        await engine.dispose()
+    async with worker.app.testing(crash=crash, broker=postgres_broker, lifespan=partial(nullcontext, shared)) as test:
+        await worker.app.publish(models.SHIP, models.Shipment(order_id=7))
+        await test.finished()
     assert {(request.method, request.url.path) for request in requests} == {("PUT", "/parcels/7")}
     assert rows(postgres_connection, "SELECT order_id, tracking FROM parcels") == [(7, "TRACK-7")]
 
