@@ -35,7 +35,7 @@ def describe_crash(point: Point, sighting: Sighting, recording: Recording) -> st
     number = calls.index(crashed) + 1
     started = _effects(crashed.latest)
     expected = _effects(sighting.call.steps[sighting.position :])
-    unfinished = [each for each in expected if each != sighting.before]
+    unfinished = [each for each in expected if each != sighting.before and each not in started]
 
     lines = [
         "",
@@ -58,7 +58,7 @@ def describe_crash(point: Point, sighting: Sighting, recording: Recording) -> st
 def _describe_repeats(repeats: list[HandlerCall], started: Collection[Step], expected: list[Step]) -> list[str]:
     ran = _effects(step for call in repeats for step in call.steps)
     return [
-        "The job was then delivered again:",
+        f"The job was then delivered again{':' if ran or expected else '.'}",
         *_listed("ran AGAIN", [each for each in ran if each in started], keep_last=True),
         *_listed("ran", [each for each in ran if each not in started]),
         *_listed("NEVER ran", [each for each in expected if each not in ran]),
