@@ -612,8 +612,8 @@ class App(Generic[S]):
 
         Raises:
             ValueError: The broker is of another transport, or a table has custom statements.
-            RuntimeError: A queue is not empty, the test is inside Django's `atomic`, or a plain `with` is used on an
-                event loop. Nothing was consumed or deleted. See `open` for other errors.
+            RuntimeError: A queue is not empty, a test on a database is inside Django's `atomic`, or a plain `with` is
+                used on an event loop. Nothing was consumed or deleted. See `open` for other errors.
 
         Cancellation:
             As for `open`. Emptying the queues then takes up to ten seconds.

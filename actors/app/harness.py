@@ -1,6 +1,6 @@
 """The context manager of `App.testing`, which runs an app on a test's broker with `async with` or a plain `with`."""
 
-# ruff: noqa: SLF001 -- a crash point shows its methods only to the harness
+# ruff: noqa: SLF001 -- a crash point and a test show their members only to the harness
 # pyright: reportPrivateUsage=false
 
 from __future__ import annotations
@@ -166,7 +166,10 @@ class Harness:
         # Nobody else knows a broker that the harness has made, so its queues need no care.
         around = None if self._broker is None else _with_empty_queues(service, queues)
         async with service.open(around):
-            yield AppTest(runtime, placement.broker, service.call, queues=queues)
+            test = AppTest(runtime, placement.broker, service.call, queues=queues)
+            if self._crash is not None:
+                self._crash._recording.has_finished = lambda: test._has_finished
+            yield test
 
 
 @asynccontextmanager

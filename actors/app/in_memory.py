@@ -44,6 +44,7 @@ class AppTest:
         self.broker = broker
         self._call = call
         self._queues = queues or QueuesOfTest(PlacementInHarness(broker, (), (), in_memory=True), ())
+        self._has_finished = False
         self._finisher = Finisher(runtime, self._queues.placement.tested)
 
     async def finished(self, *, within: Duration = 30.0) -> None:
@@ -58,7 +59,7 @@ class AppTest:
         Raises:
             TimeoutError: Jobs were left at the time limit, which also ends if trio's clock is frozen.
             RuntimeError: A function of the app has tried to use a broker that the test replaces, the app has stopped,
-                or the test is inside Django's `atomic`.
+                or a test on a database is inside Django's `atomic`.
 
         Cancellation:
             Only the wait is cancelled. Delays that were skipped stay skipped.
@@ -72,6 +73,7 @@ class AppTest:
 
         async def wait() -> None:
             await self._finisher.finished(limit)
+            self._has_finished = True
             self._queues.placement.raise_refusal()
 
         return wait

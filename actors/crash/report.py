@@ -14,7 +14,9 @@ _MOST_LINES: Final = 6
 _WIDEST_SOURCE: Final = 100
 _ADVICE: Final = (
     "An effect that ran again needs an idempotency key, or has to commit in one transaction with the record that "
-    "it is done.\nFor an effect that never ran, look for a record that said it was done before it was."
+    "it is done.\nFor an effect that never ran, look for a record that said it was done before it was.\n"
+    "Unlike a real crash, this one keeps the process's memory and takes no time, so a lock or a mark that would be "
+    "forgotten or expire is still there."
 )
 NOT_REPEATABLE: Final = (
     "\nThis test has passed once, and has failed when it was repeated, although nothing had crashed in this run.\n"
@@ -35,7 +37,7 @@ def describe_crash(point: Point, sighting: Sighting, recording: Recording) -> st
     number = calls.index(crashed) + 1
     started = _effects(crashed.latest)
     expected = _effects(sighting.call.steps[sighting.position :])
-    unfinished = [each for each in expected if each != sighting.before and each not in started]
+    unfinished = [each for each in expected if each != _as_written(sighting.before) and each not in started]
 
     lines = [
         "",
@@ -71,7 +73,12 @@ def _effects(steps: Iterable[Step], *, with_exits: bool = False) -> list[Step]:
     kinds = [Kind.CALL, Kind.ITEM]
     if with_exits:
         kinds += [Kind.EXIT, Kind.ASYNC_EXIT]
-    return [*dict.fromkeys(each for each in steps if each.kind in kinds)]
+    return [*dict.fromkeys(_as_written(each) for each in steps if each.kind in kinds)]
+
+
+def _as_written(step: Step) -> Step:
+    """Make the instructions of one piece of source equal. Python compiles a `finally` clause more than once."""
+    return step._replace(offset=0)
 
 
 def _listed(label: str, steps: list[Step], *, keep_last: bool = False) -> list[str]:

@@ -38,15 +38,16 @@ def crash_points() -> Generator[CrashPoint, None, None]:
 
     After a crash, that call of the handler can take no further step in its own code, in any task or thread. The context
     managers of libraries still exit, and their methods `close`, `aclose`, `rollback`, `release` and `putconn` still
-    run. The delivery is then retried, which uses an attempt. As in production, a crash in the last attempt earns an
-    extra one, unless `isolate_crashes` is off. An `on_dead_letter` function has no points.
+    run, as does `remove` of SQLAlchemy's scoped sessions. The delivery is then retried, which uses an attempt. As in
+    production, a crash in the last attempt earns an extra one, unless `isolate_crashes` is off. An `on_dead_letter`
+    function has no points.
 
     Yields:
         The value for `crash=` in one run.
 
     Raises:
-        AssertionError: No handler ran, the two runs without a crash took different paths, a later run did not reach its
-            point, or there are more than 1,000 points.
+        AssertionError: The test has not waited for `finished`, no handler ran, the two runs without a crash took
+            different paths, a later run did not reach its point, or there are more than 1,000 points.
 
     Warns:
         RuntimeWarning: This is Python 3.11, so only the crashes before acknowledgements were tried.
@@ -91,10 +92,15 @@ def _checked(run: CrashPoint) -> Recording:
     recording = recording_of(run)
     if recording is None:
         raise AssertionError("no crash was tried, because no app was given it; use app.testing(crash=crash)")
+    if not recording.has_finished():
+        raise AssertionError(
+            "no crash was tried, because the test has not waited for its jobs; call test.finished() before its "
+            "assertions, with `await` in an async test"
+        )
     if not recording.calls:
         raise AssertionError(
-            "no crash was tried, because no handler ran; publish a job inside app.testing(crash=crash), and wait for "
-            "finished(). If only a later run fails in this way, data is left over from the one before"
+            "no crash was tried, because no handler ran; publish a job inside app.testing(crash=crash). If only a "
+            "later run fails in this way, data is left over from the one before"
         )
     return recording
 

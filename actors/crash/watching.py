@@ -137,7 +137,9 @@ def _has_no_effect(function: Any) -> bool:
 
 def _is_clean_up(function: Any) -> bool:
     if type(function) is FunctionType:
-        return function.__name__ in _CLEAN_UPS and is_library(function.__code__.co_filename)
+        # Other methods of this name undo an effect, such as the creation of a lock file.
+        closes_session = function.__qualname__.endswith("scoped_session.remove")
+        return (closes_session or function.__name__ in _CLEAN_UPS) and is_library(function.__code__.co_filename)
     return type(function) in (BuiltinFunctionType, MethodDescriptorType) and function.__name__ in _CLEAN_UPS
 
 

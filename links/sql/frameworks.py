@@ -8,6 +8,7 @@ from importlib import import_module
 from typing import Any, Final, NamedTuple
 
 from links.sql.connections.runner import BlockScoped, HandlerConnection
+from links.sql.django_flush import note_written
 from links.sql.model.session import Parameters, ProxyConnection, Result, Session, result_of
 from links.sql.table import split_name
 from links.sql.writing.recorder import Recorder
@@ -59,6 +60,7 @@ class ApplicationCall(NamedTuple):
         elif "django" in packages and hasattr(connection, "vendor"):
             lasting = connection.ops.connection  # the object behind Django's proxy outlives reconnections
             dialect = connection.vendor
+            note_written(connection.alias, self.table)
             connection = ProxyConnection(connection, partial(_run_in_django, connection), lasting)
         elif "sqlalchemy" in packages and hasattr(connection, "begin_nested"):  # an engine has no transaction
             if callable(connection):  # A scoped session returns the real one.

@@ -61,6 +61,7 @@ def test_the_verdicts_are_the_same_on_each_python(project, version, options):
 FAILURES = {
     "test_crash_is_not_passed": "no app was given it; use app.testing(crash=crash)",
     "test_nothing_is_published": "no handler ran",
+    "test_finished_is_forgotten": "has not waited for its jobs",
     "test_the_handler_is_a_mock": "none made a call in the application's own code",
     "test_the_fixture_is_requested_too_late": "name the crash fixture as a parameter",
     "test_state_is_left_over": "Only the first came to the point in job 'pay', before shop/right.py",

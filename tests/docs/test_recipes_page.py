@@ -125,16 +125,42 @@ PARALLEL_RUNNERS = {
 }
 
 
+LEAVING_ROWS = """
+from django.db import connection, transaction
+from django.test import TransactionTestCase
+
+from links.sql import InboxTable
+from shop.jobs import place_order
+from worker import app
+
+SEEN = InboxTable.standard("seen")
+
+
+class LeavingRows(TransactionTestCase):
+    def test_one(self):
+        with app.testing(broker=app.broker):
+            pass
+        place_order("a job that nobody handles")
+        with connection.cursor() as cursor:
+            cursor.execute(SEEN.ddl("postgresql"))
+        with transaction.atomic():
+            assert SEEN.record(connection, consumer="ship", id=1)
+
+    test_two = test_one
+"""
+
+
 @pytest.mark.parametrize("runners", [RUNNERS, pytest.param(PARALLEL_RUNNERS, marks=pytest.mark.long)])
 def test_the_recipes_test_passes_and_leaves_the_development_jobs_alone(runners, connection, tmp_path, monkeypatch):
     place_twelve_orders(tmp_path, connection, monkeypatch)
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.setenv("PYTEST_ADDOPTS", "")
     shutil.copy(tmp_path / "shop" / "test_shipping.py", tmp_path / "shop" / "test_again.py")
+    (tmp_path / "shop" / "test_leaving_rows.py").write_text(LEAVING_ROWS)
     for runner in runners.values():
         done = python(tmp_path, "-m", *runner)
         assert done.returncode == 0, done.stdout + done.stderr
-        assert re.search(r"Ran 2 tests|2 passed", done.stdout + done.stderr)
+        assert re.search(r"Ran 4 tests|4 passed", done.stdout + done.stderr)
     assert count(connection, "ship WHERE attempt = 1") == 12
 
 

@@ -3,10 +3,14 @@
 import threading
 from contextlib import asynccontextmanager
 
+from sqlalchemy import NullPool, create_engine
+from sqlalchemy.orm import scoped_session, sessionmaker
+
 
 class World:
     def __init__(self, path, connections):
         self.path = path
+        self.sessions = scoped_session(sessionmaker(create_engine(f"sqlite:///{path}", poolclass=NullPool)))
         self.lock = threading.Lock()
         self.charges = []
         self.keys = set()

@@ -34,6 +34,13 @@ def test_nothing_is_published(crash, world):
     pay(right.with_items, crash, world, orders=())
 
 
+def test_finished_is_forgotten(crash, world):
+    app = App(MemoryBroker(), lifespan=lambda: nullcontext(world))
+    app.handle(PAY)(right.with_items)
+    with app.testing(crash=crash) as test:
+        test.publish(PAY, 7)
+
+
 def test_the_handler_is_a_mock(crash):
     pay(mock.AsyncMock(return_value=None), crash)
 

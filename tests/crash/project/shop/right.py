@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import trio
 from django.db.transaction import atomic
+from sqlalchemy import text
 
 from links.sql import transaction
 from shop import services
@@ -106,6 +107,16 @@ def def_with_own_connection(delivery, world):
         connection.close()
     finally:
         world.lock.release()
+
+
+def def_with_scoped_session(delivery, world):
+    session = world.sessions
+    try:
+        if session.execute(text("INSERT INTO paid SELECT 7 WHERE 7 NOT IN paid")).rowcount:
+            world.charge_now(delivery.message, key=delivery.message)
+        session.commit()
+    finally:
+        session.remove()
 
 
 def def_with_threads(delivery, world):

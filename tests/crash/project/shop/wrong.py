@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import trio
 from django.db.transaction import atomic
+from sqlalchemy import text
 
 from links.sql import transaction
 from shop import services
@@ -115,6 +116,16 @@ def def_with_own_connection(delivery, world):
         connection.commit()
     finally:
         connection.close()
+
+
+def def_with_scoped_session(delivery, world):
+    session = world.sessions
+    try:
+        if session.execute(text("INSERT INTO paid SELECT 7 WHERE 7 NOT IN paid")).rowcount:
+            world.charge_now(delivery.message)  # ran AGAIN
+        session.commit()
+    finally:
+        session.remove()
 
 
 def def_with_threads(delivery, world):
