@@ -28,8 +28,9 @@ from links.sql.consuming.link import LinkContext, SqlLink
 from links.sql.consuming.outages import Losses
 from links.sql.consuming.set_aside import Step
 from links.sql.leases.claims import Claim
-from links.sql.leases.key_turns import KeyTurns, OrderedClaim
+from links.sql.leases.key_turns import KeyTurns
 from links.sql.leases.lost_claims import LostClaims
+from links.sql.leases.ordered_claims import OrderedClaim
 from links.sql.leases.releases import LeaseReleases
 from links.sql.leases.renewals import LeaseRenewals
 from links.sql.leases.rows import LeasedRow, LeasedRows, State, row_of
@@ -310,7 +311,7 @@ class LeaseLink(SqlLink[R]):
         if turns is None:
             worthwhile = self._backlog
         else:
-            uncontended = store.claims_successors and time.monotonic() < turns.uncontended_until
+            uncontended = store.claims_successors and turns.is_uncontended(time.monotonic())
             worthwhile = uncontended and all(type(each) is Finish for each in actions.values())
         if self._stopped or not worthwhile or store.settlements.are_slow(actions.values()):
             return None

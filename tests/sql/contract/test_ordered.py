@@ -55,7 +55,7 @@ def keyed(text, delay=None):
 
 
 def laps(pages):
-    """Count the searches of all keys, given the calls of `KeyTurns.advance`."""
+    """Count the searches of all keys, given the calls of `KeyTurns.page_read`."""
     assert len(pages) > 1
     return sum(after is None for _, _, after, *_ in pages)
 
@@ -242,12 +242,12 @@ async def test_leases_left_by_an_unordered_consumer_are_taken_over_one_at_a_time
 @pytest.mark.parametrize("search", [0.0, 60.0], ids=["interrupted", "in one claim"])
 async def test_many_waiting_keys_are_not_searched_for_each_message(site, monkeypatch, search):
     monkeypatch.setattr(TIMING, "key_search", search)
-    monkeypatch.setattr("links.sql.leases.key_turns._PAUSE_FACTOR", 1e9)
+    monkeypatch.setattr("links.sql.leases.key_laps._PAUSE_FACTOR", 1e9)
     monkeypatch.setattr(TIMING, "between_laps", NEVER)
     waiting = [f"k{number:02}" for number in range(60)]
     heads = [keyed(f"{key}/0", NEVER) for key in waiting]
     await publish(site, *(f"k30x/{n}" for n in range(20)), *heads, *(f"{key}/1" for key in waiting))
-    pages, seen = record_calls(monkeypatch, KeyTurns, "advance"), []
+    pages, seen = record_calls(monkeypatch, KeyTurns, "page_read"), []
 
     async def handle(delivery):
         seen.append(delivery.body.decode())
@@ -278,8 +278,8 @@ async def test_a_key_that_only_a_search_can_find_is_found_without_a_further_poll
 @everywhere
 async def test_an_idle_table_with_many_keys_that_are_due_later_is_searched_once(site, monkeypatch):
     await publish(site, *(keyed(f"k{number:02}/0", NEVER) for number in range(60)))
-    monkeypatch.setattr("links.sql.leases.key_turns._PAUSE_FACTOR", 0)
-    pages = record_calls(monkeypatch, KeyTurns, "advance")
+    monkeypatch.setattr("links.sql.leases.key_laps._PAUSE_FACTOR", 0)
+    pages = record_calls(monkeypatch, KeyTurns, "page_read")
     async with consumer(site) as link:
         for _ in range(3):
             assert await next_after_marker(site, link) == []
@@ -290,7 +290,7 @@ async def test_an_idle_table_with_many_keys_that_are_due_later_is_searched_once(
 async def test_a_new_row_does_not_wait_for_the_rest_of_a_long_search(site, monkeypatch):
     monkeypatch.setattr(TIMING, "key_search", 0.0)
     await publish(site, *(keyed(f"k{number:03}/0", NEVER) for number in range(400)), "z/0")
-    pages = record_calls(monkeypatch, KeyTurns, "advance")
+    pages = record_calls(monkeypatch, KeyTurns, "page_read")
     async with consumer(site) as link:
         assert texts(await receive(link)) == ["z/0"]
         assert len(pages) == 1
@@ -326,7 +326,7 @@ async def test_heads_that_others_have_taken_cost_no_round_trips(site, monkeypatc
 async def test_a_busy_key_needs_no_search_and_lets_a_new_key_in(site, monkeypatch, concurrency):
     monkeypatch.setattr(TIMING, "key_search", 60.0 if concurrency > 1 else 0.2)
     await publish(site, *(f"a/{n}" for n in range(40)))
-    pages, seen, broker = record_calls(monkeypatch, KeyTurns, "advance"), [], site.broker()
+    pages, seen, broker = record_calls(monkeypatch, KeyTurns, "page_read"), [], site.broker()
 
     async def handle(delivery):
         seen.append(delivery.body.decode())
