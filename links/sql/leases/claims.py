@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from links.sql.consuming.claims import Candidate, Candidates, ClaimRequest, ClaimResult, ClaimSearch
 from links.sql.consuming.custom import custom_claim
 from links.sql.consuming.locked_head import find_missed_head
 from links.sql.consuming.merged_poll import MergedPoll, poll_groups
 from links.sql.leases.store import LeaseStore
-from links.sql.model.codec import ClaimedRow, body_of
+from links.sql.model.codec import ClaimedRow, Token, body_of
 from links.sql.model.operation import Merged, Operation
 from links.sql.model.session import NoRowsAffected, Postponed, Session, StatementFailed
 from links.sql.model.timing import TIMING
 from links.sql.schemas.prepared import retrying
+from settlement.sql import SettlementAction
 
 
 def leased(found: Sequence[ClaimedRow], limit: int) -> ClaimResult:
@@ -29,6 +30,26 @@ def leased(found: Sequence[ClaimedRow], limit: int) -> ClaimResult:
             failed[row.id] = NoRowsAffected("a trigger suppressed or changed the update of locked_until")
     rows = [row for row in found if row.until is not None] if failed else found
     return ClaimResult(rows, failed, complete=len(found) < limit)
+
+
+class Settled(NamedTuple):
+    """The result of a settlement that a claim may have joined.
+
+    Attributes:
+        changed: The indexes of the rows that were settled.
+        claim_ended: Whether the claim has completed too. Otherwise it still has to run.
+    """
+
+    changed: Collection[int]
+    claim_ended: bool = False
+
+
+async def settle_at_once(
+    store: LeaseStore[Any, Any], session: Session, actions: Sequence[SettlementAction], tokens: Sequence[Token]
+) -> Settled | None:
+    """Apply different actions in the round trips of one, without a claim. Returns None if nothing was written."""
+    result = await store.settle_and_claim(session, actions, tokens, None)
+    return None if result is None else Settled(result[0])
 
 
 class Claim(Operation):
@@ -78,6 +99,22 @@ class Claim(Operation):
             await queue.check_data(session)
             if not search.rows:
                 self._missed_head = await find_missed_head(session, queue, search.rest)
+
+    async def run_with_settlement(
+        self, session: Session, actions: Sequence[SettlementAction], tokens: Sequence[Token]
+    ) -> Settled | None:
+        """Apply settlement actions, and claim in their transaction if possible. Returns None if nothing was written.
+
+        Cancellation: the settlement and the claim have either both committed, or neither has.
+        """
+        request = self.search.request
+        result = await self.store.settle_and_claim(session, actions, tokens, request)
+        if result is None:
+            return None
+        changed, found = result
+        if found is not None:
+            self.search.add(leased(found, request.limit))
+        return Settled(changed, claim_ended=found is not None)
 
     async def run_merged(self, session: Session, operations: Sequence[Claim]) -> Merged:
         """Poll several queues with one query, and complete the claims of those that are empty.

@@ -77,6 +77,10 @@ class KeyTurns:
         """Return `suspect` if it is time to check whether that row is locked."""
         return self._suspect if now >= self._next_suspect_check else None
 
+    def may_skip_search(self, now: float) -> bool:
+        """Return whether a claim would begin by leasing heads that have been read, so that a settlement can do that."""
+        return self.has_heads and not self.laps.must_peek_first and self.suspect_to_check(now) is None
+
     def take_freed(self, in_flight: Callable[[Any], bool]) -> list[Any]:
         """Return and forget up to a page of the keys whose claimed rows are no longer in flight, the earliest first."""
         ended = [*islice((row_id for row_id in self._served if not in_flight(row_id)), KeyStatements.PAGE)]
@@ -152,6 +156,10 @@ class KeyTurns:
                 if row_id not in won:
                     self._suspect = Head(row_id, heads[row_id])
                     break
+
+    def turns_unused(self, keys: Mapping[Any, Any]) -> None:
+        """Put keys first in line again, given by the ids of their heads, which were leased but got no slot."""
+        self._heads = {**keys, **self._heads}
 
     def served(self, keys: Mapping[Any, Any]) -> None:
         """Remember the keys of claimed rows, by id."""

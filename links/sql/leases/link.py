@@ -308,11 +308,17 @@ class LeaseLink(SqlLink[R]):
         """Return a claim for the slots that some settlements free, if that saves time."""
         turns = self._turns
         store = self._store
+        successors = False
         if turns is None:
             worthwhile = self._backlog
+        elif not store.claims_keys_ahead:
+            worthwhile = False
+        elif turns.has_heads:
+            worthwhile = True
         else:
-            uncontended = store.claims_successors and turns.is_uncontended(time.monotonic())
-            worthwhile = uncontended and all(type(each) is Finish for each in actions.values())
+            successors = True
+            only_finishes = all(type(each) is Finish for each in actions.values())
+            worthwhile = only_finishes and turns.is_uncontended(time.monotonic())
         if self._stopped or not worthwhile or store.settlements.are_slow(actions.values()):
             return None
         if self._rows.owed or self._lost_claims.are_due:  # These rows must be released before the next claim.
@@ -321,7 +327,7 @@ class LeaseLink(SqlLink[R]):
             return None
         if store.claim_sizes.limit(len(actions), time.monotonic()) < len(actions):
             return None
-        if turns is None:
+        if turns is None or not successors:
             return self._new_claim(len(actions))
         return OrderedClaim(store, self._request(len(actions), self._rows.held)._replace(successors=True), turns)
 
@@ -332,14 +338,24 @@ class LeaseLink(SqlLink[R]):
         if settle.claim is not None:
             claimed = self._on_claimed(submission, settle.claim, settle.room, succeeded=settle.claimed)
             self._ahead.extend(claimed)
-            if self._turns and isinstance(settle.claim, OrderedClaim) and not settle.claim.searched:
-                self._turns.served({row.id: row.key for row in settle.claim.result.rows})
-                if len(claimed) == len(settle.actions):
-                    self._followed.update(each.token.id for each in settle.actions)
+            if self._turns and isinstance(settle.claim, OrderedClaim):
+                self._note_turns(self._turns, settle, settle.claim, claimed)
             if self._stopped:
                 self.stop()
             elif self._ahead:
                 self._schedule.interrupt()
+
+    def _note_turns(self, turns: KeyTurns, settle: Settle, claim: OrderedClaim, kept: Sequence[Received[R]]) -> None:
+        """Note which keys a settlement's claim has served, given the rows that the link has `kept` for its slots."""
+        rows = claim.search.rows
+        if not claim.search.request.successors:
+            # A settlement that fails again and again must not cost one key after another its turn.
+            if surplus := {row.id: row.key for row in rows[settle.room :] if row.key is not None}:
+                turns.turns_unused(surplus)
+        elif not claim.searched:
+            turns.served({row.id: row.key for row in rows})
+            if len(kept) == len(settle.actions):
+                self._followed.update(each.token.id for each in settle.actions)
 
     def _skip_in_waiting_claims(self, ids: Sequence[Any]) -> None:
         for search in (each.operation.search for each in self._submissions.of(Claim)):

@@ -14,6 +14,10 @@ stops as soon as it has enough rows:
 A claim that has searched for `TIMING.key_search` stops in the middle of its lap. The next claim follows at once, and
 peeks before step 1.
 
+Where the dialect allows, the heads of step 1 are leased in the transaction of the settlement that frees their slots. A
+busy queue then needs one round trip for each cycle, and two more for each page. The turns end only once that
+transaction has committed. If it fails, the claim runs after the settlement, and offers the same heads.
+
 For example, the keys 1 to 300 have five ready rows each, and each claim wants ten rows:
 
 * The first claim begins a lap, reads the heads of keys 1 to 128, and leases those of keys 1 to 10.
@@ -31,12 +35,14 @@ from functools import partial
 from typing import Any
 
 from links.sql.consuming.claims import Candidate, Candidates, ClaimRequest, ClaimResult
-from links.sql.leases.claims import Claim, leased
+from links.sql.leases.claims import Claim, Settled, leased, settle_at_once
 from links.sql.leases.key_turns import KeyTurns
 from links.sql.leases.store import LeaseStore
+from links.sql.model.codec import Token
 from links.sql.model.key_statements import KeyStatements, Rows
 from links.sql.model.session import Query, Session
 from links.sql.model.timing import TIMING
+from settlement.sql import SettlementAction
 
 
 class OrderedClaim(Claim):
@@ -47,7 +53,7 @@ class OrderedClaim(Claim):
         self._turns = turns
         self._is_empty = False
         self.searched = False
-        """Whether the claim has looked for any key with work. False if it only followed the keys of settled rows."""
+        """Whether the claim has looked for any key with work. False if it only shared a settlement's transaction."""
 
     @property
     def result(self) -> ClaimResult:
@@ -59,6 +65,27 @@ class OrderedClaim(Claim):
         super().found_empty()
         self._is_empty = True
         self.searched = True
+
+    async def run_with_settlement(
+        self, session: Session, actions: Sequence[SettlementAction], tokens: Sequence[Token]
+    ) -> Settled | None:
+        request = self.search.rest
+        if request.successors:
+            return await super().run_with_settlement(session, actions, tokens)
+        turns = self._turns
+        heads = turns.offer(request.excludes) if turns.may_skip_search(time.monotonic()) else {}
+        if not heads:
+            return await settle_at_once(self.store, session, actions, tokens)
+
+        result = await self.store.settle_and_claim_heads(session, actions, tokens, heads, request)
+        if result is None:
+            return None
+        changed, claimed = result
+        if claimed is not None:
+            turns.tried(heads, claimed)
+            self.search.add(leased(claimed.rows, 0))
+        # If the other slots were left to a claim of the link, two smaller batches would alternate from then on.
+        return Settled(changed, claim_ended=not self.search.has_room)
 
     @property
     def _keys(self) -> KeyStatements:

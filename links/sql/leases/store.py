@@ -56,8 +56,11 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
 
     rows_per_statement = sys.maxsize
     """The most rows that one statement claims. A driver that buffers results lowers this while payloads are large."""
-    claims_successors = False
-    """Whether `settle_and_claim` can claim just the next rows of the keys that it frees (`ClaimRequest.successors`)."""
+    claims_keys_ahead = False
+    """Whether a settlement in an ordered table can claim too.
+
+    If so, the store has `settle_and_claim_heads`, and its `settle_and_claim` obeys `ClaimRequest.successors`.
+    """
 
     def __init__(self, queue: PreparedQueue[Q]) -> None:
         super().__init__(queue)
@@ -136,6 +139,17 @@ class LeaseStore(QueueStore[Q], ABC, Generic[N, Q]):
         Returns the rows that were changed, and those that were claimed or None if no claim was made. A dialect to
         which this saves nothing returns None, without writing.
         """
+
+    async def settle_and_claim_heads(
+        self,
+        session: N,
+        actions: Sequence[SettlementAction],
+        tokens: Sequence[Token],
+        heads: Mapping[Any, Any],
+        request: ClaimRequest,
+    ) -> tuple[Collection[int], HeadsClaimed | None] | None:
+        """Like `settle_and_claim`, but claim as `claim_heads` does. Returns None without `claims_keys_ahead`."""
+        return None
 
     @abstractmethod
     async def extend(self, session: N, tokens: Sequence[Token]) -> dict[int, Token]:

@@ -35,7 +35,7 @@ from links.errors import LeaseLost, LinkError, LinkRefused, SettlementUnknown
 from links.sql.consuming.custom import run_for_row, settle_custom
 from links.sql.consuming.moves import DeadLettering, InPlace, destination_of
 from links.sql.consuming.verdicts import RESULT_UNKNOWN, SUPPRESSED
-from links.sql.leases.claims import Claim, leased
+from links.sql.leases.claims import Claim, settle_at_once
 from links.sql.leases.settlement_sizes import IN_TRANSACTION, SLICES_PER_LEASE
 from links.sql.leases.store import LeaseStore, batch_key
 from links.sql.model.bad_rows import isolate
@@ -468,20 +468,19 @@ class Settle(_RowOperation):
         actions = [*map(self.actions.__getitem__, batch)]
         tokens = [*map(self.tokens.__getitem__, batch)]
         self._writing = batch
-        request = claim.search.request if claim else None
+        write = partial(settle_at_once, self._store) if claim is None else claim.run_with_settlement
         started = time.monotonic()
         try:
-            result = await self._store.settle_and_claim(session, actions, tokens, request)
+            result = await write(session, actions, tokens)
         except BaseException as error:
             self._do_not_repeat(batch, error)
             if claim is not None:
                 self._store.claim_sizes.failed(error, started, time.monotonic())
             raise
-        if result:
-            changed, found = result
+        if result is not None:
+            changed = result.changed
             self._store.settlements.record(map(actions.__getitem__, changed), time.monotonic() - started)
-            if claim is not None and found is not None:
-                claim.search.add(leased(found, self._slots))
+            if result.claim_ended:
                 self.claimed = True
             await self._record(session, batch, changed)
 

@@ -25,7 +25,7 @@ import json
 from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping, Sequence
 from functools import partial
 from operator import length_hint
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from links.errors import OperationFailed
 from links.sql.consuming.claims import Candidate, Candidates, ClaimRequest, ClaimResult
@@ -80,10 +80,32 @@ def _changed(result: Result) -> dict[int, Any]:
     return {position - 1: value for position, value in result.rows if value}  # SQL arrays count from 1
 
 
+def _heads_claimed(rows: list[ClaimedRow], ids: Sequence[Any], guard: Result, limit: int) -> HeadsClaimed:
+    """Describe a claim of up to `limit` of the heads `ids`, given its rows and the result of its `guard_keys`."""
+    positions = guard.value or ()
+    # The guard stops at its limit, so the ids after the last one that it locked have not been tried.
+    tried = ids[: max(positions)] if len(positions) == limit else ids
+    return HeadsClaimed(rows, tried, [ids[position - 1] for position in positions])
+
+
+class _Writes(NamedTuple):
+    """The settlements of one transaction.
+
+    Attributes:
+        statements: One for each `batch_key`.
+        indexes: For each statement, the indexes of its rows among all that are settled.
+        no_waiting: What must run first, if the transaction is not to wait for any lock.
+    """
+
+    statements: Sequence[Query]
+    indexes: Collection[Sequence[int]]
+    no_waiting: Sequence[Query]
+
+
 class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
     """Claims, renews and settles leased rows on PostgreSQL. A settlement and the next claim share one pipeline."""
 
-    claims_successors = True
+    claims_keys_ahead = True
 
     def __init__(self, queue: PreparedQueue[LeaseStatements]) -> None:
         super().__init__(queue)
@@ -155,12 +177,8 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         ids = [*heads]
         queries = self._guard_and_claim(statements.guard_keys, ids, request)
         guard, claim = await session.pipeline_after(self._update_waits(session), *queries, binary=statements.binary)
-        positions = guard.value or ()
-        # The guard stops at its limit, so the ids after the last one that it locked have not been tried.
-        tried = ids[: max(positions)] if len(positions) == request.limit else ids
-        guarded = [ids[position - 1] for position in positions]
         rows = await self._claimed(session, [claim])
-        return HeadsClaimed(rows or [], tried, guarded)
+        return _heads_claimed(rows or [], ids, guard, request.limit)
 
     def _guard_and_claim(self, guard: str, ids: Sequence[Any], request: ClaimRequest) -> list[Query]:
         """Return the statement `guard`, which locks keys of an ordered table, and the claim of their next rows."""
@@ -221,7 +239,42 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
     ) -> tuple[Collection[int], list[ClaimedRow] | None] | None:
         if request is not None and request.limit > self.rows_per_statement:
             return None
+        writes = self._writes(session, actions, tokens)
+        # This must follow the building of the writes: meanwhile, the schema that `moves.fits` accepted can be replaced.
+        await self._check_plans(session, request)
 
+        guards: list[Query] = []
+        if request is not None and request.successors:
+            ids = [each.id for each in tokens]
+            guard, *claim = self._guard_and_claim(self.queue.statements.guard_successors, ids, request)
+            guards.append(guard)
+        else:
+            claim = [] if request is None else self._claim(request)
+        _, changed, found = await self._write_between(session, guards, writes, claim)
+        return changed, found
+
+    async def settle_and_claim_heads(
+        self,
+        session: PostgresSession,
+        actions: Sequence[SettlementAction],
+        tokens: Sequence[Token],
+        heads: Mapping[Any, Any],
+        request: ClaimRequest,
+    ) -> tuple[Collection[int], HeadsClaimed | None] | None:
+        if request.limit > self.rows_per_statement:
+            return None
+        writes = self._writes(session, actions, tokens)
+        await self._check_plans(session)  # after the building of the writes, as in `settle_and_claim`
+
+        ids = [*heads]
+        guard, claim = self._guard_and_claim(self.queue.statements.guard_keys, ids, request)
+        (guarded,), changed, found = await self._write_between(session, [guard], writes, [claim])
+        return changed, None if found is None else _heads_claimed(found, ids, guarded, request.limit)
+
+    def _writes(
+        self, session: PostgresSession, actions: Sequence[SettlementAction], tokens: Sequence[Token]
+    ) -> _Writes:
+        """Return the statements that apply any single-statement actions in one transaction."""
         batches: dict[Hashable, list[int]] = {}
         if actions.count(actions[0]) == len(actions):
             batches[None] = [*range(len(actions))]
@@ -232,27 +285,29 @@ class PostgresLeases(LeaseStore[PostgresSession, LeaseStatements]):
         # The other settlements in the transaction must not wait for a locked dead-letter table.
         has_moves = any(destination_of(actions[indexes[0]]) for indexes in batches.values())
         no_waiting = session.limit_lock_waits(0) if has_moves else ()
-        # This must follow the building of the writes: meanwhile, the schema that `moves.fits` accepted can be replaced.
-        await self._check_plans(session, request)
+        return _Writes(writes, batches.values(), no_waiting)
 
-        first = [*no_waiting]
-        statements = self.queue.statements
-        if request is not None and request.successors:
-            guard, *claim = self._guard_and_claim(statements.guard_successors, [each.id for each in tokens], request)
-            first.append(guard)
-        else:
-            claim = [] if request is None else self._claim(request)
-        setup = () if no_waiting else self.lock_waits(session)
-        results = await session.pipeline_after(setup, *first, *writes, *claim, binary=statements.binary)
+    async def _write_between(
+        self, session: PostgresSession, guards: Sequence[Query], writes: _Writes, claim: Sequence[Query]
+    ) -> tuple[Sequence[Result], Collection[int], list[ClaimedRow] | None]:
+        """Run guards, settlements and a claim as one transaction.
 
+        Returns the guards' results, the rows that were changed, and those that were claimed or None if none are known.
+        """
+        first = [*writes.no_waiting, *guards]
+        setup = () if writes.no_waiting else self.lock_waits(session)
+        binary = self.queue.statements.binary
+        results = await session.pipeline_after(setup, *first, *writes.statements, *claim, binary=binary)
+
+        guarded = results[len(writes.no_waiting) : len(first)]
         del results[: len(first)]
         changed: list[int] = []
-        for indexes, result in zip(batches.values(), results, strict=False):  # the claim's results follow
+        for indexes, result in zip(writes.indexes, results, strict=False):  # the claim's results follow
             changed += [indexes[position] for position in _changed(result)]
         if claim:
             with contextlib.suppress(StatementFailed):  # the settlement is committed; unverified leases just expire
-                return changed, await self._claimed(session, results[len(writes) :])
-        return changed, None
+                return guarded, changed, await self._claimed(session, results[len(writes.statements) :])
+        return guarded, changed, None
 
     async def extend(self, session: PostgresSession, tokens: Sequence[Token]) -> dict[int, Token]:
         query = for_rows(self.queue.statements.extend, len(tokens)), _token_arrays(tokens) | {"lease": self._lease}

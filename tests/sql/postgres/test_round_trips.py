@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from itertools import pairwise
 from urllib.parse import urlsplit
 
 import pytest
 import trio
 
+from actors import App, Job
 from actors.testing import make_delivery
 from links.sql import AdvisoryLock, Inbox, InboxTable, Lease, RowLock, SqlBroker, transaction
 from links.sql.model.timing import TIMING
@@ -18,6 +20,7 @@ from settlement import Ack, Delivery, RetryAfter
 from settlement.sql import ClaimStrategy
 from tests.support.postgres_tables import PostgresTables
 from tests.support.sql_links import open_limited_link, order, receive_exactly
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.servers]
 
@@ -94,6 +97,29 @@ async def test_round_trips_per_settle_and_claim(
                     batch = await receive_exactly(link, size)
                     assert cycle < WARM_UP or len(requests) == expected, requests
     assert len(tables.rows()) == 200 - (WARM_UP + CYCLES) * size
+
+
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("outcome", [Ack(), RetryAfter(3600.0)], ids=["ack", "retry"])
+async def test_an_ordered_job_with_many_keys_needs_one_round_trip_per_cycle(
+    database: str, outcome: Ack | RetryAfter, size: int
+) -> None:
+    job = Job("work", int, ordered=True)
+    cycles = WARM_UP + CYCLES + 1
+    sent: list[int] = []
+    async with counting_proxy(database) as (url, requests):
+        app = App(SqlBroker(url, poll_interval=3600.0))
+
+        @app.handle(job, size=size, wait=PATIENCE, concurrency=1)
+        async def work(deliveries: list[Delivery[int]]) -> Ack | RetryAfter:
+            sent.append(len(requests))
+            return outcome
+
+        async with app.open(consume=False, create=True):
+            await app.publish_many(job, range(cycles * size), key=str)
+        async with app.open():
+            await until(lambda: len(sent) == cycles)
+    assert [after - before for before, after in pairwise(sent[WARM_UP:])] == [1] * CYCLES
 
 
 async def write(delivery: Delivery[bytes]) -> None:
