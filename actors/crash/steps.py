@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple, cast
 _CALLS: Final = frozenset({"CALL", "CALL_KW", "CALL_FUNCTION_EX"})
 _ITEM_CHANGES: Final = frozenset({"STORE_SUBSCR", "DELETE_SUBSCR"})
 _RETURNS: Final = frozenset({"RETURN_VALUE", "RETURN_CONST"})
+_LOADS_OF_CONSTANTS: Final = frozenset({"LOAD_CONST", "LOAD_COMMON_CONSTANT"})
 _AFTER_AENTER: Final = 1
 """The argument of the instruction `GET_AWAITABLE` if it awaits the result of `__aenter__`."""
 
@@ -113,9 +114,21 @@ def steps_of(code: CodeType) -> Steps:
     return steps
 
 
+def understands_this_python() -> bool:
+    """Return whether a sample has each kind of step. Bytecode changes with each version of Python."""
+
+    async def sample(manager: Any) -> None:
+        async with manager:
+            with manager:
+                manager[0] = await manager()
+
+    found = {step.kind for table in steps_of(sample.__code__) for step in table.values()}
+    return found == set(Kind) - {Kind.OUTCOME}
+
+
 def _is_exit(call: dis.Instruction, arguments: Sequence[dis.Instruction]) -> bool:
     """Recognize the call that ends a `with` block. Its three arguments are None, and have no source of their own."""
-    are_none = [each.opname == "LOAD_CONST" and each.argval is None for each in arguments]
+    are_none = [each.opname in _LOADS_OF_CONSTANTS and each.argrepr == "None" for each in arguments]
     return are_none == [True] * 3 and all(each.positions == call.positions for each in arguments)
 
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from actors.crash.calls import Crash, HandlerCall
 from actors.crash.own_code import OwnCode, is_library
-from actors.crash.steps import Kind, Steps, steps_of
+from actors.crash.steps import Kind, Steps, steps_of, understands_this_python
 from links.runtime import current_loop
 from settlement.outcomes import Ack, DeadLetter, Drop, Retry, RetryAfter
 
@@ -157,6 +157,11 @@ def watching(own_code: OwnCode) -> Generator[None, None, None]:
     if not CAN_WATCH:
         yield
         return
+    if not understands_this_python():
+        raise RuntimeError(
+            "no crash was tried, because crash points cannot read the bytecode of this Python; upgrade "
+            "trio-settlement, or run this test on an older Python"
+        )
     tool = next((each for each in _UNRESERVED_TOOL_IDS if _MONITORING.get_tool(each) is None), None)
     if tool is None:
         users = " and ".join(repr(_MONITORING.get_tool(each)) for each in _UNRESERVED_TOOL_IDS)
