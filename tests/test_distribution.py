@@ -24,7 +24,8 @@ REGISTRIES = [r"\.".join(parts) for parts in (
     ("npmjs", "(?:org|com)"), ("yarnpkg", "com"), ("crates", "io"), ("golang", "org"),
 )]  # fmt: skip
 FOLDERS = "work|tmp|root|home|opt"
-FORBIDDEN = re.compile(rf"(?:{'|'.join(REGISTRIES)})\b(?!/x/)|(?<![\w.*}}/-])/(?:{FOLDERS})/\w")
+STANDARD_FILES = r"mysql\.sock"  # MySQL's own default, which is the same on every machine
+FORBIDDEN = re.compile(rf"(?:{'|'.join(REGISTRIES)})\b(?!/x/)|(?<![\w.*}}/-])/(?:{FOLDERS})/(?!{STANDARD_FILES})\w")
 
 
 @pytest.fixture

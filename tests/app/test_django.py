@@ -95,6 +95,7 @@ from actors import Job
 from links.sql import insert
 
 class Connection(django.db.utils.ConnectionHandler):
+    alias = "default"
     vendor = "postgresql"
     ops = types.SimpleNamespace(connection=None)
 

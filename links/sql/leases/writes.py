@@ -539,13 +539,17 @@ class Extend(_RowOperation):
         return renewed
 
     async def _find_tokens(self, session: Session, unsure: Deliveries) -> None:
-        """Read the tokens that an interrupted renewal may have written. An unexpired lease with our attempt is ours."""
+        """Read the tokens that an interrupted renewal may have written.
+
+        A lease with our attempt is ours, even if it has expired. Another claim would have counted an attempt, and a
+        release or a settlement would have cleared the lease.
+        """
         if self._store.queue.table.attempt:
             stored = await self._store.stored(session, [self.tokens[each].id for each in unsure])
-            live = {(token.id, token.attempt): token for token, unexpired in stored.items() if unexpired}
+            leased = {(token.id, token.attempt): token for token in stored if token.until is not None}
             for received in unsure:
                 token = self.tokens[received]
-                self.tokens[received] = live.get((token.id, token.attempt), token)
+                self.tokens[received] = leased.get((token.id, token.attempt), token)
 
     async def _custom(self, session: Session, tokens: Sequence[Token]) -> dict[int, Token]:
         store = self._store

@@ -33,7 +33,8 @@ def is_disconnected(runtime):
 
 
 @on_servers
-async def test_an_outcome_is_settled_after_a_renewal_whose_reply_was_lost(site, monkeypatch):
+@pytest.mark.parametrize("lease", ["valid", "expired"])
+async def test_an_outcome_is_settled_after_a_renewal_whose_reply_was_lost(site, monkeypatch, lease):
     """The renewal has changed the token, and the handler ends before another renewal could find that out."""
     monkeypatch.setattr(TIMING, "reconnect", 0.2)
     shorten_retry_delays(monkeypatch)
@@ -65,10 +66,12 @@ async def test_an_outcome_is_settled_after_a_renewal_whose_reply_was_lost(site, 
         async with app.open(create=True) as runtime:
             await app.publish(job, 1)
             await until(lambda: is_disconnected(runtime))
+            if lease == "expired":
+                site.run("UPDATE work SET locked_until = '2001-01-01 00:00:00'")
             release.set()
             network.admit()
-            await runtime.wait_for("work", in_flight=0, within=PATIENCE)
-    assert (runtime.ledger("work").acked, site.bodies()) == (1, [])
+            await runtime.wait_for("work", acked=1, in_flight=0, within=PATIENCE)
+    assert (runtime.ledger("work").received, site.bodies()) == (1, [])
 
 
 @on_servers
