@@ -15,6 +15,7 @@ from actors.supervision.connection import connected
 from actors.threads import in_thread
 from actors.typed_json import from_json, to_json
 from links.job import Job
+from settlement.limits import Limit
 
 __all__ = [
     "App",
@@ -23,6 +24,7 @@ __all__ = [
     "Health",
     "Instrument",
     "Job",
+    "Limit",
     "LinkGaveUp",
     "ObserverFailed",
     "Problem",

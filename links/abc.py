@@ -45,6 +45,7 @@ from settlement.attempts import REPLAY_HEADER, RETRY_HEADER
 from settlement.delivery import NO_HEADERS, Delivery, OutgoingMessage, publishable
 from settlement.failures import FAILURE_HEADERS, PLACE_HEADER, WORKER_HEADER, FailureRecord
 from settlement.ledger import FinalStatus
+from settlement.limits import Limit
 from settlement.outcomes import Duration, Retry, as_seconds
 from settlement.plans import Plan, Publish, Step
 from settlement.policy import Ending, Policy
@@ -132,6 +133,10 @@ class Received(Generic[R]):
         rolled_back: Private state of the runtime, for an `Ack` that the link has rolled back.
         unique_key: Internal. The unique key that the message had when it was received, if any.
         priority: Internal. The message's priority, if a browser of dead letters has read one.
+        start_by: Internal. When the delivery misses the turn that its key's limit has given it, on trio's clock, or
+            None. The link sets it. The runtime then releases the delivery instead of starting it.
+        slow_down: Internal. For how many seconds no message of the delivery's key may start. The runtime sets it, and
+            the link stores it before the settlement frees the slot.
     """
 
     delivery: Delivery[R]
@@ -147,6 +152,8 @@ class Received(Generic[R]):
     rolled_back: RolledBack | None = attrs.field(default=None, init=False, repr=False)
     unique_key: str | None = attrs.field(default=None, init=False, repr=False)
     priority: float | None = attrs.field(default=None, init=False, repr=False)
+    start_by: float | None = attrs.field(default=None, init=False, repr=False)
+    slow_down: float = attrs.field(default=0.0, init=False, repr=False)
 
     @property
     def counts(self) -> bool:
@@ -568,6 +575,14 @@ class Source(InheritsKeywordAliases, ABC, Generic[R]):
 
     def _check_within(self, within: float) -> None:
         """For `App`: raise `ValueError` if a handler cannot keep its delivery for `within` seconds."""
+
+    def _with_key_limit(self, job: str, limit: Limit, tables: str) -> Source[Any]:  # noqa: ARG002 -- for overrides
+        """For `App`: return a copy of this source that enforces a limit for each key, or raise `ValueError`."""
+        raise ValueError(
+            f"job {job!r} cannot have limit {limit.name!r}, which has per_key=True, because {self.broker.name} would "
+            "deliver one key's whole backlog before the next key's message; give the job a SQL broker with "
+            "Job(…, fair=True, broker=…), or remove per_key=True"
+        )
 
     @property
     def place(self) -> Hashable:
@@ -1043,8 +1058,8 @@ class Broker(InheritsKeywordAliases, ABC):
         state: The current `ConnectionState`.
         connection_count: The number of times that the broker has connected.
         job_options: For the runtime: the options that `actors.App` may use on this transport; it refuses the others by
-            name. `table`, `unique_key`, `priority`, `ordered` and `lease` are passed to `job_queue`. `delay`, `due` and
-            `priority` are passed to the publisher's `publish`, and `unique_key` to its `publish_unique`.
+            name. `table`, `unique_key`, `priority`, `ordered`, `fair` and `lease` are passed to `job_queue`. `delay`,
+            `due` and `priority` go to the publisher's `publish`, and `unique_key` to its `publish_unique`.
     """
 
     name: str

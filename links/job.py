@@ -33,6 +33,8 @@ class Job(Generic[T]):
         unique_key: Whether messages can have unique keys, which schedules, `replace` and `cancel` need.
         priority: Whether messages can have priorities.
         ordered: Whether messages with the same `key` are handled in order, one at a time.
+        fair: Whether keys take turns, so that many messages with one `key` do not delay those of another. Messages
+            with the same key can run at once, and in any order. A `Limit` with `per_key=True` needs this.
         table: A `links.sql.Table` to use instead of the standard table of this name.
         broker: A broker to use instead of the application's.
         source: A source to use instead of the queue that the broker would choose, such as `broker.queue(…)` with
@@ -44,7 +46,7 @@ class Job(Generic[T]):
         decode: Converts a body to a message, and raises `ValueError` if it is invalid.
         broker: The job's own broker or that of its source, or None.
         source: The job's own source, or None.
-        options: Those of `unique_key`, `priority`, `ordered` and `table` that are set.
+        options: Those of `unique_key`, `priority`, `ordered`, `fair` and `table` that are set.
 
     Raises:
         ValueError: The name is invalid, or the options conflict.
@@ -61,6 +63,7 @@ class Job(Generic[T]):
         unique_key: bool = False,
         priority: bool = False,
         ordered: bool = False,
+        fair: bool = False,
         table: object = None,
         broker: Broker | None = None,
         source: Source[Any] | None = None,
@@ -75,6 +78,7 @@ class Job(Generic[T]):
         unique_key: bool = False,
         priority: bool = False,
         ordered: bool = False,
+        fair: bool = False,
         table: object = None,
         broker: Broker | None = None,
         source: Source[Any] | None = None,
@@ -89,6 +93,7 @@ class Job(Generic[T]):
         unique_key: bool = False,
         priority: bool = False,
         ordered: bool = False,
+        fair: bool = False,
         table: object = None,
         broker: Broker | None = None,
         source: Source[Any] | None = None,
@@ -102,6 +107,7 @@ class Job(Generic[T]):
         unique_key: bool = False,
         priority: bool = False,
         ordered: bool = False,
+        fair: bool = False,
         table: object = None,
         broker: Broker | None = None,
         source: Source[Any] | None = None,
@@ -111,7 +117,7 @@ class Job(Generic[T]):
                 f"the name of a job must have up to 40 letters, digits, underscores and hyphens, and begin with a "
                 f"letter but not with 'dead_', unlike {name!r}; for a queue with another name, pass table= or source="
             )
-        flags = {"unique_key": unique_key, "priority": priority, "ordered": ordered}
+        flags = {"unique_key": unique_key, "priority": priority, "ordered": ordered, "fair": fair}
         for option, value in flags.items():
             if not isinstance(value, bool):
                 raise TypeError(f"job {name!r}: {option} must be True or False, not {value!r}")
@@ -134,6 +140,13 @@ class Job(Generic[T]):
             raise ValueError(f"job {name!r} has a table, so set {next(iter(self.options))} in its Table instead")
         if priority and ordered:
             raise ValueError(f"job {name!r} can have priority or ordered, but not both")
+        if fair and priority:
+            raise ValueError(
+                f"job {name!r} can have priority or fair, but not both, because its keys take equal turns; declare a "
+                "second job for urgent messages"
+            )
+        if fair and ordered:
+            raise ValueError(f"job {name!r} has ordered=True, so its keys take turns already; remove fair=True")
 
         self.name = name
         self.model = model

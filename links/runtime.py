@@ -24,6 +24,7 @@ from links.sharing import SharedConnection
 from settlement.callables import argument_problem
 from settlement.delivery import Delivery
 from settlement.failures import FailureRecord
+from settlement.limits import Limit
 from settlement.plans import Plan
 from settlement.policy import Policy
 
@@ -68,6 +69,9 @@ LINK: Final = "the link"
 A link calls `degraded(LINK, None)` when the server replies that it has no messages. The runtime would otherwise wait
 for a delivery, or for a minute, before it counts the link as working.
 """
+
+DEFAULT_LIMITS: Final = "job_limits"
+"""The name after which the tables of limits are named, unless `SqlBroker.limits` is given another."""
 
 READING_POLICY: Final = Policy()
 """The policy of a link that only reads dead letters, to which advice about retries does not apply."""
@@ -190,6 +194,14 @@ def with_retry_cause(source: Source[Any], plan: Plan[Any], failure: FailureRecor
 def check_within(source: Source[Any], within: float) -> None:
     """Raise `ValueError` if a handler cannot keep a delivery from this source for `within` seconds."""
     source._check_within(within)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def with_key_limit(source: Source[Any], job: str, limit: Limit, tables: str) -> Source[Any]:
+    """Return a copy of a job's source that enforces a limit with `per_key=True`. Raises `ValueError` if it cannot.
+
+    `tables` is the name that the app's tables of limits are named after.
+    """
+    return source._with_key_limit(job, limit, tables)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 def trio_function(handler: F) -> F:

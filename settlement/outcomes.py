@@ -13,6 +13,8 @@ from typing import TypeAlias, TypeGuard, cast
 
 import attrs
 
+from settlement.limits import Limit
+
 __all__ = [
     "Ack",
     "DeadLetter",
@@ -118,7 +120,8 @@ class RetryAfter:
     """Deliver the message again after a delay. By default the retry counts towards `Policy.max_attempts`.
 
     Raises:
-        ValueError: If `delay` is NaN, infinite or not a duration, or is negative and the retry is counted.
+        ValueError: If `delay` is NaN, infinite or not a duration, or is negative and the retry is counted. Or if
+            `slow_down` is not a `Limit`.
 
     Attributes:
         delay: The delay, in seconds or as a `timedelta`; stored as seconds. It starts when the runtime applies the
@@ -126,12 +129,17 @@ class RetryAfter:
             needs no check even if its date has passed.
         counted: If False, the next delivery has the same `attempt`, and the retry limit does not apply. Nothing then
             limits the repeats. Where the attempt cannot be given back, as on Pub/Sub, it counts, with a warning.
+        slow_down: One of the limits that the handler is `limited_by`, or None. No worker then starts a message under
+            that limit during the delay. If the limit has `per_key=True`, that concerns only this message's key.
     """
 
     delay: float = attrs.field(converter=_delay)
     counted: bool = attrs.field(default=True, kw_only=True)
+    slow_down: Limit | None = attrs.field(default=None, kw_only=True)
 
     def __attrs_post_init__(self) -> None:
+        if self.slow_down is not None and not isinstance(self.slow_down, Limit):
+            raise ValueError(f"RetryAfter(slow_down) must be the Limit to slow down, or None, not {self.slow_down!r}")
         if self.counted is True:
             if self.delay < 0:
                 seconds("RetryAfter(delay)", self.delay)  # This raises the usual error for a negative duration.
@@ -141,7 +149,9 @@ class RetryAfter:
             object.__setattr__(self, "delay", _INSTEAD_OF_NO_DELAY)
 
     def __repr__(self) -> str:
-        return f"RetryAfter(delay={self.delay!r}{'' if self.counted else ', counted=False'})"
+        counted = "" if self.counted else ", counted=False"
+        slow_down = "" if self.slow_down is None else f", slow_down={self.slow_down!r}"
+        return f"RetryAfter(delay={self.delay!r}{counted}{slow_down})"
 
 
 WAITED = RetryAfter(1.0, counted=False)

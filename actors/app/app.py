@@ -34,6 +34,7 @@ from actors.app.harness import AppParts, Harness
 from actors.app.in_memory import AppTest
 from actors.app.inventory import Inventory, unhandled_jobs
 from actors.app.job_log import with_job_log
+from actors.app.limiting import check_together, limits_of
 from actors.app.placement import Placement, PlacementForTest, PlacementInHarness
 from actors.app.service import Service
 from actors.app.signatures import BatchDecorator, Decorator, HandlerOptions, RuntimeOptions
@@ -212,13 +213,15 @@ class App(Generic[S]):
         # Every run reads this option, so an iterator would be used up by the first.
         if "middleware" in options:
             options["middleware"] = tuple(options["middleware"])
+        limits = limits_of(job.name, options.pop("limited_by", None))
 
         def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
             self._check_job(job)
             if job.name in self._handlers:
                 first = getattr(self._handlers[job.name].function, "__qualname__", "another function")
                 raise ValueError(f"job {job.name!r} is already handled by {first}; declare a job for each handler")
-            declared = DeclaredHandler(job, function, on_dead_letter, options)
+            declared = DeclaredHandler(job, function, on_dead_letter, options, limits)
+            check_together({name: each.limits for name, each in {**self._handlers, job.name: declared}.items()})
             check_annotation(job, function, batches="size" in options)
             self._built(declared, Placement(self.broker))  # to raise its errors now
             self._jobs[job.name] = job

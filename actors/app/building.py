@@ -17,8 +17,9 @@ from actors.schedule import Schedule
 from actors.subscription import AnySubscription, BatchSubscription, OfJob, Subscription
 from links.abc import Broker, SchedulingPublisher
 from links.job import Job
-from links.runtime import check_within, resources_of, with_resources
+from links.runtime import DEFAULT_LIMITS, check_within, resources_of, with_key_limit, with_resources
 from settlement.backoff import Backoff
+from settlement.limits import Limit
 from settlement.outcomes import seconds
 from settlement.policy import Policy
 
@@ -54,12 +55,14 @@ class DeclaredHandler:
         function: Its handler.
         on_dead_letter: The function to call before a delivery is dead-lettered, or None.
         options: The options of the subscription and of its policy, and the lease.
+        limits: What it is `limited_by`.
     """
 
     job: Job[Any]
     function: Callable[..., Any]
     on_dead_letter: Callable[..., Any] | None
     options: Mapping[str, Any]
+    limits: tuple[Limit, ...] = ()
 
     def build(self, placement: Placement, loop: Loop, value: Callable[[], object] | None) -> AnySubscription:
         """Make the subscription. `value` returns the lifespan's value. Raises `ValueError` and `TypeError`."""
@@ -86,13 +89,18 @@ class DeclaredHandler:
         chosen = {name: options.pop(name) for name in _POLICY_OPTIONS if name in options}
         policy = _placed_policy(Policy(**{**safe, **chosen}), job.name, placement)
 
+        source = queue.source
+        for limit in self.limits:
+            if limit.per_key:
+                source = with_key_limit(source, job.name, limit, DEFAULT_LIMITS)
+
         if self.on_dead_letter is not None:
             options["on_dead_letter"] = adapted(self.on_dead_letter, loop, value, is_handler=False)
         # An inbox that a test cannot reach fails when it is used, so that the app's other jobs can still be tested.
         resources = [each for each in resources_of(self.function) if not placement.replaces(each.broker)]
         handler = with_resources(adapted(self.function, loop, value, is_handler=True), resources)
         kind: Any = _JobBatchSubscription if "size" in options else _JobSubscription
-        built: AnySubscription = kind(queue.source, handler, name=job.name, decode=job.decode, policy=policy, **options)
+        built: AnySubscription = kind(source, handler, name=job.name, decode=job.decode, policy=policy, **options)
         if built.within is not None:
             check_within(queue.source, built.within)
         return built

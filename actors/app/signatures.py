@@ -8,6 +8,7 @@ from typing import Any, Protocol, TypedDict, TypeVar, overload
 from actors.subscription import Middleware
 from settlement.breaker import Breaker
 from settlement.delivery import Destination
+from settlement.limits import Limit
 from settlement.outcomes import Duration, Outcome
 from settlement.policy import FailureAnswer, Policy
 
@@ -42,12 +43,13 @@ class BatchDecorator(Protocol[D, S]):
 
 
 class HandlerOptions(TypedDict, total=False):
-    """The options that `Subscription` and `BatchSubscription` share, those of their `Policy`, and the job's lease."""
+    """The options that `Subscription` and `BatchSubscription` share, those of their `Policy`, a lease and limits."""
 
     concurrency: int
     within: Duration | None
     lease: Duration | None
     rate: float | None
+    limited_by: Limit | Iterable[Limit] | None
     middleware: Iterable[Middleware]
     stuck_after: Duration | None
     breaker: Breaker | None

@@ -1,0 +1,45 @@
+"""Checks the limits that an application's handlers declare with `limited_by`. This does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, cast
+
+from settlement.limits import Limit
+
+
+def limits_of(job: str, limited_by: object) -> tuple[Limit, ...]:
+    """Return a handler's `limited_by`, which is one limit or several, as a tuple. Raises `TypeError`, `ValueError`."""
+    if limited_by is None:
+        return ()
+    given: tuple[Any, ...] = (limited_by,)
+    if isinstance(limited_by, Iterable) and not isinstance(limited_by, str):
+        given = tuple(cast("Iterable[Any]", limited_by))
+    for each in given:
+        if not isinstance(each, Limit):
+            raise TypeError(f"job {job!r}: limited_by must be a Limit(…) or a list of them, but has {each!r}")
+    limits: tuple[Limit, ...] = tuple(dict.fromkeys(given))
+    if len(per_key := [each.name for each in limits if each.per_key]) > 1:
+        raise ValueError(
+            f"job {job!r} can have only one limit with per_key=True, but has {' and '.join(map(repr, per_key))}; put "
+            "the concurrency and the rate in one Limit"
+        )
+    return limits
+
+
+def check_together(limits_by_job: Mapping[str, Sequence[Limit]]) -> None:
+    """Raise `ValueError` if two different limits have one name, or two jobs name one limit with `per_key=True`."""
+    first_use: dict[str, tuple[str, Limit]] = {}
+    for job, limits in limits_by_job.items():
+        for limit in limits:
+            first_job, first = first_use.setdefault(limit.name, (job, limit))
+            if first != limit:
+                raise ValueError(
+                    f"two different limits are named {limit.name!r}: job {first_job!r} has {first!r}, and job {job!r} "
+                    f"has {limit!r}; declare it once, or give one a different name"
+                )
+            if limit.per_key and first_job != job:
+                raise ValueError(
+                    f"jobs {first_job!r} and {job!r} cannot share limit {limit.name!r}, because per_key=True counts "
+                    "the messages of one job; give each job a Limit with a name of its own"
+                )

@@ -1,0 +1,106 @@
+"""Decides how many messages of one key may start, under a `Limit` with `per_key=True`.
+
+The lease is the slot, so a key's concurrency is the number of its leases. For its rate, a key has a stored *next time*,
+before which none of its messages starts. Each start moves that time on by one *step*, which is `1 / rate`. A slow-down
+moves it to the end of the slow-down.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import Final, NamedTuple, TypeVar
+
+from settlement.limits import Limit
+
+K = TypeVar("K")
+
+_SHORTEST_TURN: Final = 0.01
+"""The seconds of a high rate whose messages may start together, because each claim takes a round trip."""
+_MOST_CATCH_UP: Final = 0.05
+_SHORTEST_GRACE: Final = 0.05
+_GRACE_WITHOUT_RATE: Final = 0.5
+
+
+class Pace(NamedTuple):
+    """What a rate means for the claims of one key. Use `pace_of` to get one.
+
+    `catch_up` and `grace` together stay below one step wherever the rate allows. No second then has more starts than
+    the rate plus one.
+
+    Attributes:
+        step: The seconds by which each start moves the key's next time. It is 0 without a rate.
+        burst: The most messages that start at one next time. It is 1 for rates up to 100.
+        catch_up: The seconds of unused rate that are carried over. Timers fire late, which would lower the rate.
+        grace: For how many seconds after its claim a message may start. After that, it has missed its turn.
+    """
+
+    step: float
+    burst: float
+    catch_up: float
+    grace: float
+
+    def next_time(self, stored: float, now: float, started: int) -> float:
+        """Return a key's next time after `started` of its messages start at `now`. It was `stored` before."""
+        return max(stored, now - self.catch_up) + started * self.step
+
+
+def pace_of(limit: Limit) -> Pace:
+    """Return what a limit's rate, or the lack of one, means for the claims of one key."""
+    if limit.rate is None:
+        return Pace(step=0.0, burst=math.inf, catch_up=0.0, grace=_GRACE_WITHOUT_RATE)
+    step = 1 / limit.rate
+    burst = math.ceil(limit.rate * _SHORTEST_TURN)
+    catch_up = min(burst * step / 4, _MOST_CATCH_UP)
+    return Pace(step, burst, catch_up, grace=max(step / 2, _SHORTEST_GRACE))
+
+
+class KeyUse(NamedTuple):
+    """How much of its limit a key is using.
+
+    Attributes:
+        leases: The number of its messages that have a lease, expired or not.
+        unexpired: How many of those leases have not expired.
+        wait: The seconds until its next time, or 0 if that has come.
+    """
+
+    leases: int = 0
+    unexpired: int = 0
+    wait: float = 0.0
+
+
+class Allowance(NamedTuple):
+    """The most messages of a key that a claim may take, of each kind. Those with an expired lease go first.
+
+    Attributes:
+        expired: The messages whose leases have expired.
+        fresh: The messages that have no lease.
+    """
+
+    expired: int
+    fresh: int
+
+
+def allowance(limit: Limit, use: KeyUse, wanted: int) -> Allowance:
+    """Return how many messages of a key a claim may take, if it wants up to `wanted`.
+
+    An expired lease keeps its slot until the message is claimed again, because its holder may still renew it.
+    """
+    if use.wait > 0:
+        return Allowance(0, 0)
+    wanted = int(min(wanted, pace_of(limit).burst))
+    expired = use.leases - use.unexpired
+    if limit.concurrency is None:
+        return Allowance(min(wanted, expired), wanted)
+    retaken = min(wanted, expired, limit.concurrency - use.unexpired)
+    fresh = min(wanted, limit.concurrency - use.leases)
+    return Allowance(max(retaken, 0), max(fresh, 0))
+
+
+def divide(room: int, keys: Iterable[K]) -> dict[K, int]:
+    """Divide `room` messages evenly among the first keys in line. Keys that would get none are left out."""
+    chosen = [key for key, _ in zip(keys, range(room), strict=False)]
+    if not chosen:
+        return {}
+    each, extra = divmod(room, len(chosen))
+    return {key: each + (position < extra) for position, key in enumerate(chosen)}

@@ -1,0 +1,70 @@
+"""The declaration of a limit that all the workers of an application share."""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import Final
+
+import attrs
+
+__all__ = ["Limit"]
+
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,99}")
+_MAX_CONCURRENCY: Final = 1_000_000
+_MIN_RATE: Final = 1e-8
+"""The lowest rate, which is about one start in three years. A longer wait would not fit every clock."""
+
+
+@attrs.frozen
+class Limit:
+    """A limit on handlers that holds across all processes. Pass it to `App.handle` as `limited_by`.
+
+    A message that waits for a limit uses no attempt and no handler, and the wait does not count towards `within`.
+
+    Raises:
+        ValueError: The name or a number is invalid, or neither `concurrency` nor `rate` is given.
+
+    Attributes:
+        name: The name under which processes share the limit, and operators see it. It has up to 100 letters, digits,
+            underscores, hyphens, colons and full stops.
+        concurrency: The most handler calls that run at once, or None. With `per_key`, each message of a batch counts.
+        rate: The most messages that start in a second, evenly spaced, or None. For 30 a minute, pass `30 / 60`.
+        per_key: If False, all the jobs that name the limit share it. If True, it belongs to one job with `fair=True`,
+            and applies to each `key` of that job's messages separately.
+    """
+
+    name: str
+    concurrency: int | None = attrs.field(default=None, kw_only=True)
+    rate: float | None = attrs.field(default=None, kw_only=True)
+    per_key: bool = attrs.field(default=False, kw_only=True)
+
+    def __attrs_post_init__(self) -> None:
+        if not isinstance(self.name, str) or not _NAME.fullmatch(self.name):
+            raise ValueError(
+                "the name of a limit must have 1 to 100 letters, digits, underscores, hyphens, colons and full stops, "
+                f"and begin with a letter or digit, unlike {self.name!r}"
+            )
+        subject = f"limit {self.name!r}"
+        if self.concurrency is None and self.rate is None:
+            raise ValueError(f"{subject} would limit nothing; give it concurrency=, rate= or both")
+        if self.concurrency is not None and not _is_concurrency(self.concurrency):
+            raise ValueError(
+                f"{subject}: concurrency must be a whole number from 1 to {_MAX_CONCURRENCY:,}, or None, not "
+                f"{self.concurrency!r}"
+            )
+        if self.rate is not None and not _is_rate(self.rate):
+            raise ValueError(
+                f"{subject}: rate must be a number of messages per second of at least {_MIN_RATE:g}, or None, not "
+                f"{self.rate!r}; for 30 a minute, pass 30 / 60"
+            )
+        if not isinstance(self.per_key, bool):
+            raise ValueError(f"{subject}: per_key must be True or False, not {self.per_key!r}")
+
+
+def _is_concurrency(value: object) -> bool:
+    return type(value) is int and 1 <= value <= _MAX_CONCURRENCY
+
+
+def _is_rate(value: object) -> bool:
+    return isinstance(value, int | float) and not isinstance(value, bool) and _MIN_RATE <= value < math.inf
