@@ -534,7 +534,7 @@ class SqlBroker(Broker):
 
     # --- for the runtime; the API reference lists members in the order of this file
 
-    job_options = frozenset({"table", "unique_key", "priority", "ordered", "delay", "due", "lease"})
+    job_options = frozenset({"table", "unique_key", "priority", "ordered", "fair", "delay", "due", "lease"})
     """For the runtime: the options that a job on this broker can use."""
 
     @property

@@ -133,8 +133,8 @@ class Table(Generic[R]):
 
     Raises:
         ValueError: A name is empty or malformed, one column has two roles, a `generated` column has no role, `fifo` is
-            set without `group`, `ordered` conflicts with the roles, `row` is unsupported or combined with `payload`,
-            or `times`, `defaults` or `id_type` is invalid.
+            set without `group`, `ordered` or `fair` conflicts with the roles, `row` is unsupported or combined with
+            `payload`, or `times`, `defaults` or `id_type` is invalid.
 
     Attributes:
         name: The table's name, as `"table"` or `"schema.table"`. The library quotes it.
@@ -180,6 +180,8 @@ class Table(Generic[R]):
             `priority` and `fifo`, and all consumers of the table must use the same setting.
         unique_key: A nullable text column with a unique index, which also covers `group` if there is one. Required for
             `SqlPublisher.publish_unique`, `replace` and `cancel`.
+        fair: Whether the values of `partition_key` take turns, without an order within each. False by default. Requires
+            the columns of `standard`, and excludes `priority` and `ordered`. Consumers without it can share the table.
     """
 
     name: str
@@ -202,6 +204,7 @@ class Table(Generic[R]):
     id_type: IdType
     ordered: bool
     unique_key: str | None
+    fair: bool
 
     @overload
     def __init__(
@@ -226,6 +229,7 @@ class Table(Generic[R]):
         id_type: IdType = "integer",
         ordered: bool = False,
         unique_key: str | None = None,
+        fair: bool = False,
         row: None = None,
     ) -> None: ...
     @overload
@@ -251,6 +255,7 @@ class Table(Generic[R]):
         id_type: IdType = "integer",
         ordered: bool = False,
         unique_key: str | None = None,
+        fair: bool = False,
         row: None = None,
     ) -> None: ...
     @overload
@@ -276,6 +281,7 @@ class Table(Generic[R]):
         id_type: IdType = "integer",
         ordered: bool = False,
         unique_key: str | None = None,
+        fair: bool = False,
         row: type[M],
     ) -> None: ...
     def __init__(
@@ -300,6 +306,7 @@ class Table(Generic[R]):
         id_type: IdType = "integer",
         ordered: bool = False,
         unique_key: str | None = None,
+        fair: bool = False,
         row: type[Any] | None = None,
     ) -> None:
         columns = frozenset([generated] if isinstance(generated, str) else generated)
@@ -325,6 +332,7 @@ class Table(Generic[R]):
             id_type,
             ordered,
             unique_key,
+            fair,
         )
 
     def __attrs_post_init__(self) -> None:
@@ -359,6 +367,18 @@ class Table(Generic[R]):
             )
         if self.ordered:
             self._check_ordered()
+        if self.fair:
+            self._check_fair()
+
+    def _check_fair(self) -> None:
+        if self.ordered:
+            raise ValueError(f"the keys of {self.name!r} take turns already, because it is ordered; remove fair=True")
+        standard = Table.standard(self.name, unique_key=self.unique_key is not None)
+        if self.roles != standard.roles or self.times is not None:
+            raise ValueError(
+                f"fair=True needs the columns of a standard table without priorities, but {self.name!r} has others; "
+                "define it with Job(…, fair=True) or Table.standard(…, fair=True)"
+            )
 
     def _check_ordered(self) -> None:
         for role in ("partition_key", "locked_until"):
@@ -382,6 +402,7 @@ class Table(Generic[R]):
         priority: bool = False,
         unique_key: bool = False,
         ordered: bool = False,
+        fair: bool = False,
     ) -> Table[bytes]:
         """Define a table that supports leases, delays, retry limits, headers and keys. Finished rows are deleted.
 
@@ -391,19 +412,23 @@ class Table(Generic[R]):
             priority: Whether to add the column `priority`.
             unique_key: Whether to add the column `unique_key`.
             ordered: Whether each key's rows are consumed in order. This adds indexes, but no column.
+            fair: Whether keys take turns, without an order within a key. This adds indexes, but no column.
 
         Returns:
             A definition with the columns `id`, `body`, `headers`, `partition_key`, `due`, `attempt` and `locked_until`.
 
         Raises:
-            ValueError: The name is empty or malformed, `id_type` is unknown, or both `priority` and `ordered` are set.
+            ValueError: The name is empty or malformed, `id_type` is unknown, or more than one of `priority`,
+                `ordered` and `fair` is set.
         """
         same: dict[str, Any] = {role: role for role in ("headers", "partition_key", "attempt", "locked_until")}
         if priority:
             same["priority"] = "priority"
         if unique_key:
             same["unique_key"] = "unique_key"
-        return Table(name, id="id", payload="body", retry_after="due", id_type=id_type, ordered=ordered, **same)
+        return Table(
+            name, id="id", payload="body", retry_after="due", id_type=id_type, ordered=ordered, fair=fair, **same
+        )
 
     def ddl(self, dialect: str) -> str:
         """Generate the SQL that creates this table, its indexes and a dead-letter table.
@@ -499,6 +524,11 @@ def time_format(table: Table[Any], column: str) -> TimeFormat | None:
     """Return the time format that `Table(times=…)` gives a column, or None if it gives none."""
     name = table.times if table.times is None or isinstance(table.times, str) else table.times.get(column)
     return None if name is None else parse_format(name)
+
+
+def keys_take_turns(table: Table[Any]) -> bool:
+    """Return whether claims go through a table's keys in turn, because it is ordered or fair."""
+    return table.ordered or table.fair
 
 
 def defaults_of(table: Table[Any]) -> Mapping[str, Any]:

@@ -90,7 +90,7 @@ def lease_index(roles: Mapping[str, str], *, per_key: bool = True) -> IndexSpec:
     comment = "lets a FIFO claim check whether a row of its group is in flight"
     equal = [roles["group"]] if "group" in roles else []
     if per_key:
-        comment = "finds the row of a key that is in flight"
+        comment = "finds the rows of a key that are in flight"
         equal = [*equal, roles["partition_key"]]
     return IndexSpec("in_work", comment, equal, [roles["locked_until"]], (), "IS NOT NULL")
 
@@ -101,9 +101,17 @@ def key_index(roles: Mapping[str, str]) -> IndexSpec:
     return index._replace(suffix="keys", comment="finds the next key, and its oldest row")
 
 
+def turn_index(roles: Mapping[str, str]) -> IndexSpec:
+    """Return the index that lists the keys of a fair table, and the rows of each in the order in which they are due."""
+    index = claim_index(roles, [roles["partition_key"], roles["retry_after"], roles["id"]])
+    return index._replace(suffix="turns", comment="finds the next key, and its rows that are due")
+
+
 def order_indexes(table: Table[Any], order: Sequence[str]) -> list[IndexSpec]:
-    """Return the indexes that `fifo` or `ordered` needs besides `claim_index`."""
+    """Return the indexes that `fifo`, `ordered` or `fair` needs besides `claim_index`."""
     roles = table.roles
+    if table.fair:
+        return [turn_index(roles), lease_index(roles)]
     if not table.ordered:
         return [lease_index(roles, per_key=False)] if table.fifo and table.locked_until else []
     due = claim_index(roles, order)
