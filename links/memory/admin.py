@@ -19,7 +19,7 @@ class MemoryAdmin(QueueAdmin, HasWaitingJobs):
         """Count the ready, delayed and unsettled messages. Their age is unknown, because they have no timestamps."""
         store = self._store
         store.process_due()
-        return Depth(len(store.fresh) + len(store.returned), len(store.delayed), store.unsettled)
+        return Depth(store.ready_count, len(store.delayed), store.unsettled)
 
     async def browse_jobs(self, query: JobQuery, change: JobChange | None) -> JobBrowser:  # noqa: ARG002 -- any works
         """Return a browser with which an operator lists or changes the queue's unfinished messages."""

@@ -54,7 +54,7 @@ class MemoryBroker(StoringBroker):
         retry_header: The name of the retry-count header.
     """
 
-    job_options = frozenset({"unique_key", "priority", "delay", "due", "lease"})
+    job_options = frozenset({"unique_key", "priority", "fair", "delay", "due", "lease"})
 
     @keyword_aliases(rng="dice")
     def __init__(
@@ -135,7 +135,7 @@ class MemoryBroker(StoringBroker):
         store.wake()
 
     def ready(self, name: str) -> list[OutgoingMessage]:
-        """Return the messages of queue `name` that can be delivered now, in delivery order."""
+        """Return the messages of queue `name` that can be delivered now, in order. This ignores turns and limits."""
         return [message.as_outgoing() for message in self.store(name).ready()]
 
     def delayed(self, name: str) -> list[OutgoingMessage]:
@@ -339,6 +339,10 @@ class MemoryBroker(StoringBroker):
         if lease is not None and source is not None:
             raise ValueError(
                 f"job {name!r} cannot have lease={lease:g}, because its source decides that; pass it to broker.queue(…)"
+            )
+        if options.pop("fair", False):  # `Job` refuses this together with a source.
+            source = MemoryQueue(
+                self, name, delays=_NATIVE, lease=lease, limit=None, settles=SettlementMode.TOGETHER, fair=True
             )
         return super().job_queue(name, source or self.queue(name, lease=lease), **options)
 

@@ -15,6 +15,7 @@ from links.abc import Link, Lost, Received, Settlement, SettlementMode, Verdict
 from links.errors import LeaseLost, LinkError, NotApplied, OperationFailed, SettlementUnknown
 from links.memory.log import Delivered, Settled, SettlementFailed
 from links.memory.store import MemoryMessage, MemoryStore
+from links.memory.turns import Turns
 from links.runtime import LINK, adapt_lost_callback
 from settlement.delivery import new_delivery
 from settlement.ledger import FinalStatus
@@ -71,14 +72,12 @@ class MemoryLink(Link[bytes]):
             self._check_call()
             if store.delayed or store.leases:
                 store.process_due()
-            if not self.stopped:
-                has_ready = store.fresh or store.returned
-                if has_ready or (store.lapsed and store.claimable(self)):
-                    return self._deliver(store.take(limit, self))
+            if not self.stopped and (deliveries := self._claim(limit)):
+                return deliveries
             if self._has_failed_call and self.keeps_leases:
                 self._has_failed_call = False
                 self.degraded(LINK, None)
-            with trio.move_on_at(store.next_time()):
+            with trio.move_on_at(self._next_claim()):
                 await store.changed.park()
 
     def stop(self) -> None:
@@ -101,6 +100,8 @@ class MemoryLink(Link[bytes]):
             self._check()
         if store.leases:
             store.process_due()
+        if store.turns is not None:
+            _store_slow_downs(store.turns, settlements)
 
         if faults.broken_calls:
             faults.broken_calls -= 1
@@ -110,6 +111,7 @@ class MemoryLink(Link[bytes]):
 
         verdicts: list[Verdict] = [None] * len(settlements)
         release = self.unsettled.pop
+        turns = store.turns
         # Without a log to write or a unique key to free, releasing an accepted message is all that it needs.
         plain = store.log is None and not store.unique
         put_back = False
@@ -117,14 +119,17 @@ class MemoryLink(Link[bytes]):
             message = release(settlement.received, None)
             if message is None:
                 verdicts[index] = self._not_held(settlement.received)
-            elif plain and type(settlement.plan.verb) is _ACCEPT:
+                continue
+            if turns is not None:
+                turns.free_slot(message)
+            if plain and type(settlement.plan.verb) is _ACCEPT:
                 pass
             elif self._apply(message, settlement.plan.verb):
                 put_back = True
 
         if self.forgotten:
             self.forgotten.difference_update(settlement.received for settlement in settlements)
-        if put_back or store.emptied:
+        if put_back or turns is not None or store.emptied:
             store.wake()
         return verdicts
 
@@ -210,10 +215,8 @@ class MemoryLink(Link[bytes]):
             return
         self._end_reason = (kind, why)
         self._ended.set()
-        for received, message in self.unsettled.items():
-            self.store.return_unsettled(message, why, counted=received.counts or not orderly)
-        self.unsettled.clear()
-        self.forgotten.clear()
+        for received in [*self.unsettled]:
+            self.store.return_unsettled(self.release(received), why, counted=received.counts or not orderly)
         self.store.links.remove(self)
         self.store.wake()
 
@@ -230,9 +233,24 @@ class MemoryLink(Link[bytes]):
     def release(self, received: Received[bytes]) -> MemoryMessage:
         """Remove a delivery from this link and return its message, without requeueing it."""
         self.forgotten.discard(received)
-        return self.unsettled.pop(received)
+        message = self.unsettled.pop(received)
+        if self.store.turns is not None:
+            self.store.turns.free_slot(message)
+        return message
 
     # --- internals
+
+    def _claim(self, limit: int) -> Sequence[Received[bytes]]:
+        """Take up to `limit` messages from the queue, and return their deliveries. There may be none."""
+        store = self.store
+        has_ready = store.fresh or store.returned or (store.turns is not None and store.turns.lines)
+        if has_ready or (store.lapsed and store.claimable(self)):
+            return self._deliver(store.take(limit, self))
+        return ()
+
+    def _next_claim(self) -> float:
+        """Return when a claim may next succeed, unless the queue changes before."""
+        return self.store.next_time()
 
     def _check(self) -> None:
         """Raise the error that ended this link, if it has ended."""
@@ -289,6 +307,8 @@ class MemoryLink(Link[bytes]):
         held = len(unsettled) - len(self.forgotten)
         if held > store.most_unsettled:  # noqa: PLR1730 -- `max` would add a call to every receive
             store.most_unsettled = held
+        if store.turns is not None:
+            store.wake()  # A link that a limit holds back must learn when the new leases expire.
         if store.log is not None:
             store.log.extend(Delivered(source, message.id, message.attempt) for message in messages)
         return deliveries
@@ -361,3 +381,11 @@ class MemoryLink(Link[bytes]):
         if self.store.log is not None:
             self.store.log.append(SettlementFailed(self.store.name, received.delivery.id, why))
         self.forget(received)  # requeues it immediately if the lease has already expired
+
+
+def _store_slow_downs(turns: Turns, settlements: Sequence[Settlement]) -> None:
+    """Move the next times of the keys that handlers have slowed down, even if a settlement then fails."""
+    for settlement in settlements:
+        received = settlement.received
+        if received.slow_down > 0:
+            turns.slow_down(received.delivery.key, trio.current_time() + received.slow_down)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -10,12 +11,14 @@ import trio
 
 from links.abc import Link, Lost, SettlementMode, Source
 from links.errors import ConnectionBroken, LinkBroken, LinkRefused
+from links.memory.fair_link import FairLink
 from links.memory.link import MemoryLink
 from links.memory.publisher import MemoryPublisher
 from links.memory.store import StoringBroker
 from settlement.delays import Copies, Native
 from settlement.delivery import Delivery
 from settlement.failures import FailureRecord
+from settlement.limits import Limit
 from settlement.memory import Delays, Facts, SettlementAction, decide, postpone, with_retry_cause
 from settlement.outcomes import Duration, seconds
 from settlement.plans import Plan
@@ -38,6 +41,7 @@ class MemoryQueue(Source[bytes]):
         lease: Duration | None,
         limit: int | None,
         settles: SettlementMode,
+        fair: bool = False,
     ) -> None:
         if not name:
             raise ValueError("the queue name must not be empty")
@@ -51,13 +55,20 @@ class MemoryQueue(Source[bytes]):
         self.copies = delays.max_waiting if isinstance(delays, Copies) else 0
         self._limit = None if limit is None else positive("limit", limit)
         self._facts = Facts(name, delays, broker.retry_header)
+        self._is_fair = fair
+        self._key_limit: Limit | None = None
 
     def __repr__(self) -> str:
         return f"<MemoryQueue {self.name!r} on {self.broker.name}>"
 
     def limit(self, concurrency: int, size: int = 1) -> int:
-        """Return the configured limit on unsettled deliveries, or 2 × `concurrency` × `size` by default."""
-        return 2 * concurrency * size if self._limit is None else self._limit
+        """Return the configured limit on unsettled deliveries, or 2 × `concurrency` × `size` by default.
+
+        By default, the queue of a fair job does not prefetch, because a waiting delivery would occupy its key's slot.
+        """
+        if self._limit is not None:
+            return self._limit
+        return concurrency * size if self._is_fair else 2 * concurrency * size
 
     def check(self, policy: Policy) -> None:
         """Check that dead letters would not return to this queue.
@@ -85,6 +96,16 @@ class MemoryQueue(Source[bytes]):
 
     def _with_retry_cause(self, plan: Plan[Any], failure: FailureRecord) -> Plan[SettlementAction]:
         return with_retry_cause(plan, failure)
+
+    def _with_key_limit(self, job: str, limit: Limit, tables: str) -> Source[Any]:  # noqa: ARG002 -- it needs no table
+        if not self._is_fair:
+            raise ValueError(
+                f"job {job!r} cannot have limit {limit.name!r}, which has per_key=True, because its keys do not take "
+                "turns; declare it with Job(…, fair=True)"
+            )
+        limited = copy.copy(self)
+        limited._key_limit = limit  # noqa: SLF001 -- it is of this class
+        return limited
 
     @asynccontextmanager
     async def attach(
@@ -116,9 +137,20 @@ class MemoryQueue(Source[bytes]):
             raise LinkBroken(
                 f"{subscription}: could not attach to {self.name!r} on {broker.name} (injected by break_attaches)"
             )
-        link = MemoryLink(store, lost, lease=self.lease, settles=self.settles)
+        link: MemoryLink
+        if self._is_fair:
+            link = FairLink(store, lost, lease=self.lease, settles=self.settles, key_limit=self._key_limit)
+        else:
+            link = MemoryLink(store, lost, lease=self.lease, settles=self.settles)
         store.links.append(link)
         try:
             yield link
         finally:
             link.end(LinkBroken, "detached", orderly=True)
+
+
+def key_limit_of(source: Source[Any]) -> Limit | None:
+    """Internal. Return the limit for each key that an in-memory queue enforces, if any."""
+    if not isinstance(source, MemoryQueue):
+        return None
+    return source._key_limit  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]

@@ -3,6 +3,8 @@
 A stored message is ready (`fresh` or `returned`), `delayed`, or unsettled on one link. After its lease expires it is
 *lapsed*: that link can still settle it until another link claims it. There is no timer task: callers run `process_due`,
 and sleep no later than `next_time`.
+
+Once a fair link has attached, each claim first moves the ready messages to `turns`, which sorts them by key.
 """
 
 from __future__ import annotations
@@ -15,65 +17,26 @@ from heapq import heapify, heappop, heappush
 from itertools import filterfalse
 from random import Random
 from types import MappingProxyType
-from typing import Protocol
 
 import attrs
 import trio
 
-from links.abc import Broker, Lost, Received, SettlementMode
-from links.errors import LinkError, PublishNotAccepted
+from links.abc import Broker, Received
+from links.errors import PublishNotAccepted
 from links.memory.log import Entry, Published, Returned, Withdrawn
+from links.memory.message import HoldingLink, MemoryMessage
+from links.memory.turns import Turns
 from settlement.aliases import AttributeAlias
 from settlement.attempts import attempt, header_count
 from settlement.delivery import NO_HEADERS, OutgoingMessage, check_message
-from settlement.failures import FailureRecord
 from settlement.ledger import FinalStatus
+from settlement.limits import Limit
 from settlement.outcomes import aware
 
 __all__ = ["HoldingLink", "MemoryMessage", "MemoryStore", "QueueFaults", "StoringBroker"]
 
 _STALE = 256
 """The number of stale entries that a lease heap may accumulate before it is rebuilt."""
-
-
-@attrs.define(eq=False)
-class MemoryMessage:
-    """A stored message.
-
-    Attributes:
-        number: The position in the queue, which a requeued message keeps.
-        id: `number` as a string.
-        body: The message body.
-        headers: The message headers.
-        key: The ordering key, if any.
-        copies: The value of the retry-count header.
-        attempt: The attempt number of the current or next delivery, cached to keep `receive` fast.
-        count: The number of earlier deliveries.
-        priority: Lower values are delivered first.
-        unique_key: The unique key, while the message has one.
-        failure: Why a job of an app was last retried.
-    """
-
-    number: int
-    id: str
-    body: bytes
-    headers: Mapping[str, bytes]
-    key: str | None
-    copies: int
-    attempt: int
-    count: int = 0
-    priority: int | None = None
-    unique_key: str | None = None
-    failure: FailureRecord | None = None
-
-    @property
-    def rank(self) -> tuple[int, int]:
-        """The sort key for the order of delivery: the priority, and then the position in the queue."""
-        return self.priority or 0, self.number
-
-    def as_outgoing(self) -> OutgoingMessage:
-        """Return the body, headers, key and priority as an `OutgoingMessage`."""
-        return OutgoingMessage(self.body, self.headers, self.key, priority=self.priority)
 
 
 @attrs.define(eq=False)
@@ -101,31 +64,6 @@ class QueueFaults:
     slow_settlements: float = 0.0
     slow_extensions: float = 0.0
     slow_publishes: float = 0.0
-
-
-class HoldingLink(Protocol):
-    """The part of `MemoryLink` that the queue and the broker use."""
-
-    unsettled: dict[Received[bytes], MemoryMessage]
-    forgotten: set[Received[bytes]]
-    """Unsettled deliveries that the caller has abandoned."""
-    lease: float | None
-    settles: SettlementMode
-    lost: Lost
-
-    def is_lapsed(self, received: Received[bytes]) -> bool:
-        """Return whether this link still holds the delivery although its lease has expired."""
-        ...
-
-    def release(self, received: Received[bytes]) -> MemoryMessage:
-        """Remove a delivery from this link and return its message."""
-        ...
-
-    def sever(self, received: Received[bytes]) -> None:
-        """Simulate the loss of a delivery's dedicated connection."""
-
-    def end(self, kind: type[LinkError], why: str, *, orderly: bool = False) -> None:
-        """Close the link and requeue its unsettled deliveries."""
 
 
 class StoringBroker(Broker):
@@ -167,8 +105,8 @@ class StoringBroker(Broker):
 
     def skip_delay(self, stores: Sequence[MemoryStore]) -> bool:
         """For the runtime: shorten these queues' delays until the first is over. Return whether there was a delay."""
-        first = min((store.next_due for store in stores if store.delayed), default=None)
-        if first is None:
+        first = min((store.next_skippable() for store in stores), default=math.inf)
+        if first == math.inf:
             return False
         now = trio.current_time()
         for store in stores:
@@ -198,6 +136,8 @@ class MemoryStore:
         """Ready messages that were never delivered, in order. This common case avoids a heap."""
         self.returned: list[tuple[tuple[int, int], MemoryMessage]] = []
         """A heap, by rank, of ready messages that were requeued or delayed, or have a priority."""
+        self.turns: Turns | None = None
+        """The other ready messages and the state of their keys, or None if no fair link has ever attached."""
         self.unique: dict[str, MemoryMessage] = {}
         """The messages that have unique keys."""
         self.delayed: list[tuple[float, int, MemoryMessage]] = []
@@ -282,6 +222,8 @@ class MemoryStore:
         # A sorted list is a heap.
         self.returned = sorted((rank, each) for rank, each in self.returned if each not in removed)
         self.delayed = sorted((due, number, each) for due, number, each in self.delayed if each not in removed)
+        if self.turns is not None:
+            self.turns.remove(removed)
         for message in messages:
             self.free_key(message)
             if self.log is not None:
@@ -308,7 +250,9 @@ class MemoryStore:
         fresh = self.fresh
         returned = self.returned
         if self.lapsed:
-            self._take_over(limit, link)
+            self._requeue_lapsed(limit, link)
+        if self.turns is not None:
+            return self.by_key().take_oldest(limit)
         if not returned:
             return [fresh.popleft() for _ in range(min(limit, len(fresh)))]
         # Both `returned` and `fresh` yield their lowest rank first, so they are merged.
@@ -321,7 +265,29 @@ class MemoryStore:
                 taken.append(fresh.popleft())
         return taken
 
-    def _take_over(self, limit: int, link: HoldingLink) -> None:
+    def by_key(self) -> Turns:
+        """Return `turns`, after creating it if necessary, and moving all the ready messages there."""
+        if self.turns is None:
+            self.turns = Turns((each for link in self.links for each in link.unsettled.values()), self._take_over)
+            for *_, received, holder in sorted(self.lapsed, key=lambda entry: entry[:2]):
+                if holder.is_lapsed(received):
+                    self.turns.lapse(received, holder)
+        while self.returned:
+            _, message = heappop(self.returned)
+            self.turns.add(message)
+        while self.fresh:
+            self.turns.add(self.fresh.popleft())
+        return self.turns
+
+    def _take_over(self, received: Received[bytes], holder: HoldingLink) -> MemoryMessage:
+        """Take an expired delivery from its link, and return its message for the next delivery."""
+        message = holder.release(received)
+        message.count_delivery()
+        if self.log is not None:
+            self.log.append(Returned(self.name, message.id, "lease expired", counted=True))
+        return message
+
+    def _requeue_lapsed(self, limit: int, link: HoldingLink) -> None:
         """Requeue up to `limit` expired deliveries that other links hold."""
         held: list[tuple[int, int, Received[bytes], HoldingLink]] = []
         while limit and self.lapsed:
@@ -332,7 +298,7 @@ class MemoryStore:
             if holder is link:
                 held.append(entry)
             else:
-                self.return_unsettled(holder.release(received), "lease expired")
+                self.requeue(self._take_over(received, holder), counted=False)
                 limit -= 1
         for each in held:
             heappush(self.lapsed, each)
@@ -359,8 +325,7 @@ class MemoryStore:
     def requeue(self, message: MemoryMessage, *, delay: float = 0.0, counted: bool = True) -> None:
         """Return a message to its original position, now or after `delay`. The caller must then call `wake`."""
         if counted:
-            message.count += 1
-            message.attempt = attempt(message.copies, message.count)
+            message.count_delivery()
         if delay:
             self._delay(message, delay)
         else:
@@ -391,10 +356,18 @@ class MemoryStore:
         """When the first delay ends, on trio's clock. It is infinite if no message is delayed."""
         return self.delayed[0][0] - self.skipped if self.delayed else math.inf
 
+    def next_skippable(self) -> float:
+        """Return when the first wait ends that a test can skip: a delay, or a key's wait for its next time."""
+        if self.turns is None:
+            return self.next_due
+        return min(self.next_due, self.turns.first_next_time(trio.current_time()))
+
     def skip_to(self, time: float, now: float) -> None:
-        """End the delays that last until `time` at most, and shorten the others as much. The caller must `wake`."""
+        """End the waits that last until `time` at most, and shorten the others as much. The caller must `wake`."""
         self._end_delays_until(max(time, now))
         self.skipped += max(time - now, 0.0)
+        if self.turns is not None:
+            self.turns.skip_to(max(time, now), now)
 
     def _end_delays_until(self, time: float) -> None:
         while self.delayed and self.next_due <= time:
@@ -431,6 +404,8 @@ class MemoryStore:
             heapify(self.lapsed)
         self._serial += 1
         heappush(self.lapsed, (link.unsettled[received].number, self._serial, received, link))
+        if self.turns is not None:
+            self.turns.lapse(received, link)
 
     def next_time(self) -> float:
         """Return the earliest time at which a delay may end or a lease may expire."""
@@ -452,13 +427,26 @@ class MemoryStore:
     @property
     def is_empty(self) -> bool:
         """Whether the queue has no ready, delayed or unsettled messages."""
-        return not (self.fresh or self.returned or self.delayed or self.unsettled)
+        return not (self.ready_count or self.delayed or self.unsettled)
+
+    @property
+    def ready_count(self) -> int:
+        """The number of ready messages, including those that a key's limit holds back."""
+        by_key = 0 if self.turns is None else len(self.turns.lines)
+        return len(self.fresh) + len(self.returned) + by_key
+
+    def can_start(self, limit: Limit | None) -> bool:
+        """Return whether a ready message can start under a limit for each key, or with None under no limit."""
+        if limit is None:
+            return self.ready_count > 0
+        return self.by_key().can_start(limit, trio.current_time())
 
     def ready(self) -> list[MemoryMessage]:
-        """Return the ready messages in delivery order."""
+        """Return the ready messages in the order in which a link that is not fair receives them."""
         self.process_due()
+        by_key = () if self.turns is None else self.turns.lines
         returned = (message for _, message in self.returned)
-        return sorted((*returned, *self.fresh), key=lambda message: message.rank)
+        return sorted((*returned, *self.fresh, *by_key), key=lambda message: message.rank)
 
     # Released names; see docs/compatibility.md.
     tick = process_due

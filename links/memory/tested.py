@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 import trio
 
 from links.abc import Source
+from links.memory.source import key_limit_of
 from links.memory.store import StoringBroker
 from settlement.delivery import Delivery
 from settlement.policy import Policy
@@ -30,15 +32,15 @@ class TestedStores:
 
     async def next_delay(self, sources: Sequence[Source[Any]]) -> float | None:
         stores = [self._broker.store(source.name) for source in sources]
-        first = min((store.next_due for store in stores if store.delayed), default=None)
-        return None if first is None else max(first - trio.current_time(), 0.0)
+        first = min((store.next_skippable() for store in stores), default=math.inf)
+        return None if first == math.inf else max(first - trio.current_time(), 0.0)
 
     async def skip_delay(self, sources: Sequence[Source[Any]]) -> None:
         self._broker.skip_delay([self._broker.store(source.name) for source in sources])
 
     async def has_work(self, source: Source[Any], held: int) -> bool:
         store = self._broker.store(source.name)
-        return len(store.fresh) + len(store.returned) + store.unsettled > held
+        return store.unsettled > held or store.can_start(key_limit_of(source))
 
     async def read(self, source: Source[Any], dead_letters: Policy | None) -> list[bytes]:
         return self._bodies(source, dead_letters)

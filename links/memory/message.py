@@ -1,0 +1,84 @@
+"""A message of an in-memory queue, and the link that holds it while it is unsettled."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Protocol
+
+import attrs
+
+from links.abc import Lost, Received, SettlementMode
+from links.errors import LinkError
+from settlement.attempts import attempt
+from settlement.delivery import OutgoingMessage
+from settlement.failures import FailureRecord
+
+
+@attrs.define(eq=False)
+class MemoryMessage:
+    """A stored message.
+
+    Attributes:
+        number: The position in the queue, which a requeued message keeps.
+        id: `number` as a string.
+        body: The message body.
+        headers: The message headers.
+        key: The ordering key, if any.
+        copies: The value of the retry-count header.
+        attempt: The attempt number of the current or next delivery, cached to keep `receive` fast.
+        count: The number of earlier deliveries.
+        priority: Lower values are delivered first.
+        unique_key: The unique key, while the message has one.
+        failure: Why a job of an app was last retried.
+    """
+
+    number: int
+    id: str
+    body: bytes
+    headers: Mapping[str, bytes]
+    key: str | None
+    copies: int
+    attempt: int
+    count: int = 0
+    priority: int | None = None
+    unique_key: str | None = None
+    failure: FailureRecord | None = None
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        """The sort key for the order of delivery: the priority, and then the position in the queue."""
+        return self.priority or 0, self.number
+
+    def count_delivery(self) -> None:
+        """Let the delivery that has ended use an attempt."""
+        self.count += 1
+        self.attempt = attempt(self.copies, self.count)
+
+    def as_outgoing(self) -> OutgoingMessage:
+        """Return the body, headers, key and priority as an `OutgoingMessage`."""
+        return OutgoingMessage(self.body, self.headers, self.key, priority=self.priority)
+
+
+class HoldingLink(Protocol):
+    """The part of `MemoryLink` that the queue and the broker use."""
+
+    unsettled: dict[Received[bytes], MemoryMessage]
+    forgotten: set[Received[bytes]]
+    """Unsettled deliveries that the caller has abandoned."""
+    lease: float | None
+    settles: SettlementMode
+    lost: Lost
+
+    def is_lapsed(self, received: Received[bytes]) -> bool:
+        """Return whether this link still holds the delivery although its lease has expired."""
+        ...
+
+    def release(self, received: Received[bytes]) -> MemoryMessage:
+        """Remove a delivery from this link and return its message."""
+        ...
+
+    def sever(self, received: Received[bytes]) -> None:
+        """Simulate the loss of a delivery's dedicated connection."""
+
+    def end(self, kind: type[LinkError], why: str, *, orderly: bool = False) -> None:
+        """Close the link and requeue its unsettled deliveries."""

@@ -1,0 +1,199 @@
+"""Lets the keys of an in-memory queue take turns, within a limit for each key. Everything here is synchronous.
+
+The keys that may have something to start wait in a *rotation*. A key that gets messages goes to its end. A key that its
+limit holds back leaves it, and so costs nothing until it is offered again: when it gets a message or a free slot, when
+one of its leases expires, or when its next time comes.
+
+Links can have different limits, as during a deploy, and each applies its own. So each limit has a rotation. The slots
+and the next times are shared, and a link that is not fair occupies slots too.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Collection, Iterable
+from typing import TypeAlias
+
+from links.abc import Received
+from links.memory.key_lines import Key, KeyLines
+from links.memory.keyed_heap import KeyedHeap
+from links.memory.message import HoldingLink, MemoryMessage
+from settlement.key_limits import KeyUse, allowance, divide, pace_of
+from settlement.limits import Limit
+
+_Lease: TypeAlias = tuple[Received[bytes], HoldingLink]
+
+
+class Turns:
+    """Chooses the messages of a queue that has had a fair link.
+
+    Args:
+        unsettled: The messages that links hold already.
+        take_over: Takes an expired delivery from the link that holds it, and returns its message.
+
+    Attributes:
+        lines: The ready messages.
+    """
+
+    def __init__(
+        self, unsettled: Iterable[MemoryMessage], take_over: Callable[[Received[bytes], HoldingLink], MemoryMessage]
+    ) -> None:
+        self.lines = KeyLines()
+        self._take_over = take_over
+        self._slots = Counter[Key](message.key for message in unsettled)
+        """The number of each key's unsettled deliveries, on all links."""
+        self._lapsed: dict[Key, dict[MemoryMessage, _Lease]] = {}
+        """The unsettled deliveries whose leases have expired. Their holders may have renewed them since."""
+        self._next_times = KeyedHeap[Key, float]()
+        """The time before which no message of a key starts, on trio's clock."""
+        self._waiting = KeyedHeap[Key, float]()
+        """When to offer each key that has left a rotation to wait for its next time."""
+        self._rotations: dict[Limit | None, OrderedDict[Key, None]] = {}
+
+    # --- changes to the queue
+
+    def add(self, message: MemoryMessage) -> None:
+        """Add a ready message."""
+        self.lines.add(message)
+        self._offer(message.key)
+
+    def remove(self, messages: Collection[MemoryMessage]) -> None:
+        """Remove those of these messages that are ready."""
+        for key in dict.fromkeys(message.key for message in messages):
+            self.lines.remove(key, messages)
+            self._offer(key)
+
+    def lapse(self, received: Received[bytes], holder: HoldingLink) -> None:
+        """Let other links take over a delivery whose lease has expired. Until then, it keeps its slot."""
+        message = holder.unsettled[received]
+        self._lapsed.setdefault(message.key, {})[message] = (received, holder)
+        self._offer(message.key)
+
+    def free_slot(self, message: MemoryMessage) -> None:
+        """Note that a link no longer holds a message."""
+        key = message.key
+        self._slots[key] -= 1
+        if not self._slots[key]:
+            del self._slots[key]
+        if key in self._lapsed:
+            self._lapsed[key].pop(message, None)
+            if not self._lapsed[key]:
+                del self._lapsed[key]
+        self._offer(key)
+
+    def slow_down(self, key: Key, until: float) -> None:
+        """Let no message of a key start before `until`. A later next time stays, and the key None has no limit."""
+        if key is not None:
+            self._next_times.put(key, max(until, self._next_times.get(key, until)))
+
+    # --- taking
+
+    def take_oldest(self, room: int) -> list[MemoryMessage]:
+        """Remove up to `room` ready messages for a link that is not fair, whatever their keys and limits."""
+        taken: list[MemoryMessage] = []
+        while self.lines and len(taken) < room:
+            key = self.lines.oldest_key()
+            taken += self.lines.take(key, 1)
+            self._slots[key] += 1
+            self._offer(key)
+        return taken
+
+    def take_in_turn(self, room: int, link: HoldingLink, limit: Limit | None, now: float) -> list[MemoryMessage]:
+        """Remove up to `room` messages for a fair link, from the keys whose turn it is and whose limit allows it."""
+        rotation = self._rotation_of(limit)
+        for key in self._waiting.pop_until(now):
+            self._offer(key)
+        # A next time that has only just passed still decides the following one, so that late timers lower no rate.
+        self._next_times.pop_until(now if limit is None else now - pace_of(limit).catch_up)
+
+        taken: list[MemoryMessage] = []
+        left_to_others: list[Key] = []
+        while shares := divide(room - len(taken), rotation):
+            for key, share in shares.items():
+                messages = self._take_of_key(key, share, link, limit, now)
+                taken += messages
+                rotation.pop(key, None)
+                if messages:
+                    self._offer(key)
+                elif limit is not None and (next_time := self._next_times.get(key, now)) > now:
+                    self._waiting.put(key, next_time)
+                if not messages and any(holder is link for _, holder in self._expired(key)):
+                    left_to_others.append(key)
+        for key in left_to_others:
+            self._offer(key)
+        return taken
+
+    def _take_of_key(
+        self, key: Key, share: int, link: HoldingLink, limit: Limit | None, now: float
+    ) -> list[MemoryMessage]:
+        """Remove up to `share` messages of a key, the expired first. A link never reclaims its own deliveries."""
+        expired = [(received, holder) for received, holder in self._expired(key) if holder is not link]
+        if limit is None or key is None:
+            return self._claim(key, expired[:share], share)
+
+        pace = pace_of(limit)
+        allowed = allowance(limit, self._use(key, now), share)
+        retaken = expired[: allowed.expired]
+        taken = self._claim(key, retaken, int(min(share, pace.burst, len(retaken) + allowed.fresh)))
+        if taken and pace.step:
+            self._next_times.put(key, pace.next_time(self._next_times.get(key, now), now, len(taken)))
+        return taken
+
+    def _claim(self, key: Key, expired: list[_Lease], most: int) -> list[MemoryMessage]:
+        """Take over expired deliveries of a key, and add its ready messages until there are `most` in all."""
+        taken = [self._take_over(received, holder) for received, holder in expired]
+        taken += self.lines.take(key, most - len(taken))
+        if taken:
+            self._slots[key] += len(taken)
+        return taken
+
+    def _rotation_of(self, limit: Limit | None) -> OrderedDict[Key, None]:
+        if limit not in self._rotations:
+            self._rotations[limit] = OrderedDict.fromkeys([*self._lapsed, *self.lines.keys])
+        return self._rotations[limit]
+
+    def _offer(self, key: Key) -> None:
+        """Put a key at the end of each rotation that lacks it. If it has nothing to take, remove it from all."""
+        if key in self.lines.keys or key in self._lapsed:
+            for rotation in self._rotations.values():
+                rotation.setdefault(key, None)
+            return
+        for rotation in self._rotations.values():
+            rotation.pop(key, None)
+        self._waiting.discard(key)
+
+    def _expired(self, key: Key) -> list[_Lease]:
+        leases = self._lapsed.get(key, {}).values()
+        return [(received, holder) for received, holder in leases if holder.is_lapsed(received)]
+
+    def _use(self, key: Key, now: float) -> KeyUse:
+        leases = self._slots[key]
+        wait = max(self._next_times.get(key, now) - now, 0.0)
+        return KeyUse(leases, leases - len(self._expired(key)), wait)
+
+    @property
+    def next_offer(self) -> float:
+        """When `take_in_turn` should next be called for a key that waits for its next time. It can be infinite."""
+        if not self._waiting:
+            return math.inf
+        _, time = self._waiting.first()
+        return time
+
+    # --- for `App.testing`
+
+    def can_start(self, limit: Limit, now: float) -> bool:
+        """Return whether a limit lets any of the ready messages start."""
+        return any(key is None or allowance(limit, self._use(key, now), 1).fresh for key in self.lines.keys)
+
+    def first_next_time(self, now: float) -> float:
+        """Return the first next time that has not come yet, or infinity."""
+        return min((time for _, time in self._next_times.items() if time > now), default=math.inf)
+
+    def skip_to(self, time: float, now: float) -> None:
+        """Forget the next times up to `time`, and bring the later ones forward by as much as that is ahead of `now`."""
+        self._next_times.pop_until(time)
+        for key, next_time in [*self._next_times.items()]:
+            self._next_times.put(key, next_time - (time - now))
+        for key in self._waiting.pop_until(math.inf):
+            self._offer(key)
