@@ -14,7 +14,7 @@ _MOST_LINES: Final = 6
 _WIDEST_SOURCE: Final = 100
 _ADVICE: Final = (
     "An effect that ran again needs an idempotency key, or has to commit in one transaction with the record that "
-    "it is done.\nFor an effect that never ran, look for a record that said it was done before it was.\n"
+    "it is done.\nFor an effect that never ran, look for a record that was written before the effect.\n"
     "Unlike a real crash, this one keeps the process's memory and takes no time, so a lock or a mark that would be "
     "forgotten or expire is still there."
 )
