@@ -1,8 +1,5 @@
 """The context manager of `App.testing`, which runs an app on a test's broker with `async with` or a plain `with`."""
 
-# ruff: noqa: SLF001 -- a crash point and a test show their members only to the harness
-# pyright: reportPrivateUsage=false
-
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping
@@ -21,7 +18,7 @@ import attrs
 
 from actors.app.app_thread import AppThread
 from actors.app.building import DeclaredHandler, subscription_without_handler
-from actors.app.in_memory import AppTest, BlockingAppTest, refuse_django_transaction
+from actors.app.in_memory import AppTest, BlockingAppTest, has_waited, refuse_django_transaction
 from actors.app.placement import PlacementInHarness
 from actors.app.queues_of_test import QueuesOfTest
 from actors.app.service import Service
@@ -32,7 +29,7 @@ from links.job import Job
 from links.runtime import current_loop
 
 if TYPE_CHECKING:
-    from actors.crash.run import CrashPoint
+    from actors.crash.run import CrashPoint, Run
 
 
 @attrs.frozen(kw_only=True)
@@ -67,15 +64,16 @@ class Harness:
     _block: AbstractContextManager[BlockingAppTest]
 
     def __init__(self, app: AppParts, broker: Broker | None, crash: CrashPoint | None) -> None:
+        self._crash: Run | None = None
         if crash is not None:
-            from actors.crash.run import CrashPoint  # noqa: PLC0415 -- only tests with crash points need it
+            from actors.crash.run import CrashPoint, run_of  # noqa: PLC0415 -- only tests with crash points need it
 
             if not isinstance(crash, CrashPoint):
                 raise TypeError(
                     "crash must be the crash fixture, as a parameter of the test, or one item of "
                     f"actors.testing.crash_points(), not a {type(crash).__name__}"
                 )
-        self._crash = crash
+            self._crash = run_of(crash)
         self._app = app
         self._broker = broker
 
@@ -127,7 +125,7 @@ class Harness:
         refuse_django_transaction(placement)
         with ExitStack() as stack:
             if self._crash is not None:
-                stack.enter_context(self._crash._applied(each.function for each in self._app.handlers.values()))
+                stack.enter_context(self._crash.applied(each.function for each in self._app.handlers.values()))
             stack.enter_context(placement.enforced())
             yield placement
 
@@ -135,7 +133,7 @@ class Harness:
         """Return the handler that the test runs in place of one of the app's."""
         if self._crash is None:
             return declared
-        return attrs.evolve(declared, options=self._crash._options(declared.job.name, declared.options))
+        return attrs.evolve(declared, options=self._crash.options(declared.job.name, declared.options))
 
     def _service(self, placement: PlacementInHarness) -> Service:
         """Build the test's run of the app. This does no I/O."""
@@ -152,7 +150,7 @@ class Harness:
             observers += (note_deliveries,)
         service = app.build(placement, handlers=handlers, observers=observers)
         if self._crash is not None:
-            self._crash._use_policies(cast("Runtime", service.runtime).subscriptions)
+            self._crash.use_policies(cast("Runtime", service.runtime).subscriptions)
         return service
 
     @asynccontextmanager
@@ -167,9 +165,9 @@ class Harness:
         around = None if self._broker is None else _with_empty_queues(service, queues)
         async with service.open(around):
             test = AppTest(runtime, placement.broker, service.call, queues=queues)
-            if self._crash is not None:
-                self._crash._recording.has_finished = lambda: test._has_finished
             yield test
+            if self._crash is not None:
+                self._crash.note_end(has_waited=has_waited(test))
 
 
 @asynccontextmanager

@@ -161,6 +161,11 @@ class BlockingAppTest:
         self._call(partial(self._publish_many, job, messages, headers=headers, key=key))
 
 
+def has_waited(test: AppTest) -> bool:
+    """Return whether a test has waited for `finished`."""
+    return test._has_finished
+
+
 def refuse_django_transaction(placement: Placement) -> None:
     """Raise `RuntimeError` if a test on a database is inside a Django transaction, whose rows the app cannot see."""
     django_db = loaded_django_db()

@@ -61,7 +61,6 @@ class Recording:
         points: The points that it has passed, in order.
         calls: The calls of its handlers, in order.
         expects_own_code: Whether a handler has to take a step in the application's own code. `forward` takes none.
-        has_finished: Returns whether the test has waited for `finished`.
     """
 
     def __init__(self, target: Point | None) -> None:
@@ -69,7 +68,6 @@ class Recording:
         self.points: dict[Point, Sighting] = {}
         self.calls: list[HandlerCall] = []
         self.expects_own_code = True
-        self.has_finished: Callable[[], bool] = bool
         self.arrivals = Counter[tuple[str, Step, int]]()
         self.lock = threading.RLock()
 

@@ -1,8 +1,5 @@
 """One run of a test with crash points."""
 
-# ruff: noqa: SLF001 -- the functions below the class are its interface to the library
-# pyright: reportPrivateUsage=false
-
 from __future__ import annotations
 
 import gc
@@ -39,19 +36,48 @@ class CrashPoint:
     The `crash` fixture and `crash_points` make these. In the first two runs, nothing crashes.
     """
 
+    def __init__(self, run: Run) -> None:
+        self._run = run
+
+    def __repr__(self) -> str:
+        return f"<CrashPoint {self._run}>"
+
+
+def run_of(crash: CrashPoint) -> Run:
+    """Internal. Return the run that a test's `crash=` stands for."""
+    return crash._run  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+class Run:
+    """Internal. One run of a test, as the harness, the search and the pytest plugin see it.
+
+    The harness encloses the test's block in `applied`. It builds each handler with `options`, passes the resulting
+    subscriptions to `use_policies`, and calls `note_end` when the block ends.
+
+    Args:
+        target: The point at which to crash, and what a run without a crash saw there. None means no crash.
+        is_repeat: Whether the test has passed before.
+
+    Attributes:
+        recording: What the handlers have done.
+        was_used: Whether an app was given this run.
+        has_waited: Whether the test has waited for its jobs.
+    """
+
     def __init__(self, target: tuple[Point, Sighting] | None = None, *, is_repeat: bool = True) -> None:
         self._is_repeat = is_repeat
         self._target = target
-        self._recording = Recording(None if target is None else target[0])
+        self.recording = Recording(None if target is None else target[0])
         self._policies: dict[str, Policy] = {}
         self._on_extra_attempt = set[tuple[str, str]]()
-        self._was_used = False
+        self.was_used = False
+        self.has_waited = False
         self._is_reported = False
 
-    def __repr__(self) -> str:
-        return f"<CrashPoint {'without a crash' if self._target is None else describe_point(*self._target)}>"
+    def __str__(self) -> str:
+        return "without a crash" if self._target is None else describe_point(*self._target)
 
-    def _options(self, job: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    def options(self, job: str, options: Mapping[str, Any]) -> dict[str, Any]:
         """Return the options of a job's handler for this run. Its calls do not overlap, so that they keep one order."""
         middleware = (partial(self._call_handler, job), *options.get("middleware", ()))
         changed = {**options, "middleware": middleware, "concurrency": 1}
@@ -66,8 +92,8 @@ class CrashPoint:
         """
         is_batch = not isinstance(argument, Delivery)
         deliveries = [self._as_redelivered(job, each) for each in (argument if is_batch else [argument])]
-        call = HandlerCall(self._recording, job, [each.id for each in deliveries])
-        self._recording.calls.append(call)
+        call = HandlerCall(self.recording, job, [each.id for each in deliveries])
+        self.recording.calls.append(call)
         token = CURRENT_CALL.set(call)
         try:
             outcome = await call_next(deliveries if is_batch else deliveries[0])
@@ -102,50 +128,48 @@ class CrashPoint:
         self._on_extra_attempt.remove((job, delivery.id))
         return _one_attempt_later(delivery)
 
-    def _use_policies(self, subscriptions: Iterable[AnySubscription]) -> None:
+    def use_policies(self, subscriptions: Iterable[AnySubscription]) -> None:
+        """Take the policies that decide whether a crash is in a delivery's last attempt."""
         self._policies = {each.name: each.policy for each in subscriptions}
 
     @contextmanager
-    def _applied(self, handlers: Iterable[Callable[..., object]]) -> Generator[None, None, None]:
+    def applied(self, handlers: Iterable[Callable[..., object]]) -> Generator[None, None, None]:
         """Watch the application's code during a test's block, and explain its failure if it has crashed."""
-        self._was_used = True
+        self.was_used = True
         try:
             with ExitStack() as stack:
                 if self._target is not None:
                     stack.enter_context(_collecting_only_new_objects())
                     stack.enter_context(_without_complaints())
                 own_code = OwnCode(handlers)
-                self._recording.expects_own_code = not own_code.has_handler_of_ours
+                self.recording.expects_own_code = not own_code.has_handler_of_ours
                 stack.enter_context(watching(own_code))
                 yield
         except BaseException as error:
-            explain(self, error)
+            self.explain(error)
             raise
+
+    def note_end(self, *, has_waited: bool) -> None:
+        """Record whether the test had waited for its jobs when its block ended."""
+        self.has_waited = has_waited
+
+    def take_report(self) -> str | None:
+        """Say what has set this failed run apart from the first. Return None for the first, and on a second call."""
+        if not (self._is_repeat and self.was_used) or self._is_reported:
+            return None
+        self._is_reported = True
+        if self._target is None or self.recording.crashed is None:
+            return NOT_REPEATABLE
+        return describe_crash(*self._target, self.recording)
+
+    def explain(self, error: BaseException) -> None:
+        """Add a note to the error with which this run has failed, unless it is the first run."""
+        if (report := self.take_report()) is not None:
+            error.add_note(report)
 
 
 def _one_attempt_later(delivery: Delivery[Any]) -> Delivery[Any]:
     return attrs.evolve(delivery, attempt=delivery.attempt + 1, redelivery_count=(delivery.redelivery_count or 0) + 1)
-
-
-def recording_of(run: CrashPoint) -> Recording | None:
-    """Internal. Return what the handlers have done in a run, or None if no app was given it."""
-    return run._recording if run._was_used else None
-
-
-def take_report(run: CrashPoint) -> str | None:
-    """Internal. Say what has set a failed run apart from the first. Return None for the first, and on a second call."""
-    if not (run._is_repeat and run._was_used) or run._is_reported:
-        return None
-    run._is_reported = True
-    if run._target is None or run._recording.crashed is None:
-        return NOT_REPEATABLE
-    return describe_crash(*run._target, run._recording)
-
-
-def explain(run: CrashPoint, error: BaseException) -> None:
-    """Internal. Add a note to the error with which a run has failed, unless that is the first run."""
-    if (report := take_report(run)) is not None:
-        error.add_note(report)
 
 
 @contextmanager

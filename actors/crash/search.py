@@ -9,7 +9,7 @@ from typing import Final
 
 from actors.crash.calls import Point, Recording, Sighting
 from actors.crash.report import describe_point
-from actors.crash.run import CrashPoint, recording_of, take_report
+from actors.crash.run import CrashPoint, Run
 from actors.crash.steps import Kind
 from actors.crash.watching import CAN_WATCH
 
@@ -52,17 +52,17 @@ def crash_points() -> Generator[CrashPoint, None, None]:
     Warns:
         RuntimeWarning: This is Python 3.11, so only the crashes before acknowledgements were tried.
     """
-    first = CrashPoint(is_repeat=False)
-    yield first
+    first = Run(is_repeat=False)
+    yield CrashPoint(first)
     _check_something_is_tried(_checked(first))
     points = _checked(first).points
 
-    second = CrashPoint()
+    second = Run()
     yield from _reporting(second)
     _check_same_path(points, _checked(second).points)
 
     for target in points.items():
-        run = CrashPoint(target)
+        run = Run(target)
         yield from _reporting(run)
         if _checked(run).crashed is None:
             raise AssertionError(
@@ -78,31 +78,30 @@ def crash_points() -> Generator[CrashPoint, None, None]:
         )
 
 
-def _reporting(run: CrashPoint) -> Generator[CrashPoint, None, None]:
+def _reporting(run: Run) -> Generator[CrashPoint, None, None]:
     """Yield a run, and print its report if the loop is left, as by an assertion after the app's block."""
     try:
-        yield run
+        yield CrashPoint(run)
     except GeneratorExit:
-        if (report := take_report(run)) is not None:
+        if (report := run.take_report()) is not None:
             sys.stderr.write(f"{report}\n")
         raise
 
 
-def _checked(run: CrashPoint) -> Recording:
-    recording = recording_of(run)
-    if recording is None:
+def _checked(run: Run) -> Recording:
+    if not run.was_used:
         raise AssertionError("no crash was tried, because no app was given it; use app.testing(crash=crash)")
-    if not recording.has_finished():
+    if not run.has_waited:
         raise AssertionError(
             "no crash was tried, because the test has not waited for its jobs; call test.finished() before its "
             "assertions, with `await` in an async test"
         )
-    if not recording.calls:
+    if not run.recording.calls:
         raise AssertionError(
             "no crash was tried, because no handler ran; publish a job inside app.testing(crash=crash). If only a "
             "later run fails in this way, data is left over from the one before"
         )
-    return recording
+    return run.recording
 
 
 def _check_something_is_tried(recording: Recording) -> None:

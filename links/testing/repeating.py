@@ -12,7 +12,7 @@ import attrs
 import pytest
 from _pytest.runner import runtestprotocol
 
-from actors.crash.run import CrashPoint, explain
+from actors.crash.run import CrashPoint, run_of
 from actors.crash.search import crash_points
 
 
@@ -94,7 +94,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
     try:
         yield
     except BaseException as error:
-        explain(runs.current, error)
+        run_of(runs.current).explain(error)
         raise
     runs.following = next(runs.remaining, None)
     return None
@@ -107,5 +107,5 @@ def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
         return (yield)
     except BaseException as error:
         if (runs := item.stash.get(_RUNS, None)) is not None:
-            explain(runs.current, error)
+            run_of(runs.current).explain(error)
         raise
