@@ -167,7 +167,7 @@ class Harness:
             test = AppTest(runtime, placement.broker, service.call, queues=queues)
             yield test
             if self._crash is not None:
-                self._crash.note_end(has_waited=has_waited(test))
+                self._crash.note_end(has_waited=await has_waited(test))
 
 
 @asynccontextmanager

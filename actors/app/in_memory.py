@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from actors.app.finishing import Finisher
 from actors.app.placement import Placement, PlacementInHarness
 from actors.app.queues_of_test import QueuesOfTest
-from actors.runtime import Runtime
+from actors.runtime import Runtime, running_subscriptions
 from actors.session.django_guard import loaded_django_db, unless_held
 from links.job import Job
 from settlement.delivery import NO_HEADERS
@@ -44,7 +44,8 @@ class AppTest:
         self.broker = broker
         self._call = call
         self._queues = queues or QueuesOfTest(PlacementInHarness(broker, (), (), in_memory=True), ())
-        self._has_finished = False
+        self._received_when_finished: int | None = None
+        """How many deliveries there had been when `finished` last returned, or None if it never has."""
         self._finisher = Finisher(runtime, self._queues.placement.tested)
 
     async def finished(self, *, within: Duration = 30.0) -> None:
@@ -73,10 +74,25 @@ class AppTest:
 
         async def wait() -> None:
             await self._finisher.finished(limit)
-            self._has_finished = True
+            self._received_when_finished = self._received()
             self._queues.placement.raise_refusal()
 
         return wait
+
+    def _received(self) -> int:
+        return sum(job.ledger.received for job in running_subscriptions(self.runtime))
+
+    async def _has_jobs_left(self) -> bool:
+        """Return whether a handler's queue has a message to handle, now or later. Cancellation: no effect."""
+        tested = self._queues.placement.tested
+        sources = [job.source for job in running_subscriptions(self.runtime)]
+        # Delays are read first, because a message that becomes due meanwhile is then found as work.
+        if await tested.next_delay(sources) is not None:
+            return True
+        for source in sources:
+            if await tested.has_work(source, 0):
+                return True
+        return False
 
     def dead(self, job: Job[T]) -> list[T]:
         """Return the messages of a job's dead letters, oldest first."""
@@ -161,9 +177,17 @@ class BlockingAppTest:
         self._call(partial(self._publish_many, job, messages, headers=headers, key=key))
 
 
-def has_waited(test: AppTest) -> bool:
-    """Return whether a test has waited for `finished`."""
-    return test._has_finished
+async def has_waited(test: AppTest) -> bool:
+    """Return whether a test has waited for `finished`, and no job has come since. Cancellation: no effect.
+
+    This looks at the queues, because a job can also be inserted through a connection of the test's own.
+    """
+    if test._received_when_finished is None:
+        return False
+    if test.broker.is_open and await test._call(test._has_jobs_left):
+        return False
+    # Deliveries are counted last, because a job may have left its queue while that was being read.
+    return test._received() == test._received_when_finished
 
 
 def refuse_django_transaction(placement: Placement) -> None:

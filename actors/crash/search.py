@@ -46,8 +46,8 @@ def crash_points() -> Generator[CrashPoint, None, None]:
         The value for `crash=` in one run.
 
     Raises:
-        AssertionError: The test has not waited for `finished`, no handler ran, the two runs without a crash took
-            different paths, a later run did not reach its point, or there are more than 1,000 points.
+        AssertionError: The test has not waited for `finished` after its last job, no handler ran, the two runs without
+            a crash took different paths, a later run did not reach its point, or there are more than 1,000 points.
 
     Warns:
         RuntimeWarning: This is Python 3.11, so only the crashes before acknowledgements were tried.
@@ -93,8 +93,8 @@ def _checked(run: Run) -> Recording:
         raise AssertionError("no crash was tried, because no app was given it; use app.testing(crash=crash)")
     if not run.has_waited:
         raise AssertionError(
-            "no crash was tried, because the test has not waited for its jobs; call test.finished() before its "
-            "assertions, with `await` in an async test"
+            "no crash was tried, because the test has not waited for its jobs; call test.finished() after its last "
+            "publish and before its assertions, with `await` in an async test"
         )
     if not run.recording.calls:
         raise AssertionError(

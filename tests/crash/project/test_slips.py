@@ -1,6 +1,7 @@
 """Tests that try nothing have to fail. Those that use the fixture in unusual ways have to work."""
 
 import itertools
+import time
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
@@ -39,6 +40,30 @@ def test_finished_is_forgotten(crash, world):
     app.handle(PAY)(right.with_items)
     with app.testing(crash=crash) as test:
         test.publish(PAY, 7)
+
+
+@pytest.mark.parametrize("then", ["handled", "delayed", "in a table"])
+def test_the_last_job_is_not_waited_for(crash, then, sqlite_broker):
+    app = App(MemoryBroker(), lifespan=lambda: nullcontext([]))
+    app.handle(PAY)(charge_twice)
+    with app.testing(crash=crash, broker=sqlite_broker if then == "in a table" else None) as test:
+        test.publish(PAY, 7)
+        test.finished()
+        acked = test.runtime.ledger("pay").acked
+        test.publish(PAY, 8, delay=60 if then == "delayed" else None)
+        while then == "handled" and test.runtime.ledger("pay").acked == acked:
+            time.sleep(0.001)
+
+
+def test_a_job_without_a_handler_needs_no_waiting(crash, sqlite_broker):
+    receipt = Job("receipt", int)
+    app = App(MemoryBroker(), lifespan=lambda: nullcontext([]))
+    app.handle(PAY)(charge_twice)
+    app.add(receipt)
+    with app.testing(crash=crash, broker=sqlite_broker) as test:
+        test.publish(PAY, 7)
+        test.finished()
+        test.publish(receipt, 7)
 
 
 def test_the_handler_is_a_mock(crash):
