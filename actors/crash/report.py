@@ -18,9 +18,15 @@ _ADVICE: Final = (
     "Unlike a real crash, this one keeps the process's memory and takes no time, so a lock or a mark that would be "
     "forgotten or expire is still there."
 )
-NOT_REPEATABLE: Final = (
+_NOT_REPEATABLE: Final = (
     "\nThis test has passed once, and has failed when it was repeated, although nothing had crashed in this run.\n"
     "Look for what an earlier run has left behind: in a fake, a global, a table, or the records of an inbox."
+)
+_LEFT_EARLY: Final = "The loop over crash_points() was left early, by a failure or by `break`."
+_LEFT_WITHOUT_A_CRASH: Final = (
+    f"\n{_LEFT_EARLY} Nothing had crashed in that run.\n"
+    "After a failure, look for what an earlier run has left behind: in a fake, a global, a table, or the records of an "
+    "inbox."
 )
 
 
@@ -29,19 +35,30 @@ def describe_point(point: Point, sighting: Sighting) -> str:
     return f"in job {point.job!r}, before {_describe_step(sighting.before)}"
 
 
-def describe_crash(point: Point, sighting: Sighting, recording: Recording) -> str:
-    """Describe the crash of a run. `sighting` is from a run without a crash, and shows what would have followed."""
+def describe_run(target: tuple[Point, Sighting] | None, recording: Recording, *, has_failed: bool) -> str:
+    """Say what has set a run apart from the first one.
+
+    Args:
+        target: The point at which it had to crash, and what would have followed there. None means no crash.
+        recording: What its handlers have done.
+        has_failed: Whether it is known to have failed. Otherwise, the test has left its loop in this run.
+    """
     crashed = recording.crashed
-    assert crashed is not None  # noqa: S101 -- the caller has checked it
+    if target is None or crashed is None:
+        return _NOT_REPEATABLE if has_failed else _LEFT_WITHOUT_A_CRASH
+    point, sighting = target
     calls = [each for each in recording.calls if each.job == point.job]
     number = calls.index(crashed) + 1
     started = _effects(crashed.latest)
     expected = _effects(sighting.call.steps[sighting.position :])
     unfinished = [each for each in expected if each != _as_written(sighting.before) and each not in started]
 
+    opening = f"{_LEFT_EARLY} In that run, the process died"
+    if has_failed:
+        opening = "This test passes without a crash. It fails if the process dies"
     lines = [
         "",
-        f"This test passes without a crash. It fails if the process dies in call {number} of job {point.job!r}:",
+        f"{opening} in call {number} of job {point.job!r}:",
         *_listed("had started", _effects(crashed.latest, with_exits=True), keep_last=True),
         *_listed("DIED BEFORE", [sighting.before]),
         *_listed("did not run", _effects([*unfinished, *crashed.prevented])),

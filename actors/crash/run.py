@@ -15,7 +15,7 @@ import attrs
 
 from actors.crash.calls import Crash, HandlerCall, Point, Recording, Sighting
 from actors.crash.own_code import OwnCode
-from actors.crash.report import NOT_REPEATABLE, describe_crash, describe_point
+from actors.crash.report import describe_point, describe_run
 from actors.crash.steps import RECORDING_THE_OUTCOME
 from actors.crash.watching import CURRENT_CALL, watching
 from actors.subscription import AnyHandler, AnySubscription
@@ -153,18 +153,16 @@ class Run:
         """Record whether the test had waited for its jobs when its block ended."""
         self.has_waited = has_waited
 
-    def take_report(self) -> str | None:
-        """Say what has set this failed run apart from the first. Return None for the first, and on a second call."""
+    def take_report(self, *, has_failed: bool) -> str | None:
+        """Return the text of `describe_run`, or None for the first run, and on a second call."""
         if not (self._is_repeat and self.was_used) or self._is_reported:
             return None
         self._is_reported = True
-        if self._target is None or self.recording.crashed is None:
-            return NOT_REPEATABLE
-        return describe_crash(*self._target, self.recording)
+        return describe_run(self._target, self.recording, has_failed=has_failed)
 
     def explain(self, error: BaseException) -> None:
         """Add a note to the error with which this run has failed, unless it is the first run."""
-        if (report := self.take_report()) is not None:
+        if (report := self.take_report(has_failed=True)) is not None:
             error.add_note(report)
 
 

@@ -83,7 +83,8 @@ def _reporting(run: Run) -> Generator[CrashPoint, None, None]:
     try:
         yield CrashPoint(run)
     except GeneratorExit:
-        if (report := run.take_report()) is not None:
+        # Python does not tell a generator whether an exception or a `break` has ended its loop.
+        if (report := run.take_report(has_failed=False)) is not None:
             sys.stderr.write(f"{report}\n")
         raise
 

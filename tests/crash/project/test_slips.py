@@ -118,6 +118,18 @@ def test_the_assertion_follows_the_block_in_a_loop():
         assert charges == [7]
 
 
+@pytest.mark.parametrize("runs", [2, 3])
+def test_a_loop_that_is_left_early_is_not_said_to_have_failed(capsys, runs):
+    for number, crash in enumerate(crash_points(), 1):
+        pay(charge_twice, crash, [])
+        if number == runs:
+            break
+    report = capsys.readouterr().err
+    assert "left early, by a failure or by `break`" in report
+    assert "It fails" not in report
+    assert "has failed when" not in report
+
+
 def test_the_crash_uses_the_only_attempt(crash):
     charges = []
     pay(charge_twice, crash, charges, max_attempts=1, isolate_crashes=False)
