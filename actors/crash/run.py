@@ -172,12 +172,25 @@ def _one_attempt_later(delivery: Delivery[Any]) -> Delivery[Any]:
 
 @contextmanager
 def _collecting_only_new_objects() -> Generator[None, None, None]:
-    """Make garbage collections quick during a block. In a large project, they would take most of each run's time."""
+    """Make garbage collections quick during a block. In a large project, they would take most of each run's time.
+
+    Do nothing if the program has frozen objects itself, because `gc.unfreeze` would thaw those too.
+    """
+    if _has_program_frozen_objects():
+        yield
+        return
     gc.freeze()
     try:
         yield
     finally:
         gc.unfreeze()
+
+
+def _has_program_frozen_objects() -> bool:
+    if not gc.get_freeze_count():
+        return False
+    # Python 3.12 counts its immortal objects as frozen. Only `gc.freeze` hides `sys.modules` from the collector.
+    return not any(each is sys.modules for each in gc.get_objects())
 
 
 @contextmanager

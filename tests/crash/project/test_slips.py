@@ -1,5 +1,6 @@
 """Tests that try nothing have to fail. Those that use the fixture in unusual ways have to work."""
 
+import gc
 import itertools
 import time
 from contextlib import nullcontext
@@ -128,6 +129,22 @@ def test_a_loop_that_is_left_early_is_not_said_to_have_failed(capsys, runs):
     assert "left early, by a failure or by `break`" in report
     assert "It fails" not in report
     assert "has failed when" not in report
+
+
+@pytest.mark.parametrize("freezes", [True, False])
+def test_what_the_program_has_frozen_stays_frozen_and_nothing_else(freezes):
+    early = [[]]
+    if freezes:
+        gc.freeze()
+    late = [[]]
+    try:
+        for crash in crash_points():
+            pay(charge_twice, crash, [])
+        collected = {id(each) for each in gc.get_objects()}
+    finally:
+        gc.unfreeze()
+    assert (id(early) not in collected) == freezes
+    assert id(late) in collected
 
 
 def test_the_crash_uses_the_only_attempt(crash):
